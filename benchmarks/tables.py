@@ -26,7 +26,7 @@ import resource, sys
 from pathlib import Path
 import pandas
 from fedlocal.data import read_table
-from fedlocal.data.tables.frames import read_frame
+from fedlocal.data.tables.files.frames import read_frame
 path = sys.argv[1]
 before = resource.getrusage(resource.RUSAGE_SELF)
 table = {}

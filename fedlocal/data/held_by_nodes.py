@@ -10,7 +10,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.node_data import read_local
 from fedlocal.data.node_tables import shared_columns
-from fedlocal.data.tables.joining import COLUMNS
+from fedlocal.data.tables.machines.joining import COLUMNS
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public

@@ -53,7 +53,7 @@ def read_local(
 
     Args:
         path: One of
-            a table, see `fedlocal.data.tables.frames.read_frame`;
+            a table, see `fedlocal.data.tables.files.frames.read_frame`;
             `FILE.npz` with the arrays x [n, ...] and y [n]; bytes are pixels, divided by 255;
             a folder with one subfolder of pictures per class, all pictures of one size.
         classes: The names of all classes in the order of their indices, or a text file with a

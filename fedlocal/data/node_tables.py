@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.tables.cells import is_number
 from fedlocal.data.tables.columns import Column, Frame, Number, Target, listed, texts_of
+from fedlocal.data.tables.files.cells import is_number
 from fedlocal.data.tables.fitting import NAMELESS, record_names
-from fedlocal.data.tables.headers import read_named
-from fedlocal.data.tables.joining import COLUMNS, read_preparation
+from fedlocal.data.tables.machines.first_line import read_named
+from fedlocal.data.tables.machines.joining import COLUMNS, read_preparation
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.utils.suggest import did_you_mean

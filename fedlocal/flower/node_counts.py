@@ -3,7 +3,7 @@
 from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.build import Job, build
-from fedlocal.data.tables.agreement import check_alike, outline, read_outline
+from fedlocal.data.tables.machines.agreement import check_alike, outline, read_outline
 from fedlocal.flower.transport import Machine
 
 

@@ -16,8 +16,8 @@ from torch import nn
 from fedlocal.config.components import loss_function
 from fedlocal.config.model import load_weights, model_maker
 from fedlocal.data.tables.columns import Frame, listed
-from fedlocal.data.tables.frames import read_frame
-from fedlocal.data.tables.joining import read_preparation
+from fedlocal.data.tables.files.frames import read_frame
+from fedlocal.data.tables.machines.joining import read_preparation
 from fedlocal.data.tables.preparation import PREPARATION, Preparation
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.runs import read_runs

@@ -10,9 +10,9 @@ import torch
 from fedlocal.data import read_table
 from fedlocal.data.held_by_nodes import on_nodes
 from fedlocal.data.node_data import read_local
-from fedlocal.data.tables.agreement import check_alike, outline
-from fedlocal.data.tables.description import describe, read_description
-from fedlocal.data.tables.joining import join, read_preparation
+from fedlocal.data.tables.machines.agreement import check_alike, outline
+from fedlocal.data.tables.machines.description import describe, read_description
+from fedlocal.data.tables.machines.joining import join, read_preparation
 
 
 def patients(rows, cities, seed):

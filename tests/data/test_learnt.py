@@ -10,9 +10,9 @@ from fedlocal import data
 from fedlocal.data.clients import Clients
 from fedlocal.data.held_by_nodes import on_nodes
 from fedlocal.data.stratified_split import split_validation
-from fedlocal.data.tables.agreement import outline, read_outline
-from fedlocal.data.tables.description import describe
-from fedlocal.data.tables.joining import join, read_preparation
+from fedlocal.data.tables.machines.agreement import outline, read_outline
+from fedlocal.data.tables.machines.description import describe
+from fedlocal.data.tables.machines.joining import join, read_preparation
 
 NUMBERS, TEXTS = "means, deviations and medians of numbers", "categories of texts"
 ALWAYS = "the choice of columns"

@@ -15,8 +15,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.node_data import read_local
-from fedlocal.data.tables.description import describe
-from fedlocal.data.tables.joining import join
+from fedlocal.data.tables.machines.description import describe
+from fedlocal.data.tables.machines.joining import join
 from fedlocal.flower import FedLocal
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.cells import meaning
+from fedlocal.data.tables.files.cells import meaning
 from fedlocal.utils.arrays import FloatArray
 
 # A frame of pandas and one of its columns. By pandas' annotations a column may be a frame.

@@ -17,6 +17,7 @@ from fedlocal.data.tables.columns import (
     numbers_of,
     texts_of,
 )
+from fedlocal.data.tables.files.frames import read_frame
 from fedlocal.data.tables.fitting import (
     find_column,
     find_columns,
@@ -26,7 +27,6 @@ from fedlocal.data.tables.fitting import (
     record_names,
     scaled,
 )
-from fedlocal.data.tables.frames import read_frame
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.utils.arrays import IntArray

@@ -111,7 +111,7 @@ def _doctor(options: argparse.Namespace) -> int:
 
 def _describe(options: argparse.Namespace) -> int:
     # Only this command needs torch.
-    from fedlocal.data.tables import description, joining
+    from fedlocal.data.tables.machines import description, joining
 
     files: list[Path] = options.files
     if all(file.suffix == ".json" for file in files):

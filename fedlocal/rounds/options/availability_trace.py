@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.headers import read_named
+from fedlocal.data.tables.machines.first_line import read_named
 from fedlocal.rounds.options.availability import Availability
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray

@@ -12,8 +12,14 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import BinaryIO
 
-from fedlocal.data.tables.cells import MISSING, MISSING_NUMBERS, decimal_sign, is_number, is_truth
-from fedlocal.data.tables.encoding import marked_encoding, other_kind
+from fedlocal.data.tables.files.cells import (
+    MISSING,
+    MISSING_NUMBERS,
+    decimal_sign,
+    is_number,
+    is_truth,
+)
+from fedlocal.data.tables.files.encoding import marked_encoding, other_kind
 from fedlocal.utils.reading import FileRefused
 
 # In the order of preference where several would do. A space stands for any run of white space.

@@ -8,21 +8,21 @@ import codecs
 import logging
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
-from fedlocal.data.tables.arff import arff_as_csv
-from fedlocal.data.tables.cells import LARGEST, as_text, clean, is_number, odd_cells
 from fedlocal.data.tables.columns import texts_of
-from fedlocal.data.tables.encoding import check_western
-from fedlocal.data.tables.layout import Layout, find_layout, is_prose, is_total
-from fedlocal.data.tables.naming import are_codes, as_parsed, names_in
-from fedlocal.data.tables.opening import check_memory, first_sheet, unpacked
-from fedlocal.data.tables.parsing import (
+from fedlocal.data.tables.files.arff import arff_as_csv
+from fedlocal.data.tables.files.cells import LARGEST, as_text, clean, is_number, odd_cells
+from fedlocal.data.tables.files.encoding import check_western
+from fedlocal.data.tables.files.layout import Layout, find_layout, is_prose, is_total
+from fedlocal.data.tables.files.naming import are_codes, as_parsed, names_in
+from fedlocal.data.tables.files.opening import check_memory, first_sheet, unpacked
+from fedlocal.data.tables.files.parsing import (
     are_regular,
     check_end,
     check_quotes,
@@ -38,6 +38,29 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+class Sheet(NamedTuple):
+    """Table of one file.
+
+    Attributes:
+        path: The file.
+        frame: Columns of float64, int64, bool or text, with unique names; `column 1`, `column 2`,
+            ... where the file has none. Missing values are NaN; dates are text.
+        notes: What is unlike an ordinary CSV file, in a line.
+        units: Unit of each column of numbers whose cells, or a line below the names, state one.
+        odd: Cells that make text of a column of numbers, for a message, by its name.
+        layout: Choices by which the file was read, as JSON holds them; `decimal` among them.
+        line: Returns the line of the file for a row of the frame.
+    """
+
+    path: Path
+    frame: Any
+    notes: str
+    units: Mapping[str, str]
+    odd: Mapping[str, str]
+    layout: Mapping[str, Any]
+    line: Callable[[int], int]
+
+
 class _Given(NamedTuple):
     """Settings of a file by its user; see `read_frame`."""
 
@@ -51,7 +74,45 @@ class _Given(NamedTuple):
     above: int = 0
 
 
-def read_frame(
+def read_sheet(
+    path: Path,
+    header: bool | None = None,
+    encoding: str | None = None,
+    decimal: str | None = None,
+    texts: Collection[str] = (),
+    target: str | int | None = None,
+    client: str | int | None = None,
+    keep: Collection[str | int] = (),
+    layout: Mapping[str, Any] | None = None,
+) -> Sheet:
+    """Read a table; see `read_frame`. With the `layout` of an earlier reading nothing is guessed."""
+    frame = _read(path, header, encoding, decimal, texts, target, client, keep)
+    told, frame.attrs = frame.attrs, {}
+    chosen = {"decimal": told["decimal"]}
+    return Sheet(path, frame, told["read_as"], told["units"], told["odd"], chosen, lambda n: n + 2)
+
+
+def say_odd(path: Path, odd: Mapping[str, str]) -> None:
+    """Name the cells that make text of columns; see `Sheet.odd`."""
+    if odd:
+        log.warning(
+            "%s: some cells are no numbers, so these columns are text: %s; for numbers, correct the"
+            " cells or leave them empty; write two columns for two numbers, half the limit for a"
+            " value below it",
+            path,
+            ", ".join(f"{name} ({cells})" for name, cells in odd.items()),
+        )
+
+
+def read_frame(path: Path, *given: Any, **named: Any) -> "DataFrame":
+    """Return the frame of `read_sheet`, whose `attrs["read_as"]` are its notes."""
+    sheet = read_sheet(path, *given, **named)
+    say_odd(path, sheet.odd)
+    sheet.frame.attrs["read_as"] = sheet.notes
+    return sheet.frame
+
+
+def _read(
     path: Path,
     header: bool | None = None,
     encoding: str | None = None,
@@ -342,7 +403,7 @@ def _typed(
     import pandas as pd
 
     frame = frame.copy(deep=False)
-    texts = []
+    texts, units = {}, {}
     for name, column in frame.items():
         kind = column.dtype
         if any(name == each or fnmatchcase(str(name), each) for each in kept):
@@ -357,23 +418,17 @@ def _typed(
                 raise FileRefused(f"{path}, column {name}: {error}") from None
             if unit:
                 notes.append(f"{name} in {unit}")
+                units[name] = unit
             elif pd.api.types.is_string_dtype(frame[name]):
                 odd = odd_cells(frame[name], decimal or ".")
                 if len(odd):
                     more = f" and {len(odd) - 1} more" if len(odd) > 1 else ""
                     line = line_of(odd.index[0])
-                    texts.append(f"{name} ({odd.iloc[0][:40]!r} in line {line}{more})")
+                    texts[name] = f"{odd.iloc[0][:40]!r} in line {line}{more}"
         elif pd.api.types.is_integer_dtype(kind) and not column.isna().any():
             frame[name] = column.astype("int64" if kind != "uint64" else "str")
         else:
             frame[name] = column.astype("float64")
-    if texts:
-        log.warning(
-            "%s: some cells are no numbers, so these columns are text: %s; for numbers, correct the"
-            " cells or leave them empty; write two columns for two numbers, half the limit for a"
-            " value below it",
-            path,
-            ", ".join(texts),
-        )
+    frame.attrs |= {"units": units, "odd": texts, "decimal": decimal}
     frame.attrs["read_as"] = ", ".join(note for note in notes if note)
     return frame

@@ -4,7 +4,7 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.tables.cells import LARGEST, MISSING
+from fedlocal.data.tables.files.cells import LARGEST, MISSING
 
 log = logging.getLogger(__name__)
 

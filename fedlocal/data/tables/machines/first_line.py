@@ -3,9 +3,9 @@
 from collections.abc import Collection
 from pathlib import Path
 
-from fedlocal.data.tables.cells import is_number
 from fedlocal.data.tables.columns import Frame
-from fedlocal.data.tables.frames import read_frame
+from fedlocal.data.tables.files.cells import is_number
+from fedlocal.data.tables.files.frames import read_frame
 from fedlocal.utils.reading import FileRefused
 
 

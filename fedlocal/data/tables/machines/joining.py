@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.columns import Category, Number, Target, listed
-from fedlocal.data.tables.description import FEW, NUMBERS, TEXTS
 from fedlocal.data.tables.fitting import MOST_CATEGORIES, check_different
+from fedlocal.data.tables.machines.description import FEW, NUMBERS, TEXTS
 from fedlocal.data.tables.preparation import Preparation, learnt_for
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import FileRefused, parsing, read_json

@@ -11,9 +11,9 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
-from fedlocal.data.tables.cells import LARGEST, MISSING, is_number
-from fedlocal.data.tables.layout import Layout, cells_of
-from fedlocal.data.tables.naming import WORDS
+from fedlocal.data.tables.files.cells import LARGEST, MISSING, is_number
+from fedlocal.data.tables.files.layout import Layout, cells_of
+from fedlocal.data.tables.files.naming import WORDS
 from fedlocal.utils.reading import FileRefused
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from fedlocal.data.tables.fitting import (
     fit_target,
     record_names,
 )
-from fedlocal.data.tables.headers import read_named
+from fedlocal.data.tables.machines.first_line import read_named
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
 
