@@ -82,7 +82,11 @@ class JobLoader:
             OmegaConf.update(config, key, value)
             dirname = dirname.replace(str(mark), number)
         config.hydra.job.override_dirname = dirname
-        config.hydra.overrides.task = [*sweep_overrides]
+        # Composing may add some.
+        config.hydra.overrides.task = [
+            *sweep_overrides,
+            *config.hydra.overrides.task[len(marked) :],
+        ]
         return config
 
     def _compose(
@@ -95,7 +99,12 @@ class JobLoader:
             # An error names the number.
             return None
         stay = all(OmegaConf.select(config, key) == mark for mark, (key, _) in numbers.items())
-        return pickle.dumps(config) if stay and config.hydra.overrides.task == [*marked] else None
+        # Whether a path is a folder of clients decides on the partition.
+        path = OmegaConf.select(config, "dataset.path", throw_on_resolution_failure=False)
+        stay = stay and not any(str(mark) in str(path) for mark in numbers)
+        stay = stay and (path is not None or "path" not in (config.get("dataset") or ()))
+        same = config.hydra.overrides.task[: len(marked)] == [*marked]
+        return pickle.dumps(config) if stay and same else None
 
 
 def _mark(overrides: Sequence[str]) -> tuple[tuple[str, ...], dict[int, tuple[str, str]]]:

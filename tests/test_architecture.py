@@ -49,6 +49,7 @@ HYDRA = (
     "fedlocal/config/errors.py",
     "fedlocal/config/model.py",
     "fedlocal/config/metrics_and_callbacks.py",
+    "fedlocal/config/own_clients.py",
     "fedlocal/config/partition.py",
     "fedlocal/config/users_names.py",
     "fedlocal/config/yaml_files.py",

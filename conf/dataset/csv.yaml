@@ -9,6 +9,13 @@ dataset:
   client: null          # column that names the client of each row; chooses partition=natural
   drop: []              # columns that are no inputs
   keep: []              # columns that are inputs though they look like ids
+  missing: []           # values that stand for a missing one: [-999], or in one column [chol:0]
+  units: []             # conversions: ["weight: 1 lb = 0.4536 kg"]
+  indicators: false     # true adds inputs that mark missing numbers
+  positive: null        # of two classes the event; null: the later one in the alphabet
+  group: null           # column whose rows stay together in every split, such as the patient
+  split_by: null        # column of dates: the latest rows are tested on
+  test_from: null       # date from which they are; null: test_fraction decides
   task: auto            # classes or numbers
   test: null            # file with test examples
   test_fraction: 0.2    # share of each class and client; unused with a test file

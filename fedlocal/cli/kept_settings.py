@@ -8,6 +8,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.cli.provenance import (
     BOUND,
     FILE,
@@ -20,6 +21,9 @@ from fedlocal.cli.provenance import (
     same_part,
 )
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.own_clients import TABLE
+from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+from fedlocal.rounds.checkpoints.checkpoint import has_checkpoint
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import BROUGHT, READING
 
@@ -65,6 +69,22 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     if told := [line for key, line in lines.items() if key not in own]:
         log.warning("%s keeps %s, as it began", folder, " ".join(told))
     return [*lines.values()]
+
+
+def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> Path | None:
+    """Return the file that says how a run that goes on has read its table; None if there is none.
+
+    A run that has no round yet reads the table anew, and so does one of format 3.
+    """
+    path = folder / PREPARATION
+    if cfg.dataset.get(TARGET) != TABLE or not has_checkpoint(folder / CHECKPOINT):
+        return None
+    if not path.is_file() or given(_origin(folder)) != given(Origin([*overrides], {}, {}, {})):
+        return None
+    try:
+        return path if read_preparation(path).layouts else None
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
 
 
 def _keep_reading(cfg: DictConfig, sweep: Path) -> list[str]:

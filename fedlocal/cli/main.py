@@ -30,7 +30,6 @@ from fedlocal.config.arguments import (
     users_folders,
     with_direction,
     with_limit,
-    with_own_clients,
 )
 from fedlocal.config.compose import Composed, about, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
@@ -72,7 +71,7 @@ def main() -> None:
         _find_modules_in(os.getcwd())
         check_spelling(sys.argv[1:])
         given = [digits_as_text(argument) for argument in resume_arguments(sys.argv[1:])]
-        arguments = keys_of_each_job(with_direction(with_limit(with_own_clients(given))))
+        arguments = keys_of_each_job(with_direction(with_limit(given)))
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
         if _rank():
@@ -107,7 +106,7 @@ def prepare_job(
         held: Signals held back for jobs that run at once; None if the job holds them back itself.
         stacked: Whether the job is one of a stack.
     """
-    from fedlocal.cli.kept_settings import keep_settings
+    from fedlocal.cli.kept_settings import keep_settings, stored_reading
     from fedlocal.cli.run import run_without_files
     from fedlocal.cli.stacked_sweep import join_stack
     from fedlocal.config.build import build
@@ -117,7 +116,7 @@ def prepare_job(
     kept = keep_settings(cfg, _composed(cfg).overrides, folder)
     if isinstance(cfg.K, int) and cfg.K >= MANY and _sweep() is None and not _rank():
         tell(f"preparing {cfg.K:,} clients")
-    job = build(cfg)
+    job = build(cfg, stored_reading(cfg, _composed(cfg).overrides, folder))
     if job.simulation.train is None:
         raise ConfigError(
             f"dataset={_composed(cfg).choices['dataset']} needs SuperNodes that hold the data;"

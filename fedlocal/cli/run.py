@@ -14,12 +14,12 @@ import torch
 
 from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.cli.provenance import Origin, check_same, load_origin, origin_of, save_origin
-from fedlocal.cli.run_files import write_outcome
+from fedlocal.cli.run_files import PARTITION, write_data, write_outcome
 from fedlocal.config.build import Job
 from fedlocal.config.compose import name_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.first_line import print_first_lines, print_table_once
-from fedlocal.config.partitions_used import digest, load_npz, save_npz
+from fedlocal.config.partitions_used import digest, load_npz
 from fedlocal.config.unread import with_lengths
 from fedlocal.report.runs import read_rows
 from fedlocal.report.tracking import Tracking
@@ -44,7 +44,6 @@ from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted
 from fedlocal.utils.reading import FileRefused
 
-PARTITION = "partition.npz"
 # Beginning of a file of public knowledge, which the user fills in.
 PUBLIC = "public.json"
 # Errors of a disk and not of a program.
@@ -121,7 +120,7 @@ def _run(
     for name in (SUMMARY, CHECKSUMS):
         (folder / name).unlink(missing_ok=True)
     save_origin(folder, origin)
-    write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
+    write_data(job, folder)
     if job.template:
         write_atomically(folder / PUBLIC, job.template)
         if sweep is None:
@@ -129,8 +128,6 @@ def _run(
                 f"{visible(str(folder / PUBLIC))} names the columns: fill in what is publicly known"
                 " of them, and give it as dataset.preparation"
             )
-    if job.simulation.client_test is not None:
-        write_atomically(folder / "client_test.npz", job.simulation.client_test.save)
     tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
     followers = [
         MetricsFile(folder / "metrics.csv"),
@@ -195,6 +192,8 @@ def resumable_progress(folder: Path, job: Job, origin: Origin) -> Progress | Non
     if difference:
         other = saved.identity.version != now.version
         reader = f", or fedlocal {saved.identity.version} read it differently" if other else ""
+        if other and job.preparation is not None:
+            reader += f" (now {'; '.join(job.preparation.lines()[:2])})"
         raise ConfigError(
             f"{folder} holds another run: settings and code are the same, and {difference} differ;"
             f" a file that they name has changed{reader}. Restore it, or run in another folder"

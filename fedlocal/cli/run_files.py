@@ -1,4 +1,4 @@
-"""Files of a finished run: those of its result, curves and summary."""
+"""Files of a run: those on its data when it begins, and its result, curves and summary."""
 
 from functools import partial
 from pathlib import Path
@@ -8,7 +8,8 @@ import numpy as np
 
 from fedlocal.cli.provenance import Origin, code_sha256
 from fedlocal.config.build import Job
-from fedlocal.config.partitions_used import digest
+from fedlocal.config.partitions_used import digest, save_npz
+from fedlocal.data.tables.overview import TABLE_1
 from fedlocal.data.tables.preparation import PREPARATION
 from fedlocal.report.curves import draw
 from fedlocal.report.runs import FinishedRun, Group
@@ -17,6 +18,19 @@ from fedlocal.rounds.results.result_files import finite, write_summary
 from fedlocal.rounds.results.retimed import clock_decided
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
+
+PARTITION = "partition.npz"
+
+
+def write_data(job: Job, folder: Path) -> None:
+    """Write what a run knows of its examples when it begins."""
+    write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
+    if job.simulation.client_test is not None:
+        write_atomically(folder / "client_test.npz", job.simulation.client_test.save)
+    if job.preparation is not None:
+        write_atomically(folder / PREPARATION, job.preparation.to_json())
+    if job.overview is not None and job.simulation.account is None:
+        write_atomically(folder / TABLE_1, job.overview.to_csv())
 
 
 def write_outcome(
@@ -30,8 +44,6 @@ def write_outcome(
     The summary is written last and atomically: a folder that has one holds a finished run.
     """
     result.save_files(folder)
-    if job.preparation is not None:
-        write_atomically(folder / PREPARATION, job.preparation.to_json())
     summary = finite(_summary(job, result, origin)) | about
     if alone:
         run = FinishedRun(folder, summary["name"], result.history, summary)

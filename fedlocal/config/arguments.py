@@ -59,29 +59,6 @@ def check_spelling(arguments: Sequence[str]) -> None:
             )
 
 
-def with_own_clients(arguments: Sequence[str]) -> list[str]:
-    """Split examples by their clients, if no partition is given.
-
-    Clients are those of a given column, or the files in a folder of tables. An option of the user's
-    may mean something else.
-
-    >>> with_own_clients(["dataset=csv", "dataset.client=hospital"])
-    ['dataset=csv', 'dataset.client=hospital', 'partition=natural']
-    """
-    given = {key: value for key, _, value in (one.partition("=") for one in arguments)}
-    named = given.get("dataset.client", "null") not in ("", "null")
-    if given.get("dataset") == "csv" and (path := given.get("dataset.path")):
-        named = named or Path(path).expanduser().is_dir()
-    if not named or "partition" in given or _is_users(f"dataset/{given.get('dataset')}", arguments):
-        return [*arguments]
-    return [*arguments, "partition=natural"]
-
-
-def _is_users(option: str, arguments: Sequence[str]) -> bool:
-    folders = re.findall(r"(?:file://|--config-dir[ =]|-cd )([^]\s,'\"]+)", " ".join(arguments))
-    return any(Path(folder, f"{option}.yaml").is_file() for folder in folders)
-
-
 def users_folders(sources: Iterable[Any]) -> list[str]:
     """Return the setting for the folders of the user's options; [] if there are none.
 

@@ -13,8 +13,9 @@ from yaml import YAMLError
 
 import fedlocal.config.resolvers  # what the configuration computes with
 import fedlocal.config.yaml_files  # noqa: F401 - Hydra reads options once
-from fedlocal.config.arguments import digits_as_text, with_limit, with_own_clients
+from fedlocal.config.arguments import digits_as_text, with_limit
 from fedlocal.config.errors import ConfigError, one_line
+from fedlocal.config.own_clients import NATURAL
 from fedlocal.config.unread import tell_unread, used
 from fedlocal.config.users_names import OWN
 from fedlocal.utils.used_settings import used_settings, with_used
@@ -38,15 +39,17 @@ def compose(line: str) -> Composed:
         ConfigError: The overrides are invalid.
     """
     try:
-        overrides = with_limit(with_own_clients([*map(digits_as_text, shlex.split(line))]))
+        overrides = with_limit([*map(digits_as_text, shlex.split(line))])
         with initialize_config_module(version_base="1.3", config_module="fedlocal.conf"):
             cfg = hydra_compose("config", overrides, return_hydra_config=True)
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
         raise ConfigError(one_line(error)) from error
     choices = group_choices(cfg.hydra.runtime.choices)
+    # Composing adds the partition of a table that names its clients.
+    added = [NATURAL] if NATURAL in cfg.hydra.overrides.task and NATURAL not in overrides else []
     with open_dict(cfg):
         del cfg["hydra"]
-    own = [one for one in overrides if not one.startswith(("hydra.", "hydra/"))]
+    own = [one for one in (*overrides, *added) if not one.startswith(("hydra.", "hydra/"))]
     composed = Composed(cfg, own, choices)
     tell_unread(*composed)
     return composed

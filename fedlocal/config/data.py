@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import deepcopy
 from hashlib import sha256
+from pathlib import Path
 
 import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -42,12 +43,19 @@ def shared_datasets() -> Iterator[None]:
         _shared.reset(token)
 
 
-def dataset_of(cfg: DictConfig) -> Dataset:
-    """Return the data set, with a part of its training examples as a validation set if asked."""
+def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
+    """Return the data set, with a part of its training examples as a validation set if asked.
+
+    `stored` says how a run that goes on has read its table.
+    """
     shared = _shared.get()
     # Data sets of users may keep a state.
-    if shared is None or not str(cfg.dataset._target_).startswith("fedlocal.data."):
-        return _loaded(cfg)
+    if (
+        stored is not None
+        or shared is None
+        or not str(cfg.dataset._target_).startswith("fedlocal.data.")
+    ):
+        return _loaded(cfg, stored)
     key = OmegaConf.to_yaml(cfg.dataset, resolve=True)
     if key not in shared:
         shared.clear()
@@ -59,10 +67,10 @@ def number_of_clients(dataset: Dataset) -> int:
     """Return K where it is null: the natural clients; else 8, or as many as there are examples."""
     if dataset.client_ids is not None:
         return len(np.unique(dataset.client_ids))
-    return min(8, len(dataset.x_train))
+    return min(8, len(dataset.x_train) if dataset.ties is None else dataset.ties.count)
 
 
-def _loaded(cfg: DictConfig) -> Dataset:
+def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
     # The copy keeps its parent: a data set may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
     with open_dict(group):
@@ -70,11 +78,13 @@ def _loaded(cfg: DictConfig) -> Dataset:
         # A loader may have a limit of its own, which saves it work.
         own = LIMIT in group and takes("dataset", group, LIMIT)
         limit = None if own else group.pop(LIMIT, None)
+        if stored is not None:
+            group.stored = str(stored).replace("${", "\\${")
     dataset = as_dataset(made("dataset", group), cfg.dataset._target_)
     if dataset.unprepared is not None and (limit is not None or fraction):
         # Its inputs follow when the training examples are known: `prepared`.
         dataset = dataset.unprepared
-    known = isinstance(dataset, Unprepared) and dataset.rows.known is not None
+    known = isinstance(dataset, Unprepared) and dataset.draft.public
     dataset = dataset if limit is None else limited(dataset, limit, by_place=known)
     return dataset if fraction == 0 else split_validation(dataset, fraction, by_place=known)
 
@@ -92,7 +102,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     clients = clients_of(rows, partition)
     if tested:
         clients, _ = hold_out(clients, cfg.evaluate.client_fraction, cfg.seed)
-    key = f"trained on {sha256(clients.held.tobytes()).hexdigest()}"
+    key = f"{id(rows)} trained on {sha256(clients.held.tobytes()).hexdigest()}"
     shared = _shared.get()
     if shared is None:
         return rows.prepared(clients.held)
@@ -117,7 +127,8 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
         _check_owners(dataset, partition)
         here = tuple(here)
     names = _names(dataset, partition)
-    return Clients(x, y, partition.chunks, credit(partition), dataset.pixels, here, names)
+    chunks, counts = partition.chunks, credit(partition)
+    return Clients(x, y, chunks, counts, dataset.pixels, here, names, ties=dataset.ties)
 
 
 def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:

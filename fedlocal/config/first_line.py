@@ -25,15 +25,18 @@ def print_first_lines(job: Job, choices: Mapping[str, str]) -> None:
 
 def print_table_once(job: Job) -> None:
     """Print what was done to a table, unless an earlier job of the process has."""
-    lines = _prepared(job)
+    lines = _prepared(job, alone=False)
     if lines not in SAID:
         SAID.add(lines)
         for line in lines:
             print(visible(line), flush=True)
 
 
-def _prepared(job: Job) -> tuple[str, ...]:
-    return () if job.preparation is None else tuple(job.preparation.lines())
+def _prepared(job: Job, alone: bool = True) -> tuple[str, ...]:
+    """Return the lines on a table; clients of a partition differ between the jobs of a sweep."""
+    table = job.overview
+    overview = () if table is None else table.lines(each=alone or table.natural)
+    return () if job.preparation is None else (*job.preparation.lines(), *overview)
 
 
 def headline(job: Job, choices: Mapping[str, str]) -> str:

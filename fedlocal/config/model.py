@@ -15,8 +15,7 @@ from torch import Tensor, nn
 from fedlocal.config.error_location import own_failure
 from fedlocal.config.errors import made
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.tables.machines.joining import read_preparation
-from fedlocal.data.tables.preparation import PREPARATION
+from fedlocal.data.tables.preparation import PREPARATION, read_preparation
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.options import ModelOptions

@@ -15,6 +15,7 @@ from fedlocal.config.errors import made
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
+from fedlocal.data.ties import Ties
 
 log = logging.getLogger(__name__)
 
@@ -34,10 +35,18 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     """
     scheme, seed = _scheme(cfg)
     column = dataset.client_ids if _by_client_id(scheme) else labels
-    if column is labels and (named := cfg.dataset.get("client")):
+    if column is labels and dataset.client_ids is not None and "client" in cfg.dataset:
+        named = cfg.dataset.client and f"dataset.client={cfg.dataset.client}"
         log.warning(
-            "the clients are not those of dataset.client=%s; partition=natural takes them", named
+            "the clients are not those of %s; partition=natural takes them",
+            named or f"the files in {cfg.dataset.get('path')}",
         )
+    ties = dataset.ties if column is labels else None
+    if ties is not None and ties.count < len(labels):
+        # A group has one client.
+        column = ties.rarest(labels)
+    else:
+        ties = None
     if column is None:
         given = f".name={name}" if (name := cfg.partition.get("name")) else "=natural"
         raise ValueError(
@@ -52,9 +61,18 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
             f" seed=...), and says: {error}"
         ) from error
     try:
-        return Partition.of(scheme(column, cfg.K, seed=seed), cfg.K, len(column))
+        found = Partition.of(scheme(column, cfg.K, seed=seed), cfg.K, len(column))
     except ValueError as error:
-        raise ValueError(f"partition: {error}".replace("num_clients", "K")) from error
+        what = "partition" if ties is None else f"partition of {ties.count} groups"
+        raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
+    return found if ties is None else _of_examples(found, ties)
+
+
+def _of_examples(groups: Partition, ties: Ties) -> Partition:
+    """Return the partition of the examples of these groups; a chunk that is shared stays so."""
+    chunks = {id(chunk): chunk for own in groups.chunks for chunk in own}
+    rows = dict(zip(chunks, ties.examples(*chunks.values()), strict=True))
+    return Partition.from_chunks([rows[id(chunk)] for chunk in own] for own in groups.chunks)
 
 
 def _scheme(cfg: DictConfig) -> tuple[Any, int]:

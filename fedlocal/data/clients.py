@@ -18,6 +18,7 @@ from fedlocal.data.arrays import check_finite
 from fedlocal.data.examples import check_alike, examples, one_each
 from fedlocal.data.mini_batches import batch_quotas, draw_batches, draw_pairs, draw_poisson
 from fedlocal.data.pixels import Pixels
+from fedlocal.data.ties import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose, generators
 
@@ -27,11 +28,14 @@ class PreparedClients(list[Any]):
 
     Attributes:
         learnt: See `Dataset.learnt`.
+        ties: Those of the examples of all clients, one client after the other; or None.
     """
 
-    def __init__(self, clients: Iterable[Any], learnt: tuple[str, ...]) -> None:
+    def __init__(
+        self, clients: Iterable[Any], learnt: tuple[str, ...], ties: Ties | None = None
+    ) -> None:
         super().__init__(clients)
-        self.learnt = learnt
+        self.learnt, self.ties = learnt, ties
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,6 +54,7 @@ class Clients:
             placeholders. None for all.
         names: Name of each client; None where they have none.
         learnt: What was taken exactly from the examples to prepare them; see `Dataset.learnt`.
+        ties: Groups and times of the pool, by which clients set examples aside; or None.
     """
 
     x: Tensor
@@ -60,6 +65,7 @@ class Clients:
     here: tuple[int, ...] | None = None
     names: tuple[str, ...] | None = None
     learnt: tuple[str, ...] = ()
+    ties: Ties | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for NaN, bytes that do not fit `pixels`, or indices outside the pool."""
@@ -112,6 +118,7 @@ class Clients:
             chunks=tuple((part,) for part in parts),
             counts=sizes.astype(np.float64),
             learnt=clients.learnt if isinstance(clients, PreparedClients) else (),
+            ties=clients.ties if isinstance(clients, PreparedClients) else None,
         )
 
     def __len__(self) -> int:

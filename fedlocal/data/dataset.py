@@ -14,8 +14,10 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_tensor, check_finite, short
 from fedlocal.data.pixels import Pixels
+from fedlocal.data.ties import Ties
 
 if TYPE_CHECKING:
+    from fedlocal.data.tables.overview import Overview
     from fedlocal.data.tables.preparation import Preparation
 
 # Required and optional fields of a user's own object.
@@ -58,6 +60,8 @@ class Dataset:
             phrases such as "means and deviations of numbers". Privacy has no price for it.
         set_aside: Which of the sets "test" and "validation" were cut off the clients' examples. The
             others have those of other people.
+        ties: Groups and times of the training examples, which splits respect; or None.
+        overview: Table 1 of the rows that a machine holds; or None.
 
     Raises:
         ValueError: NaN or inf, lengths or shapes that do not fit, a label or token out of range,
@@ -83,6 +87,8 @@ class Dataset:
     unprepared: Dataset | None = None
     learnt: tuple[str, ...] = ()
     set_aside: tuple[str, ...] = ()
+    ties: Ties | None = None
+    overview: Overview | None = None
 
     def __post_init__(self) -> None:
         for part in ("test", "val"):

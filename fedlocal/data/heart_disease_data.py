@@ -26,9 +26,10 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
 from fedlocal.data.stratified_split import stratified_split
-from fedlocal.data.tables.columns import Target
+from fedlocal.data.tables.other_rows import losses, sheet_of
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.reading import parsing, read_text
 
@@ -124,7 +125,7 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
             "dataset heart_disease: per_hospital fits what preparation states; leave one out"
         )
     public = replace(read_public(preparation), target=Target("disease", ("0", "1")))
-    known = public.prepares(path, COLUMNS, COLUMNS, {})
+    known = public.prepares(path, COLUMNS, COLUMNS)
     for line in known.lines():
         log.warning("%s", line)
     return known
@@ -136,9 +137,9 @@ def _by_public(tables: list[FloatArray], known: Preparation, indicators: bool) -
 
     table = np.concatenate(tables)
     frame = pd.DataFrame(table, columns=[*COLUMNS])
-    for line in known.losses(frame):
+    for line in losses(sheet_of(frame, known), known):
         log.warning("heart_disease: %s", line)
-    parts = [known.inputs(frame), *([_missing(table)] if indicators else [])]
+    parts = [known.encoded(frame), *([_missing(table)] if indicators else [])]
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))
 
 

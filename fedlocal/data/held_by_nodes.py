@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import torch
@@ -10,10 +11,12 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.node_data import read_local
 from fedlocal.data.node_tables import shared_columns
-from fedlocal.data.tables.machines.joining import COLUMNS
-from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.inputs import Category
+from fedlocal.data.tables.notation import Notation
+from fedlocal.data.tables.preparation import COLUMNS, Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.ties import Ties
 
 
 def on_nodes(
@@ -28,6 +31,12 @@ def on_nodes(
     columns: str | None = None,
     learnt: Sequence[str] = (),
     preparation: str | None = None,
+    group: str | None = None,
+    missing: Any = (),
+    units: Any = (),
+    positive: Any = None,
+    indicators: bool = False,
+    tested: Sequence[int] | None = None,
 ) -> Dataset:
     """Load the data of a deployment on the machine that holds them, placeholders elsewhere.
 
@@ -47,6 +56,12 @@ def on_nodes(
         learnt: On the server, what the machines have taken from their examples; see `Dataset`.
         preparation: File with public knowledge about the tables of all machines, or its content; it
             goes before `columns`. See `fedlocal.data.tables.public_file`.
+        group: See `fedlocal.data.csv`, as for the next four; they add to what `columns` says.
+        missing: Values that stand for a missing one.
+        units: Conversions of units.
+        positive: Of two classes the one with the index 1.
+        indicators: Whether each column of numbers has a further input that marks missing ones.
+        tested: On the server, examples that each machine is tested on, where its groups decide.
 
     Raises:
         FileNotFoundError: Nothing at `own`, `test` or `columns`.
@@ -58,8 +73,10 @@ def on_nodes(
             f" to {num_clients - 1}; each machine is a client, so give K as many as there are"
         )
     common = columns if preparation is None else read_public(preparation)
-    shared = shared_columns(own or test, common)
-    shared = shared.alone() if isinstance(shared, Public) else shared
+    common = shared_columns(own or test, common)
+    if (group, positive, indicators) != (None, None, False) or missing or units:
+        common = _with_settings(common, group, Notation.of(missing, units), positive, indicators)
+    shared = common.alone() if isinstance(common, Public) else common
     if input_shape is None:
         if shared is None:
             raise ValueError(
@@ -87,6 +104,8 @@ def on_nodes(
         shared = mine.preparation
     elif shared is None and held_out is not None:
         shared = _as_it_stands(held_out.preparation, num_classes)
+    elif shared is not None and held_out is not None and held_out.preparation is not None:
+        shared = replace(shared, notation=shared.notation | held_out.preparation.notation)
     told = tuple(dict.fromkeys([*(shared.learnt if shared else ()), *learnt]))
     return Dataset(
         "on_nodes",
@@ -98,7 +117,51 @@ def on_nodes(
         here=() if mine is None else (own_client,),
         preparation=None if shared is None else replace(shared, learnt=told),
         learnt=told,
+        ties=_ties(counts, own_client, mine, tested),
+        overview=None if mine is None else mine.overview,
     )
+
+
+def _with_settings(
+    common: Preparation | Public | None,
+    group: str | None,
+    notation: Notation,
+    positive: object,
+    indicators: bool,
+) -> Preparation | Public:
+    """Return what all machines know of their tables, with what the run says."""
+    if common is None:
+        raise ValueError(
+            "dataset.group, missing, units, positive and indicators are for tables with"
+            " dataset.columns or dataset.preparation; `fedlocal-deploy describe` makes the first"
+        )
+    target = common.target_for() if isinstance(common, Public) else common.target
+    names = [column.name for column in common.columns]
+    numbers = [column.name for column in common.columns if not isinstance(column, Category)]
+    if not any("*" in name for name in names):
+        notation = notation.for_columns([*names, target.name])
+    return replace(
+        common,
+        target=target.with_positive(positive),
+        notation=common.notation | notation,
+        marked=(*numbers,) if indicators else common.marked,
+        group=common.group if group is None else str(group),
+    )
+
+
+def _ties(
+    counts: Sequence[int], own: int, mine: Dataset | None, tested: Sequence[int] | None
+) -> Ties | None:
+    """Return a machine's groups among placeholders; for the server two that split as these do."""
+    if mine is not None and mine.ties is not None:
+        before, after = sum(counts[:own]), sum(counts[own + 1 :])
+        others = mine.ties.count + np.arange(before + after)
+        return Ties(np.insert(others, before, mine.ties.groups))
+    if mine is not None or tested is None:
+        return None
+    sizes = np.column_stack([np.subtract(counts, tested), tested]).ravel()
+    groups = np.repeat(np.arange(len(sizes)), sizes)
+    return Ties(groups, (groups % 2).astype(np.float64)).take(np.arange(len(groups)))
 
 
 def _as_it_stands(test: Preparation | None, num_classes: int | None) -> Preparation | None:

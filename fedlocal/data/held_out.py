@@ -14,6 +14,7 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.examples import check_alike, examples
 from fedlocal.data.pixels import Pixels
+from fedlocal.data.ties import Ties
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.rng import Purpose, generator
 
@@ -65,24 +66,30 @@ def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, Hel
 
     All clients go by one random order of the examples, so that those who share examples hold out
     the same ones. No client trains on an example that any client holds out. A client keeps at
-    least one example to train on, and one that has a single example holds out none.
+    least one example to train on, and one that has a single example holds out none. Where examples
+    have ties, groups stand in their place, and the latest ones come first in that order.
 
     Args:
         clients: The clients with all of their examples.
         fraction: Share of a client's examples that it holds out, in (0, 1), rounded up.
         seed: Seed of the order.
     """
-    order = generator(seed, Purpose.HELD_OUT).permutation(len(clients.x))
+    ties = clients.ties or Ties(np.arange(len(clients.x)))
+    order = generator(seed, Purpose.HELD_OUT).permutation(ties.count)
+    if ties.times is not None:
+        order = np.argsort(np.lexsort((order, -ties.begins())))
     held = [np.unique(clients.examples(k)) for k in range(len(clients))]
-    out, holders = np.zeros(len(order), dtype=bool), np.zeros(len(order))
-    for rows in held:
-        count = min(ceil(fraction * len(rows)), len(rows) - 1)
-        out[rows[np.argsort(order[rows])[:count]]] = True
+    groups = held if clients.ties is None else [np.unique(ties.groups[rows]) for rows in held]
+    chosen, holders = np.zeros(len(order), dtype=bool), np.zeros(len(clients.x))
+    for rows, own in zip(held, groups, strict=True):
+        count = min(ceil(fraction * len(own)), len(own) - 1)
+        chosen[own[np.argsort(order[own])[:count]]] = True
         holders[rows] += 1
-    for rows in held:
-        if out[rows].all():
+    for own in groups:
+        if chosen[own].all():
             # Others hold out all that this client has.
-            out[rows[np.argmax(order[rows])]] = False
+            chosen[own[np.argmax(order[own])]] = False
+    out = chosen[ties.groups]
     tests = tuple(rows[out[rows]] for rows in held)
     trained = replace(
         clients,

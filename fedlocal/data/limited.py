@@ -55,6 +55,8 @@ def limited(dataset: Dataset, limit: int, by_place: bool = False) -> Dataset:
         groups = classes if ids is None else ids
         rows = rows[_some(groups[rows], max(1, round(limit * len(y) / total)), rng)]
         changed |= {f"x_{part}": getattr(dataset, f"x_{part}")[rows], f"y_{part}": y[rows]}
+        if part == "train" and dataset.ties is not None:
+            changed["ties"] = dataset.ties.take(rows)
         if ids is not None:
             changed["client_ids" if part == "train" else "test_client_ids"] = ids[rows]
     fewer = f", {len(kept):,} of {len(clients):,} clients" if len(kept) < len(clients) else ""

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unicodedata import normalize
@@ -18,10 +19,10 @@ from fedlocal.data.labels import single
 from fedlocal.data.node_tables import prepared, read_numbers, shared_columns
 from fedlocal.data.pictures import read_rgb, say_cmyk
 from fedlocal.data.pixels import IMAGENET, standardise
-from fedlocal.data.tables.columns import Target
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public
-from fedlocal.data.tables.rows import SUFFIXES
+from fedlocal.data.tables.sheets import SUFFIXES
+from fedlocal.data.tables.target import Target
 from fedlocal.utils.reading import read_npz, read_text
 
 log = logging.getLogger(__name__)
@@ -46,14 +47,14 @@ def read_local(
     path: str | Path,
     classes: str | Path | Sequence[str] | None = None,
     num_classes: int | None = None,
-    columns: str | Path | Public | None = None,
+    columns: str | Path | Preparation | Public | None = None,
     regression: bool = False,
 ) -> Dataset:
     """Read what one machine holds, so that inputs and classes are the same on every machine.
 
     Args:
         path: One of
-            a table, see `fedlocal.data.tables.files.frames.read_frame`;
+            a table, as `fedlocal.data.csv` reads one;
             `FILE.npz` with the arrays x [n, ...] and y [n]; bytes are pixels, divided by 255;
             a folder with one subfolder of pictures per class, all pictures of one size.
         classes: The names of all classes in the order of their indices, or a text file with a
@@ -85,20 +86,20 @@ def read_local(
     if is_table and (shared := shared_columns(path, columns)) is not None:
         return prepared(path, shared)
     names = _class_names(path, classes)
-    target, inputs = "class", ()
+    made = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
         x, y = _read_pictures(path, names)
     elif path.suffix.lower() == ".npz":
         x, y = _read_npz(path)
     elif is_table:
-        x, y, target, inputs = read_numbers(path)
+        x, y, made = read_numbers(path)
         y = y.astype(np.float64) if regression and y.dtype.kind == "i" else y
     else:
         raise ValueError(
             f"{path}: local data is a table ({', '.join(SUFFIXES)}), a .npz or a folder of pictures"
         )
     targets, count, found = _targets(path, y, names, num_classes)
-    preparation = Preparation(Target(target, found), inputs, {}, path.name)
+    preparation = replace(made, target=Target(made.target.name, found))
     # Its checks are those of any dataset: finite numbers, lengths, indices below num_classes.
     return Dataset(str(path), x, targets, None, None, count, preparation=preparation)
 

@@ -1,8 +1,7 @@
 """A machine's own table, prepared as on all other machines, or its numbers as they stand."""
 
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,14 +10,23 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.tables.columns import Column, Frame, Number, Target, listed, texts_of
+from fedlocal.data.tables.columns import Column, Frame, listed, texts_of
 from fedlocal.data.tables.files.cells import is_number
-from fedlocal.data.tables.fitting import NAMELESS, record_names
+from fedlocal.data.tables.files.frames import say_odd
+from fedlocal.data.tables.files.naming import WORDS
+from fedlocal.data.tables.identifiers import NAMELESS, record_names, say_groups
+from fedlocal.data.tables.inputs import Number
 from fedlocal.data.tables.machines.first_line import read_named
-from fedlocal.data.tables.machines.joining import COLUMNS, read_preparation
-from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.missing import say_codes
+from fedlocal.data.tables.notation import Notation, with_names
+from fedlocal.data.tables.other_rows import adopted, say_losses
+from fedlocal.data.tables.overview import overview_here
+from fedlocal.data.tables.preparation import COLUMNS, Preparation, read_preparation
 from fedlocal.data.tables.public import Public
-from fedlocal.utils.suggest import did_you_mean
+from fedlocal.data.tables.sheets import check_columns, located
+from fedlocal.data.tables.splits import groups_of
+from fedlocal.data.tables.target import Target
+from fedlocal.data.ties import Ties
 
 log = logging.getLogger(__name__)
 
@@ -30,10 +38,10 @@ _DESCRIBE = "`fedlocal-deploy describe` or dataset.preparation prepares such col
 
 
 def shared_columns(
-    data: str | Path | None, columns: str | Path | Public | None = None
+    data: str | Path | None, columns: str | Path | Preparation | Public | None = None
 ) -> Preparation | Public | None:
     """Return the preparation of all machines from a file, by default the one beside the data."""
-    if isinstance(columns, Public):
+    if isinstance(columns, Preparation | Public):
         return columns
     if columns is None:
         beside = None if data is None else Path(data).expanduser().parent / COLUMNS
@@ -43,36 +51,45 @@ def shared_columns(
 
 def prepared(path: Path, given: Preparation | Public) -> Dataset:
     """Read a table as all machines do."""
-    preparation = given.alone() if isinstance(given, Public) else given
-    target = preparation.target
-    frame = read_named(path, [target.name.lower()], preparation.texts)
-    names = [str(name) for name in frame]
-    if target.name not in names:
-        near = did_you_mean(target.name, names)
-        raise ValueError(f"{path}: there is no column {target.name}{near}, which is the target")
-    known = frame[target.name].notna()
-    if not known.all():
-        log.warning("%s: %d rows without %s are left out", path, (~known).sum(), target.name)
-        frame = frame[known]
+    made = given.alone() if isinstance(given, Public) else given
+    goal, group = made.target.name, made.group
+    keep = [goal] if any(name in WORDS for name in made.target.classes or ()) else []
+    sheet = read_named(path, [goal.lower()], texts=made.texts, target=goal, keep=keep)
+    sheet = with_names(sheet, [goal, *filter(None, [group]), *(c.name for c in made.columns)])
+    check_columns([sheet], [goal], "is the target")
     if isinstance(given, Public):
-        inputs = [name for name in names if name != target.name]
-        preparation = given.prepares(path, names, inputs, {})
-        if preparation.left_out:
-            log.warning("%s: no inputs are %s", path, listed(preparation.left_out))
-    with _naming(path):
-        x = torch.from_numpy(preparation.inputs(frame))
-        y = torch.from_numpy(target.encode(frame[target.name]))
-    for line in preparation.losses(frame):
-        log.warning("%s: %s", path, line)
-    count = None if target.classes is None else len(target.classes)
-    y = y.to(x.dtype).unsqueeze(1) if count is None else y
-    learnt = preparation.learnt
-    return Dataset(str(path), x, y, None, None, count, preparation=preparation, learnt=learnt)
+        names = sheet.frame.columns.tolist()
+        made = given.prepares(path, names, [name for name in names if name not in (goal, group)])
+        if made.left_out:
+            log.warning("%s: no inputs are %s", path, listed(made.left_out))
+    sheet = adopted(sheet, made, goal)
+    if not (known := sheet.frame[goal].notna()).all():
+        log.warning("%s: %d rows without %s are left out", path, (~known).sum(), goal)
+    frame = sheet.frame[known]
+    with located([sheet]):
+        x, y = made.encoded(frame), torch.from_numpy(made.target.encode(frame[goal]))
+    say_losses(sheet._replace(frame=frame), made)
+    if group is None:
+        for line in say_groups(frame, [name for name in frame if name != goal], None):
+            log.warning("%s: %s", path, line)
+    elif group not in frame:
+        log.warning("%s has no column %s; each row is a group of its own", path, group)
+    count = None if made.target.classes is None else len(made.target.classes)
+    return Dataset(
+        *(str(path), torch.from_numpy(x), y.float()[:, None] if count is None else y),
+        *(None, None, count),
+        preparation=replace(made, notation=made.notation | Notation(units=sheet.units)),
+        learnt=made.learnt,
+        ties=Ties(groups_of(frame[group])) if group in frame else None,
+        overview=overview_here(frame, made.target, [c.name for c in made.columns], group),
+    )
 
 
-def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], str, tuple[Number, ...]]:
-    """Return inputs and targets of a table as they stand, the target's name and the inputs."""
-    frame = read_named(path, _TARGETS)
+def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
+    """Return inputs and targets of a table as they stand, and the names of its columns."""
+    sheet = read_named(path, _TARGETS)
+    frame = sheet.frame
+    say_odd(path, sheet.odd)
     names = [str(name) for name in frame]
     target = _target(path, names)
     inputs = [name for name in names if name != target]
@@ -87,23 +104,12 @@ def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], str, tuple[Number, .
             " missing values"
         )
     columns = tuple(Number(name, float(frame[name].median())) for name in inputs)
-    with _naming(path):
-        x = torch.from_numpy(Preparation(Target(target), columns, {}).inputs(frame))
-    return (
-        x,
-        y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object),
-        target,
-        columns,
-    )
-
-
-@contextmanager
-def _naming(path: Path) -> Iterator[None]:
-    """Put the file's name before what is said of its columns."""
-    try:
-        yield
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}") from error
+    made = Preparation(Target(target), columns, {}, path.name, (), Notation(units=sheet.units))
+    with located([sheet]):
+        x = torch.from_numpy(made.encoded(frame))
+    for line in say_codes(frame, names):
+        log.warning("%s: %s", path, line)
+    return x, y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object), made
 
 
 def _target(path: Path, names: list[str]) -> str:

@@ -21,8 +21,8 @@ def template_of(dataset: Dataset) -> str:
     """
     table = dataset.unprepared
     if isinstance(table, Unprepared):
-        rows = table.rows
-        others = (rows.target, rows.client)
+        rows = table.draft.rows
+        others = (rows.target, rows.roles.client, rows.roles.group, rows.roles.split_by)
         return _written({str(name): [] for name in rows.frame if name not in others}, rows.target)
     if dataset.preparation is not None:
         # The tables are on other machines.

@@ -82,7 +82,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     """Return the dataset with a share of its training examples as the validation set.
 
     The split is the same for all seeds of the run, and stratified by class unless it goes
-    `by_place`, see `split_by_place`.
+    `by_place`, see `split_by_place`. It takes whole groups, and the latest ones if there are times.
 
     Raises:
         ValueError: A share outside (0, 1), or data that have a validation set or are elsewhere.
@@ -99,12 +99,22 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
             " evaluate.clients=true tests each machine on examples of its own"
         )
     count, ids = len(dataset.y_train), dataset.client_ids
-    if by_place:
-        train, validation = split_by_place(ids, count, fraction, seed=0)
+    classes, ties = dataset.num_classes is not None, dataset.ties
+    labels = dataset.y_train.cpu().numpy() if classes else np.zeros(count, int)
+    owners = np.zeros(count, np.int64) if ids is None else ids
+    if ties is not None:
+        labels, owners = ties.rarest(labels), ties.rarest(owners)
+    if ties is not None and ties.times is not None:
+        late = ties.begins() >= ties.cut(fraction)
+        train, validation = np.flatnonzero(~late), np.flatnonzero(late)
+    elif by_place:
+        train, validation = split_by_place(owners, len(owners), fraction, seed=0)
     else:
-        classes = dataset.num_classes is not None
-        labels = dataset.y_train.cpu().numpy() if classes else np.zeros(count, int)
         train, validation = stratified_split(labels, fraction, seed=0)
+    if ties is not None:
+        train, validation = ties.examples(train, validation)
+        if len(validation) == 0:
+            raise ValueError(f"dataset.validation_fraction={fraction} finds no group to set aside")
     if len(train) == 0:
         raise ValueError(f"dataset.validation_fraction={fraction} leaves no example to train on")
     return replace(
@@ -112,6 +122,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         x_train=dataset.x_train[train],
         y_train=dataset.y_train[train],
         client_ids=None if ids is None else ids[train],
+        ties=None if ties is None else ties.take(train),
         x_val=dataset.x_train[validation],
         y_val=dataset.y_train[validation],
         set_aside=(*dataset.set_aside, "validation"),

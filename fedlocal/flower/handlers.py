@@ -32,6 +32,7 @@ from fedlocal.rounds.checkpoints.fingerprint import shared_digest
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.escaping import visible
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.trees import take
 
@@ -118,7 +119,10 @@ def _job(overrides: str, partition: int, data: str, classes: str, columns: str) 
         with open_dict(cfg.goal):
             # A server-side warning, for example about its test set.
             cfg.goal.update(target=None, patience=None)
-    return build(cfg)
+    job = build(cfg)
+    for line in () if job.overview is None or not held_here else job.overview.lines():
+        print(visible(line), flush=True)
+    return job
 
 
 @lru_cache(maxsize=64)
@@ -129,7 +133,9 @@ def _node(
     job = _job(overrides, partition if data else 0, data, classes, columns)
     sim = job.simulation
     clients = clients_of(len(sim.clients), partition, num_partitions)
-    return Node(sim, clients, outline(job.preparation) if data else ""), shared_digest(sim)
+    held_out = sim.client_test if data and sim.clients.ties is not None else None
+    tested = None if held_out is None else len(held_out.rows[partition])
+    return Node(sim, clients, outline(job.preparation, tested) if data else ""), shared_digest(sim)
 
 
 def _mismatch(own: str, other: str) -> RecordDict | None:

@@ -1,5 +1,7 @@
 """Runs whose examples are on the nodes, which tell their number and how they read them."""
 
+from math import ceil
+
 from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.build import Job, build
@@ -31,6 +33,14 @@ def build_with_counts(job: Job, cfg: DictConfig, machines: tuple[Machine, ...]) 
     check_alike(outlines | {"the server": outline(job.preparation)})
     with open_dict(cfg.dataset):
         cfg.dataset.sizes = examples
-        told = [read_outline(text).get("learnt", []) for text in outlines.values()]
-        cfg.dataset.learnt = list(dict.fromkeys(what for each in told for what in each))
+        told = [read_outline(text) for text in outlines.values()]
+        cfg.dataset.learnt = [*dict.fromkeys(what for e in told for what in e.get("learnt", []))]
+        tested = [each.get("tested") for each in told]
+        if any(count is not None for count in tested):
+            # Without groups a machine sets aside its share, and keeps one example.
+            share = cfg.evaluate.client_fraction
+            cfg.dataset.tested = [
+                min(ceil(share * n) if count is None else max(count, 0), n - 1)
+                for n, count in zip(examples, tested, strict=True)
+            ]
     return build(cfg)

@@ -57,6 +57,8 @@ def _run(
     job = replace(
         job,
         simulation=simulation,
+        # The SuperLink stores and sends what is printed here.
+        overview=job.overview if simulation.account is None else None,
         trackers=[*job.trackers, Echo(simulation.rounds, simulation.evaluate)],
         # Nodes keep two rounds only, so the server must keep every one.
         checkpoint=replace(job.checkpoint, every=1),

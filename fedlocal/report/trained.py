@@ -1,9 +1,9 @@
 """The trained model of a run folder, applied to new rows of its table."""
 
 import csv
-import logging
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,9 +16,10 @@ from torch import nn
 from fedlocal.config.components import loss_function
 from fedlocal.config.model import load_weights, model_maker
 from fedlocal.data.tables.columns import Frame, listed
-from fedlocal.data.tables.files.frames import read_frame
-from fedlocal.data.tables.machines.joining import read_preparation
-from fedlocal.data.tables.preparation import PREPARATION, Preparation
+from fedlocal.data.tables.files.frames import read_sheet
+from fedlocal.data.tables.other_rows import adopted, say_losses, sheet_of
+from fedlocal.data.tables.preparation import PREPARATION, Preparation, read_preparation
+from fedlocal.data.tables.sheets import located
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.runs import read_runs
 from fedlocal.utils.checksums import check_unchanged
@@ -27,8 +28,6 @@ from fedlocal.utils.formats import with_present_targets
 
 if TYPE_CHECKING:
     from pandas import DataFrame
-
-log = logging.getLogger(__name__)
 
 # Rows of one batch.
 ROWS = 10_000
@@ -39,7 +38,8 @@ def predict(
 ) -> "DataFrame":
     """Apply the model of a finished run of tables to new rows.
 
-    They are filled, encoded and scaled as the training examples were.
+    They are filled, encoded and scaled as the training examples were, with the same codes for
+    missing values and the same units.
 
     Args:
         folder: Of the run.
@@ -53,8 +53,8 @@ def predict(
 
     Raises:
         FileNotFoundError: There is no such file, or the run was of other data.
-        ValueError: No finished run, no such client, a missing column, or a model without finite
-            answers.
+        ValueError: No finished run, no such client, a missing column or another unit, or a model
+            without finite answers.
     """
     folder = Path(folder).expanduser()
     summary = read_runs([folder])[0].summary
@@ -64,12 +64,14 @@ def predict(
     number = None if client is None else _number_of(client, folder, cfg.K)
     if isinstance(rows, str | Path):
         reading = {key: cfg.dataset.get(key) for key in ("header", "encoding", "decimal")}
-        frame: Frame = read_frame(Path(rows).expanduser(), **reading, texts=preparation.texts)
+        sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
     else:
         frame = _as_read(rows if hasattr(rows, "columns") else _frame_of(rows), preparation)
-    x = torch.from_numpy(preparation.inputs(frame))
-    for line in preparation.losses(frame):
-        log.warning("%s", line)
+        sheet = sheet_of(frame, preparation)
+    sheet = adopted(sheet, preparation)
+    with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
+        x = torch.from_numpy(preparation.encoded(sheet.frame))
+    say_losses(sheet, preparation)
     model = _model(folder, cfg, preparation)
     # Folders of earlier versions do not say what clients have of their own.
     if number is not None or summary.get("own_models") != "beside":
@@ -78,7 +80,7 @@ def predict(
         outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
     if not np.isfinite(outputs).all():
         raise ValueError(f"{folder}: the model's answers are not finite; did the run diverge?")
-    return preparation.answers(outputs, frame.index)
+    return preparation.answers(outputs, sheet.frame.index)
 
 
 def _frame_of(rows: Any) -> Frame:
@@ -89,7 +91,7 @@ def _frame_of(rows: Any) -> Frame:
 
 
 def _as_read(frame: Frame, preparation: Preparation) -> Frame:
-    """Return a user's frame with names and texts as `read_frame` gives them.
+    """Return a user's frame with names and texts as those of a file are.
 
     Raises:
         ValueError: Its columns have no names, and the table has; or two have the same.

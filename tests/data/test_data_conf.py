@@ -44,7 +44,9 @@ def composed(tmp_path):
 def test_dataset_keys_are_the_arguments(composed, name):
     node = composed(f"dataset={name}").dataset
     assert node._target_ == f"fedlocal.data.{name}"
-    arguments = inspect.signature(get_method(node._target_)).parameters
+    arguments = {**inspect.signature(get_method(node._target_)).parameters}
+    # A run that goes on hands it in.
+    arguments.pop("stored", None)
     assert set(node) - {"_target_"} == set(arguments)
     for key, parameter in arguments.items():
         if OmegaConf.is_missing(node, key):

@@ -12,7 +12,8 @@ from fedlocal.data.held_by_nodes import on_nodes
 from fedlocal.data.node_data import read_local
 from fedlocal.data.tables.machines.agreement import check_alike, outline
 from fedlocal.data.tables.machines.description import describe, read_description
-from fedlocal.data.tables.machines.joining import join, read_preparation
+from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.tables.preparation import read_preparation
 
 
 def patients(rows, cities, seed):
@@ -109,9 +110,9 @@ def told(tmp_path, name, **columns):
     ("other", "reason"),
     [
         (
-            {"Age": [1.5, 2, 7], "y": [0, 1]},
-            "b: there is no column age (did you mean Age?), which a has; rename one, or describe"
-            " the table that has it with --drop 'age'",
+            {"ages": [1.5, 2, 7], "y": [0, 1]},
+            "b: there is no column age (did you mean ages?), which a has; rename one, or leave it"
+            " out with --drop 'age'",
         ),
         (
             {"age": ["old", "young"], "y": [0, 1]},

@@ -12,7 +12,8 @@ from fedlocal.data.held_by_nodes import on_nodes
 from fedlocal.data.stratified_split import split_validation
 from fedlocal.data.tables.machines.agreement import outline, read_outline
 from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join, read_preparation
+from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.tables.preparation import read_preparation
 
 NUMBERS, TEXTS = "means, deviations and medians of numbers", "categories of texts"
 ALWAYS = "the choice of columns"

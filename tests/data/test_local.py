@@ -142,7 +142,7 @@ def test_pictures_of_some_classes(tmp_path):
         ("a,b,y\n1,2,0\n1,2\n", "line 3: 2 cells, and 3 in other lines"),
         ("a,y\n1,0\n2,\n", "example 2 has no y, the target"),
         ("a,y\n1,0\n2,-1\n", "labels below 0, the first is -1 in row 1"),
-        ("a,y\n1,2\ninf,1\n", "is infinite in example 2"),
+        ("a,y\n1,2\ninf,1\n", "line 3: the column a has inf, which is infinite"),
     ],
 )
 def test_bad_csv_is_named(tmp_path, text, reason):

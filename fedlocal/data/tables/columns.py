@@ -1,7 +1,7 @@
-"""Columns of a table, the way of each to numbers, and what their cells are as numbers and text."""
+"""Columns of a table: how they are found by name, and their cells as numbers, texts and codes."""
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from fnmatch import filter as matching
 from typing import Any
 
 import numpy as np
@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from fedlocal.data.tables.files.cells import meaning
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.suggest import did_you_mean
 
 # A frame of pandas and one of its columns. By pandas' annotations a column may be a frame.
 Frame = Any
@@ -17,163 +18,102 @@ Column = Any
 SHOWN = 8
 # Truth values in text, which a column with missing values has.
 TRUTH = {"true": 1, "false": 0}
+# Cells that are worked on at once; they fit into a processor's cache.
+BLOCK = 1 << 17
 
 
-@dataclass(frozen=True)
-class Number:
-    """Column of numbers, or of truth values: (value - mean) / scale.
+class BadCell(ValueError):
+    """Cell that its column cannot have; `row` is its label in the frame."""
 
-    Attributes:
-        name: Of the column.
-        fill: Median of the training examples, in place of missing values.
-        mean: Subtracted.
-        scale: Standard deviation; 1 for truth values, which stay 0 and 1.
-        missing: Number of training examples without a value.
-        merged: Whether float32 cannot tell some of its values apart.
-        unique: Whether each training example has another whole number, as names of records do.
-    """
-
-    name: str
-    fill: float
-    mean: float = 0.0
-    scale: float = 1.0
-    missing: int = 0
-    merged: bool = False
-    unique: bool = False
-
-    @property
-    def features(self) -> list[str]:
-        """Names of its inputs."""
-        return [self.name]
-
-    def encode(self, column: Column) -> FloatArray:
-        """Return its inputs, [n, 1]."""
-        values = numbers_of(column)
-        filled = np.where(np.isnan(values), self.fill, values)
-        return ((filled - self.mean) / self.scale)[:, None]
+    def __init__(self, cells: Column, why: str) -> None:
+        super().__init__(f"the column {cells.name} has {cells.iloc[:1].tolist()[0]!r}, {why}")
+        self.row = cells.index[0]
 
 
-@dataclass(frozen=True)
-class Range:
-    """Column of numbers between known bounds, which become -1 and 1.
-
-    Attributes:
-        name: Of the column.
-        low: Smallest value; smaller ones count as this.
-        high: Largest value; larger ones count as this.
-        fill: In place of missing values.
-    """
-
-    name: str
-    low: float
-    high: float
-    fill: float
-
-    @property
-    def features(self) -> list[str]:
-        """Names of its inputs."""
-        return [self.name]
-
-    def encode(self, column: Column) -> FloatArray:
-        """Return its inputs, [n, 1]."""
-        values = numbers_of(column)
-        kept = np.clip(np.where(np.isnan(values), self.fill, values), self.low, self.high)
-        return ((2 * kept - self.low - self.high) / (self.high - self.low))[:, None]
-
-    def outside(self, column: Column) -> int:
-        """Count the values beyond the bounds."""
-        values = numbers_of(column)
-        return int(((values < self.low) | (values > self.high)).sum())
-
-
-@dataclass(frozen=True)
-class Category:
-    """Column of text: one input for each value, 1 where it holds.
-
-    Attributes:
-        name: Of the column.
-        values: Those of the training examples, in order; None, the last, for a missing one. Any
-            other value has zeros only.
-    """
-
-    name: str
-    values: tuple[str | None, ...]
-
-    @property
-    def features(self) -> list[str]:
-        """Names of its inputs."""
-        return [
-            f"{self.name} missing" if value is None else f"{self.name}={value}"
-            for value in self.values
-        ]
-
-    @property
-    def known(self) -> list[str]:
-        """Its values but the missing one."""
-        return [value for value in self.values if value is not None]
-
-    def unknown(self, column: Column) -> list[str]:
-        """Return the cells whose value has no input, in the order of these."""
-        present = column.dropna()
-        return sorted(texts_of(present[codes_of(present, self.known) < 0]))
-
-    def encode(self, column: Column) -> FloatArray:
-        """Return its inputs, [n, values]."""
-        codes = codes_of(column, self.known)
-        if None in self.values:
-            codes[column.isna().to_numpy()] = len(self.values) - 1
-        return (codes[:, None] == np.arange(len(self.values))).astype(np.float64)
-
-
-# Rule by which a column becomes inputs.
-Kind = Number | Range | Category
-
-
-def kind_of(stored: Mapping[str, Any]) -> Kind:
-    """Return a column as `dataclasses.asdict` has stored it."""
-    if "values" in stored:
-        return Category(stored["name"], tuple(stored["values"]))
-    return Range(**stored) if "low" in stored else Number(**stored)
-
-
-@dataclass(frozen=True)
-class Target:
-    """Column that a model predicts: classes by name, or numbers as (value - mean) / scale."""
-
-    name: str
-    classes: tuple[str, ...] | None = None
-    mean: float = 0.0
-    scale: float = 1.0
-
-    def encode(self, column: Column) -> NDArray[Any]:
-        """Return class indices, int64 [n], or scaled numbers, float64 [n].
-
-        Raises:
-            ValueError: A value that is no known class, or missing.
-        """
-        if self.classes is None:
-            return (numbers_of(column) - self.mean) / self.scale
-        codes = codes_of(column, self.classes)
-        if (codes < 0).any():
-            unknown = texts_of(column[codes < 0]).iloc[0]
-            raise ValueError(
-                f"the column {self.name} has {unknown!r}, and the classes are"
-                f" {listed(self.classes)}"
-            )
-        return codes
-
-
-def listed(names: Collection[str]) -> str:
+def listed(names: Collection[str], most: int = SHOWN) -> str:
     """Return the names in a line, the first of them if there are many."""
-    shown = ", ".join([*names][:SHOWN])
-    return shown + (f" and {len(names) - SHOWN} more" if len(names) > SHOWN else "")
+    shown = ", ".join([*names][:most])
+    return shown + (f" and {len(names) - most} more" if len(names) > most else "")
+
+
+def find_column(columns: Sequence[str], given: str | int, setting: str) -> str:
+    """Return the name of a column that is given by name, in any letter case, or by number from 1.
+
+    Raises:
+        ValueError: There is none.
+
+    >>> find_column(["age", "sex"], 2, "target"), find_column(["age", "sex"], "AGE", "target")
+    ('sex', 'age')
+    """
+    if str(given) in columns:
+        return str(given)
+    if isinstance(given, int) and 1 <= given <= len(columns):
+        return columns[given - 1]
+    if alike := other_case(columns, [str(given)]):
+        return next(iter(alike))
+    near = did_you_mean(str(given), columns)
+    raise ValueError(f"{setting}={given}: no such column{near}; there are {listed(columns)}")
+
+
+def find_columns(
+    columns: Sequence[str], given: Sequence[str | int] | str | int, setting: str
+) -> list[str]:
+    """Return the names of the columns that are given, one or several; see `find_column`.
+
+    >>> find_columns(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
+    ['pixel0', 'pixel1']
+    """
+    found: list[str] = []
+    for each in [given] if isinstance(given, str | int) else given:
+        found += matching(columns, str(each)) or [find_column(columns, each, setting)]
+    return [*dict.fromkeys(found)]
+
+
+def other_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+    """Return the wanted name of each column that differs from it in letter case alone.
+
+    >>> other_case(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
+    {'Age': 'age'}
+    """
+    present, named, alike = {*columns}, {*wanted}, dict[str, list[str]]()
+    lacking = {name.casefold(): name for name in wanted if name not in present}
+    for name in columns if lacking else ():
+        if name not in named and name.casefold() in lacking:
+            alike.setdefault(lacking[name.casefold()], []).append(name)
+    return {names[0]: name for name, names in alike.items() if len(names) == 1}
+
+
+def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
+    """Return a frame with other cells in these columns; `assign` takes quadratic time for it."""
+    import pandas as pd
+
+    if not changed:
+        return frame
+    return pd.DataFrame({name: changed.get(name, cells) for name, cells in frame.items()})
+
+
+def of_kind(frame: Frame, names: Collection[str], kinds: str) -> list[str]:
+    """Return those of these columns whose type is one of numpy's `kinds`, such as "if"."""
+    found = {name for name, kind in frame.dtypes.items() if kind.kind in kinds}
+    return [name for name in names if name in found]
+
+
+def blocks(frame: Frame, names: Sequence[str]) -> Iterator[tuple[Sequence[str], FloatArray]]:
+    """Yield some columns of numbers at a time: names, and values [columns, n], not to be changed.
+
+    An operation of pandas for each column would take minutes for a wide table.
+    """
+    chosen, step = frame[names], max(1, 8 * BLOCK // max(len(frame), 1))
+    for start in range(0, len(names), step):
+        values = chosen.iloc[:, start : start + step].to_numpy(np.float64, na_value=np.nan)
+        yield names[start : start + step], np.ascontiguousarray(values.T)
 
 
 def numbers_of(column: Column) -> FloatArray:
     """Return a column as float64, NaN where a value is missing; truth values are 0 and 1.
 
     Raises:
-        ValueError: Text that is no number, or an infinite value.
+        BadCell: Text that is no number, or an infinite value.
     """
     import pandas as pd
 
@@ -182,13 +122,11 @@ def numbers_of(column: Column) -> FloatArray:
         values: Column = pd.to_numeric(truth, errors="coerce")
         lost = values.isna() & column.notna()
         if lost.any():
-            raise ValueError(f"the column {column.name} has {column[lost].iloc[0]!r}, no number")
+            raise BadCell(column[lost], "no number")
         column = values
     values = column.to_numpy(dtype=np.float64, na_value=np.nan)
-    infinite = np.isinf(values)
-    if infinite.any():
-        row = int(infinite.argmax()) + 1
-        raise ValueError(f"the column {column.name} is infinite in example {row}")
+    if np.isinf(values).any():
+        raise BadCell(column[np.isinf(values)], "which is infinite")
     return values
 
 

@@ -1,35 +1,33 @@
 """The way from rows of a table to numbers, and back from outputs of a model to names.
 
 A `Preparation` is fitted on training examples, or made of public knowledge. It is stored as JSON
-beside the model, and applied to any rows with the same columns.
+when a run begins, and applied to any rows with the same columns.
 """
 
 import json
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import (
-    Category,
-    Frame,
-    Kind,
-    Number,
-    Range,
-    Target,
-    kind_of,
-    listed,
-)
+from fedlocal.data.tables.columns import Frame, listed
+from fedlocal.data.tables.inputs import Category, Kind, Number, Range, encoded, kind_of
+from fedlocal.data.tables.notation import Notation
+from fedlocal.data.tables.other_rows import adopted, sheet_of
+from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.formats import FORMAT
-from fedlocal.utils.suggest import did_you_mean
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import FileRefused, parsing, read_json
 
-# File of a run folder.
-PREPARATION = "preparation.json"
+# File of a run folder, and that beside the data of each machine.
+PREPARATION, COLUMNS = "preparation.json", "columns.json"
+# What is left out is named in full up to this number.
+REASONS = 40
 
 
 @dataclass(frozen=True)
@@ -42,6 +40,10 @@ class Preparation:
         left_out: Reason for each column that is no input, and for rows that are no examples.
         source: The file, and how it was read.
         learnt: What of this was taken exactly from its rows; see `Dataset.learnt`.
+        notation: Codes for missing values, and units.
+        marked: Columns with a further input, after all others, that is 1 for a missing number.
+        group: Column whose rows of one value stay together in every split, or None.
+        layouts: How each file was read, by its name; see `Sheet.layout`.
     """
 
     target: Target
@@ -49,50 +51,36 @@ class Preparation:
     left_out: Mapping[str, str]
     source: str = ""
     learnt: tuple[str, ...] = ()
+    notation: Notation = field(default_factory=Notation)
+    marked: tuple[str, ...] = ()
+    group: str | None = None
+    layouts: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     @cached_property
     def feature_names(self) -> list[str]:
         """Names of the inputs, [d]."""
-        return [feature for column in self.columns for feature in column.features]
-
-    def inputs(self, frame: Frame) -> NDArray[np.float32]:
-        """Return the inputs of a model for these rows, [n, d].
-
-        Args:
-            frame: Its columns may stand in any order; others than the inputs are not read.
-
-        Raises:
-            ValueError: A column is missing, or has text in place of numbers.
-        """
-        x = np.empty((len(frame), len(self.feature_names)), dtype=np.float32)
-        start = 0
-        for column in self.columns:
-            if column.name not in frame:
-                known = [str(name) for name in frame.columns]
-                near = did_you_mean(column.name, known)
-                raise ValueError(f"there is no column {column.name}{near}; it has {listed(known)}")
-            end = start + len(column.features)
-            # Scaled in float64: large numbers with small differences stay apart.
-            x[:, start:end] = column.encode(frame[column.name])
-            start = end
-        return x
+        names = [feature for column in self.columns for feature in column.features]
+        return names + [f"{name} missing" for name in self.marked]
 
     @property
     def texts(self) -> list[str]:
         """Names of the columns whose cells count as they are written."""
         return [column.name for column in self.columns if isinstance(column, Category)]
 
-    def losses(self, frame: Frame) -> list[str]:
-        """Return what the inputs do not tell of these rows, a short line for each column."""
-        lines = []
-        for column in self.columns:
-            if isinstance(column, Category) and (cells := column.unknown(frame[column.name])):
-                values = listed(dict.fromkeys(cells))
-                lines.append(f"no input stands for the {column.name} {values} in {len(cells)} rows")
-            if isinstance(column, Range) and (count := column.outside(frame[column.name])):
-                bounds = f"{column.low:g} to {column.high:g}"
-                lines.append(f"{column.name} is outside {bounds} in {count} rows, and is clipped")
-        return lines
+    def inputs(self, frame: Frame) -> NDArray[np.float32]:
+        """Return the inputs of a model for other rows, [n, d].
+
+        Args:
+            frame: Its columns may stand in any order; others than the inputs are not read.
+
+        Raises:
+            ValueError: A column is missing, has another unit, or text in place of numbers.
+        """
+        return self.encoded(adopted(sheet_of(frame, self), self).frame)
+
+    def encoded(self, frame: Frame) -> NDArray[np.float32]:
+        """Return the inputs for rows to which the notation has been applied, [n, d]."""
+        return encoded(frame, self.columns, self.marked)
 
     def answers(self, outputs: FloatArray, index: Any = None) -> Frame:
         """Return what outputs of a model mean.
@@ -124,7 +112,8 @@ class Preparation:
 
     def to_json(self) -> str:
         """Return the preparation as text, which `from_json` reads."""
-        return json.dumps({"format": FORMAT} | asdict(self), indent=1, ensure_ascii=False) + "\n"
+        stored = {"format": FORMAT} | {key: vars(self)[key] for key in self.__dataclass_fields__}
+        return json.dumps(stored, indent=1, ensure_ascii=False, default=vars) + "\n"
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> "Preparation":
@@ -133,9 +122,15 @@ class Preparation:
         columns = tuple(map(kind_of, stored["columns"]))
         kept = None if classes is None else tuple(classes)
         target = Target(**stored["target"] | {"classes": kept})
-        # Earlier versions did not store what they took, and always took it.
-        learnt = tuple(stored.get("learnt", learnt_for(target, columns)))
-        return cls(target, columns, stored["left_out"], stored["source"], learnt)
+        # Format 3 has none of the further keys, and always took from the rows what it could.
+        return cls(
+            *(target, columns, stored["left_out"], stored["source"]),
+            tuple(stored.get("learnt", learnt_for(target, columns))),
+            Notation.of(**stored.get("notation") or {"units": _units_in(stored)}),
+            tuple(stored.get("marked", ())),
+            stored.get("group"),
+            stored.get("layouts", {}),
+        )
 
     def lines(self) -> list[str]:
         """Return in few words what was done: target, inputs, what was left out, filled, encoded."""
@@ -150,32 +145,43 @@ class Preparation:
         inputs = f"{size} input{'s' if size > 1 else ''}"
         if size != count:
             inputs += f" from {count} column{'s' if count > 1 else ''}"
-        filled = [f"{each.name} ({each.missing})" for each in numbers if each.missing]
-        encoded = [
-            f"{each.name} ({len(each.values)})"
-            for each in self.columns
-            if isinstance(each, Category)
-        ]
-        dropped = [f"{name} ({reason})" for name, reason in self.left_out.items()]
-        ranges = [
-            f"{each.name} ({each.low:g} to {each.high:g})"
-            for each in self.columns
-            if isinstance(each, Range)
-        ]
-        merged = [each.name for each in numbers if each.merged]
-        unique = [each.name for each in numbers if each.unique]
-        parts = {
-            "left out": dropped,
-            "missing values filled by the median": filled,
-            "categories encoded": encoded,
-            "ranges": ranges,
-            "float32 cannot tell all values apart": merged,
-            "inputs without a repeated value, to drop if they name the rows": unique,
+        parts = self.notation.lines() | {
+            "missing values filled by the median": [
+                f"{each.name} ({each.missing})" for each in numbers if each.missing
+            ],
+            "missing values marked": self.marked,
+            "categories encoded": [
+                f"{each.name} ({len(each.values)})"
+                for each in self.columns
+                if isinstance(each, Category)
+            ],
+            "ranges": [
+                f"{each.name} ({each.low:g} to {each.high:g})"
+                for each in self.columns
+                if isinstance(each, Range)
+            ],
+            "float32 cannot tell all values apart": [each.name for each in numbers if each.merged],
+            "inputs without a repeated value, to drop if they name the rows": [
+                each.name for each in numbers if each.unique
+            ],
         }
         return [
             f"{self.source}: the target {target.name} is {kind}; {inputs}",
+            *say_left_out(self.left_out),
             *(f"{what}: {listed(names)}" for what, names in parts.items() if names),
         ]
+
+
+def _units_in(stored: Mapping[str, Any]) -> dict[str, str]:
+    """Return the units that format 3 has in its words on the source: `t.csv (dose in mg)`."""
+    notes = re.findall(r"(?:\(|[,;] )(.+?) in (\S+?)(?=[,;] |\)$)", stored["source"])
+    return {name.rpartition(", ")[2]: unit for name, unit in reversed(notes)}
+
+
+def say_left_out(reasons: Mapping[str, str]) -> list[str]:
+    """Return the line on what is left out and why, if anything is."""
+    named = [f"{name} ({reason})" for name, reason in reasons.items()]
+    return [f"left out: {listed(named, REASONS)}"] if named else []
 
 
 def learnt_for(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
@@ -189,3 +195,25 @@ def learnt_for(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
         "the choice of columns": True,
     }
     return tuple(what for what, holds in said.items() if holds)
+
+
+def read_preparation(path: Path) -> Preparation:
+    """Read a preparation from a JSON file.
+
+    Raises:
+        FileNotFoundError: Nothing at `path`.
+        ValueError: No preparation.
+    """
+    return preparation_in(path, read_json(path))
+
+
+def preparation_in(path: Path, stored: Mapping[str, Any]) -> Preparation:
+    """Return the preparation that is the content of this file; see `read_preparation`."""
+    with parsing(path, "the preparation of a table"):
+        check_format(path, stored["format"])
+        if "rows" in stored:
+            raise FileRefused(
+                f"{path} describes one table; join those of all machines with `fedlocal-deploy"
+                f" describe {path.name} OTHER.json > {COLUMNS}`"
+            )
+        return Preparation.from_json(stored)

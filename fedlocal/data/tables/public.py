@@ -2,13 +2,19 @@
 
 import logging
 import re
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from fedlocal.data.tables.columns import Category, Frame, Kind, Range, Target, listed
+from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.inputs import Category, Kind, Range
+from fedlocal.data.tables.notation import Notation
+from fedlocal.data.tables.other_rows import losses
 from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.rows import Rows
+from fedlocal.data.tables.sheets import located
+from fedlocal.data.tables.target import Target
 from fedlocal.utils.suggest import did_you_mean
 
 log = logging.getLogger(__name__)
@@ -27,6 +33,9 @@ class Public:
         empty: Columns that the file names without saying more.
         learnt: What was taken from the rows of `source`; nothing if it was written by hand.
         source: Table of these rows.
+        notation: Codes for missing values, and units.
+        marked: Columns whose missing numbers have inputs of their own.
+        group: Column whose rows stay together on machines.
     """
 
     name: str
@@ -35,43 +44,35 @@ class Public:
     empty: tuple[str, ...] = ()
     learnt: tuple[str, ...] = ()
     source: str = ""
+    notation: Notation = field(default_factory=Notation)
+    marked: tuple[str, ...] = ()
+    group: str | None = None
 
     @property
     def texts(self) -> list[str]:
         """Names of the columns with categories."""
         return [column.name for column in self.columns if isinstance(column, Category)]
 
-    def alone(self) -> Preparation:
-        """Return the preparation for a table that is on another machine."""
-        if self.target is None:
-            raise ValueError(f"{self.name}: {_NO_TARGET}")
-        return Preparation(self.target, self.columns, {}, self.name)
-
-    def find_target(self, path: Path, names: Collection[str], given: str | None) -> str:
-        """Return the name of the target.
-
-        Args:
-            path: The table, for messages.
-            names: Its columns.
-            given: The one that the user has chosen.
+    def target_for(self, given: str | int | None = None) -> Target:
+        """Return the target.
 
         Raises:
-            ValueError: It is another one, or none of the columns.
+            ValueError: The file has none, or the user has given the name of another one.
         """
         if self.target is None:
             raise ValueError(f"{self.name}: {_NO_TARGET}")
         name = self.target.name
-        if given not in (None, name):
+        if isinstance(given, str) and given.casefold() != name.casefold():
             raise ValueError(f"{self.name}: the target is {name}, and you say target={given}")
-        if name not in names:
-            near = did_you_mean(name, names)
-            raise ValueError(
-                f"{path}: there is no column {name}{near}, which is the target in {self.name}"
-            )
-        return name
+        return self.target
+
+    def alone(self) -> Preparation:
+        """Return the preparation for a table that is on another machine."""
+        made = Preparation(self.target_for(), self.columns, {}, self.name)
+        return replace(made, notation=self.notation, marked=self.marked, group=self.group)
 
     def prepares(
-        self, path: Path, names: Sequence[str], free: Sequence[str], dropped: dict[str, str]
+        self, path: Path, names: Sequence[str], free: Sequence[str], indicators: bool = False
     ) -> Preparation:
         """Return the preparation of a table, for which no row is read.
 
@@ -79,12 +80,11 @@ class Public:
             path: The table.
             names: Its columns.
             free: Those that may be inputs.
-            dropped: Reason for each that the user has left out.
+            indicators: Whether missing numbers are marked, in all columns of numbers.
 
         Raises:
             ValueError: The file names a column that the table lacks, or none that is an input.
         """
-        assert self.target is not None
         found: dict[str, Kind] = {}
         for column in self.columns:
             for name in self._meant(path, column.name, names):
@@ -97,27 +97,34 @@ class Public:
             )
         left_out = {name: f"not in {self.name}" for name in free if name not in inputs}
         left_out |= {name: f"empty in {self.name}" for name in self.empty if name in left_out}
-        left_out |= dropped
+        stated = ["*"] if indicators else self.marked
+        marked = [name for name, column in inputs.items() if not isinstance(column, Category)]
         return Preparation(
-            self.target, tuple(inputs.values()), left_out, path.name, self._learnt_from(path)
+            *(self.target_for(), tuple(inputs.values()), left_out, path.name),
+            self._learnt_from(path),
+            self.notation,
+            tuple(
+                name
+                for name in marked
+                if name in stated or any(fnmatchcase(name, each) for each in stated)
+            ),
+            self.group,
         )
 
-    def check(self, path: Path, made: Preparation, frame: Frame) -> None:
-        """Say what its inputs do not tell of some rows.
-
-        Args:
-            path: Their table.
-            made: See `prepares`.
-            frame: The rows, all with a target.
+    def check(self, path: Path, rows: Rows, made: Preparation) -> None:
+        """Say what the inputs do not tell of the rows of a table; see `prepares`.
 
         Raises:
-            ValueError: An unknown class, or text where the file states numbers.
+            ValueError: An unknown class, text where the file states numbers, or another unit.
         """
+        frame, units = rows.frame, {k: v for each in rows.sheets for k, v in each.units.items()}
+        whole = rows.sheets[0]._replace(path=path, frame=frame, units=units)
         try:
-            lost = made.losses(frame)
-            made.target.encode(frame[made.target.name])
+            with located(rows.sheets):
+                lost = losses(whole, made)
+                made.target.encode(frame[made.target.name])
         except ValueError as error:
-            raise ValueError(f"{path}: {error}; correct {self.name}, or these rows") from error
+            raise ValueError(f"{error}; correct {self.name}, or these rows") from error
         for line in lost:
             log.warning("%s: %s, by %s", path, line, self.name)
         filled = {

@@ -7,16 +7,19 @@ They are written by hand, or are the `preparation.json` of a run on other data:
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from math import isfinite
 from pathlib import Path
 from typing import Any
 from unicodedata import normalize
 
-from fedlocal.data.tables.columns import Category, Kind, Number, Range, Target, listed
-from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.inputs import Category, Kind, Number, Range
+from fedlocal.data.tables.notation import Notation
+from fedlocal.data.tables.preparation import preparation_in
 from fedlocal.data.tables.public import Public
-from fedlocal.utils.formats import check_format
-from fedlocal.utils.reading import FileRefused, parsing, read_text
+from fedlocal.data.tables.target import Target
+from fedlocal.utils.reading import parsing, read_text
 from fedlocal.utils.suggest import did_you_mean
 
 KEYS = ("columns", "target", "about")
@@ -57,11 +60,14 @@ def read_public(given: str | Path | Mapping[str, Any], task: str = "auto") -> Pu
             )
     stated = _named(name, "columns", content["columns"])
     columns = {key: _column(f"{name}, columns.{key}", key, spec) for key, spec in stated.items()}
+    specs = {key: spec for key, spec in stated.items() if isinstance(spec, Mapping)}
+    units = {key: str(spec["unit"]) for key, spec in specs.items() if "unit" in spec}
     return Public(
         name,
         tuple(column for column in columns.values() if column is not None),
         _target(name, content["target"], task) if "target" in content else None,
         tuple(key for key, column in columns.items() if column is None),
+        notation=Notation(units=units),
     )
 
 
@@ -75,19 +81,15 @@ def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _of_other_data(name: str, content: Mapping[str, Any]) -> Public:
     """Return what a run, or the machines of a deployment, have stored."""
-    with parsing(Path(name), "the preparation of a table"):
-        check_format(Path(name), content["format"])
-        if "rows" in content:
-            raise FileRefused(
-                f"{name} describes one table; `fedlocal-deploy describe {name}` makes a preparation"
-            )
-        made = Preparation.from_json(content)
+    made = preparation_in(Path(name), content)
     # What the other rows lacked says nothing of these.
     columns = tuple(
-        Number(each.name, each.fill, each.mean, each.scale) if isinstance(each, Number) else each
+        replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
         for each in made.columns
     )
-    return Public(name, columns, made.target, (), made.learnt, made.source)
+    return Public(
+        name, columns, made.target, (), made.learnt, made.source, made.notation, made.marked
+    )
 
 
 def _named(name: str, key: str, given: Any) -> dict[str, Any]:
@@ -143,7 +145,7 @@ def _target(name: str, given: Any, task: str) -> Target:
 
 
 def _of_numbers(place: str, name: str, spec: Mapping[str, Any], advice: str) -> Range | Number:
-    keys, stated = {*spec} - {"fill"}, [*spec.values()]
+    keys, stated = {*spec} - {"fill", "unit"}, [spec[key] for key in spec if key != "unit"]
     if keys not in ({"low", "high"}, {"mean", "scale"}) or not _are_numbers(stated):
         raise ValueError(f"{place}: cannot read {json.dumps(dict(spec))}; {advice}")
     if keys == {"mean", "scale"}:

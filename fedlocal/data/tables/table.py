@@ -1,7 +1,8 @@
 """Examples in a table: a file, or a folder with a file for each client."""
 
+import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,21 @@ from numpy.typing import NDArray
 
 from fedlocal.data.clients import PreparedClients
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.stratified_split import split_by_place, stratified_split
-from fedlocal.data.tables.columns import Column, Target
-from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.notation import Notation
+from fedlocal.data.tables.other_rows import say_losses
+from fedlocal.data.tables.preparation import Preparation, read_preparation
 from fedlocal.data.tables.public_file import read_public
-from fedlocal.data.tables.rows import read_rows, read_test
+from fedlocal.data.tables.rows import Roles, Rows
+from fedlocal.data.tables.sheets import located
+from fedlocal.data.tables.source import Source
+from fedlocal.data.tables.splits import at_random, by_date, ties_of
+from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.unprepared import Unprepared, row_numbers
+from fedlocal.data.ties import Ties
 from fedlocal.utils.arrays import IntArray
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, eq=False)
@@ -30,6 +39,7 @@ class Table:
         preparation: What was fitted; its `inputs(frame)` are those of other rows.
         client_ids: Client of each example, an index of `client_names`, [n]; or None.
         client_names: Names of the clients; ("",) for a table without clients.
+        groups: Group of each example, a number from 0, [n]; or None.
     """
 
     x: NDArray[np.float32]
@@ -37,6 +47,7 @@ class Table:
     preparation: Preparation
     client_ids: IntArray | None = None
     client_names: tuple[str, ...] = ("",)
+    groups: IntArray | None = None
 
     @property
     def feature_names(self) -> list[str]:
@@ -52,10 +63,13 @@ class Table:
     def clients(self) -> list[tuple[NDArray[np.float32], NDArray[Any]]]:
         """Inputs and targets of each client, as `fedlocal.simulate` takes them."""
         y = self.y if self.class_names else self.y[:, None]
-        if self.client_ids is None:
-            return PreparedClients([(self.x, y)], self.preparation.learnt)
-        rows = [np.flatnonzero(self.client_ids == k) for k in range(len(self.client_names))]
-        return PreparedClients([(self.x[own], y[own]) for own in rows], self.preparation.learnt)
+        rows: list[Any] = [slice(None)]
+        if self.client_ids is not None:
+            rows = [np.flatnonzero(self.client_ids == k) for k in range(len(self.client_names))]
+        groups = self.groups
+        ties = None if groups is None else Ties(np.concatenate([groups[own] for own in rows]))
+        pairs = [(self.x[own], y[own]) for own in rows]
+        return PreparedClients(pairs, self.preparation.learnt, ties)
 
 
 def read_table(
@@ -66,6 +80,11 @@ def read_table(
     keep: Sequence[str | int] = (),
     task: str = "auto",
     preparation: str | Path | Mapping[str, Any] | None = None,
+    group: str | int | None = None,
+    missing: Any = (),
+    units: Any = (),
+    positive: Any = None,
+    indicators: bool = False,
     **reading: Any,
 ) -> Table:
     """Read examples from a table; all of them are training examples.
@@ -79,18 +98,27 @@ def read_table(
         task: "classes", "numbers" or "auto".
         preparation: Public knowledge about the columns, in place of what these rows tell: a file,
             or its content. See `fedlocal.data.tables.public_file`.
-        reading: `header`, `encoding` and `decimal` of `read_frame`.
+        group: Column whose rows of one value stay together where clients set some aside.
+        missing: Values that stand for a missing one.
+        units: Conversions of units.
+        positive: The class that becomes the second of two.
+        indicators: Whether missing numbers are marked.
+        reading: `header`, `encoding` and `decimal`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
         ValueError: See `csv`.
     """
     public = None if preparation is None else read_public(preparation, task)
-    rows = read_rows(path, target, client, drop, keep, reading, public)
-    goal = rows.target_of(rows.frame[rows.target], task)
-    made = rows.fitted(rows.frame, goal)
-    x, y = made.inputs(rows.frame), goal.encode(rows.frame[goal.name])
-    return Table(x, y, made, rows.owners, rows.names)
+    roles = Roles(target, client, drop, keep, group, None, Notation.of(missing, units))
+    source = Source(Path(path).expanduser(), roles, reading, task, positive, indicators, public)
+    rows = source.rows()
+    draft = source.with_target(source.draft(rows), rows.frame[rows.target])
+    source.say_lost(rows)
+    made, ties = draft.fitted(rows.frame, scaled=False), ties_of(rows)
+    with located(rows.sheets):
+        x, y = made.encoded(rows.frame), made.target.encode(rows.frame[rows.target])
+    return Table(x, y, made, rows.owners, rows.names, None if ties is None else ties.groups)
 
 
 def csv(
@@ -107,6 +135,14 @@ def csv(
     encoding: str | None = None,
     decimal: str | None = None,
     preparation: str | None = None,
+    group: str | int | None = None,
+    split_by: str | int | None = None,
+    test_from: str | float | None = None,
+    missing: Any = (),
+    units: Any = (),
+    positive: Any = None,
+    indicators: bool = False,
+    stored: str | None = None,
 ) -> Dataset:
     """Read a table for a simulation.
 
@@ -135,6 +171,18 @@ def csv(
         decimal: Decimal sign; None: the numbers decide.
         preparation: File with ranges, categories and classes that are public knowledge; see
             `fedlocal.data.tables.public_file`. None fits them.
+        group: Column, such as the patient, whose rows of one value stay together in every split.
+            Shares are then those of the groups.
+        split_by: Column of dates or numbers; the latest rows are tested on. With `group` the groups
+            that begin last are, and later rows of others are left out.
+        test_from: Time from which `split_by` tests, in place of `test_fraction`.
+        missing: Values that stand for a missing one, in all inputs and the target, `[-999]`, or in
+            some, `["chol:0"]`.
+        units: Conversions, such as `["weight: 1 lb = 0.4536 kg"]`; two units in a column of several
+            files are refused without one.
+        positive: Of two classes the one with the index 1; by default the later in the alphabet.
+        indicators: Whether each column with missing numbers has a further input that marks them.
+        stored: `preparation.json` of a run that goes on; files are read as it says.
 
     Raises:
         FileNotFoundError: Nothing at `path` or `test`.
@@ -143,56 +191,81 @@ def csv(
     """
     import pandas as pd
 
-    public = None if preparation is None else read_public(preparation, task)
-    reading = {"header": header, "encoding": encoding, "decimal": decimal}
-    rows = read_rows(path, target, client, drop, keep, reading, public)
-    column, owners = rows.frame[rows.target], rows.owners
-    if test is None:
-        tests, goal = rows.frame, rows.target_of(column, task)
-        y = _targets(goal, column)
-        if public is not None:
-            train, held_out = split_by_place(owners, len(y), test_fraction, seed)
-        else:
-            labels = np.zeros(len(y), int) if goal.classes is None else y
-            train, held_out = _split(labels, owners, test_fraction, seed)
-        y_test, test_owners = y[held_out], None if owners is None else owners[held_out]
-    else:
-        tests, test_owners = read_test(Path(test).expanduser(), rows, reading)
-        if public is not None and rows.known is not None:
-            public.check(Path(test), rows.known, tests)
-        goal = rows.target_of(pd.concat([column, tests[rows.target]]), task)
-        train, held_out = np.arange(len(column)), np.arange(len(tests))
-        y, y_test = _targets(goal, column), _targets(goal, tests[rows.target])
-    numbered = Unprepared(
-        "csv",
-        row_numbers(train),
-        torch.from_numpy(y[train]),
-        row_numbers(held_out),
-        torch.from_numpy(y_test),
-        num_classes=None if goal.classes is None else len(goal.classes),
-        client_ids=None if owners is None else owners[train],
-        test_client_ids=test_owners,
-        client_names=None if owners is None else rows.names,
-        set_aside=("test",) if test is None else (),
-        rows=rows,
-        tests=tests,
-        target=goal,
+    _check_split(test, split_by, test_from, preparation)
+    source = Source(
+        Path(path).expanduser(),
+        Roles(target, client, drop, keep, group, split_by, Notation.of(missing, units)),
+        {"header": header, "encoding": encoding, "decimal": decimal},
+        *(task, positive, indicators),
+        None if preparation is None else read_public(preparation, task),
+        None if stored is None else read_preparation(Path(stored)),
     )
-    return numbered.prepared(np.arange(len(train)))
+    draft, tests = source.draft(source.rows()), None
+    if test is not None:
+        draft, tests = source.tests(Path(test).expanduser(), draft)
+    rows = draft.rows
+    columns = [each.frame[rows.target] for each in (rows, tests) if each is not None]
+    draft = source.with_target(draft, pd.concat(columns))
+    goal = draft.known.target
+    y = _targets(goal, rows)
+    with located(rows.sheets):
+        ties = ties_of(rows)
+    if tests is not None:
+        train, tested = np.arange(len(y)), np.arange(len(tests.frame))
+    elif ties is not None and ties.times is not None:
+        train, tested = by_date(rows, ties, test_fraction, test_from)
+        kept = np.isin(np.arange(len(y)), np.r_[train, tested])
+        lost = rows.only(kept, f"later ones of a {rows.roles.group} that is trained on").lost
+        draft = replace(draft, rows=replace(rows, lost=lost))
+    else:
+        labels = None if draft.public else y if goal.classes else np.zeros(len(y), np.int64)
+        owners = np.zeros(len(y), np.int64) if rows.owners is None else rows.owners
+        train, tested = at_random(labels, owners, ties, test_fraction, seed)
+        if ties is not None and test_fraction and not len(tested):
+            raise ValueError(
+                f"group={group} leaves none to test on: each client needs its only one"
+            )
+    source.say_lost(draft.rows)
+    _say_untrained("classes", goal.classes or (), y[train])
+    other = tests or rows
+    if rows.owners is not None:
+        _say_untrained("clients", rows.names, rows.owners[train])
+    data = Unprepared(
+        "csv",
+        *(row_numbers(train), torch.from_numpy(y[train])),
+        *(row_numbers(tested), torch.from_numpy(_targets(goal, other)[tested])),
+        num_classes=None if goal.classes is None else len(goal.classes),
+        client_ids=None if rows.owners is None else rows.owners[train],
+        test_client_ids=None if other.owners is None else other.owners[tested],
+        client_names=None if rows.owners is None else rows.names,
+        set_aside=("test",) if test is None else (),
+        ties=None if ties is None else ties.take(train),
+        draft=draft,
+        tests=tests,
+    ).prepared(np.arange(len(train)))
+    assert data.preparation is not None
+    for sheet in () if tests is None else tests.sheets:
+        say_losses(sheet, data.preparation)
+    return data
 
 
-def _targets(target: Target, column: Column) -> NDArray[Any]:
-    """Return class indices, [n], or numbers, [n, 1]."""
-    y = target.encode(column)
+def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> None:
+    if split_by is None and test_from is not None:
+        raise ValueError(f"test_from={test_from} needs the column of dates; give split_by=COLUMN")
+    if split_by is not None and test is not None:
+        raise ValueError("test and split_by both say what is tested on; leave one out")
+    if split_by is not None and test_from is None and preparation is not None:
+        raise ValueError("beside public knowledge no row decides on a date; give test_from=DATE")
+
+
+def _targets(target: Target, rows: Rows) -> NDArray[Any]:
+    """Return class indices, [n], or numbers as they are in the file, [n, 1]."""
+    with located(rows.sheets):
+        y = Target(target.name, target.classes).encode(rows.frame[target.name])
     return y if target.classes else y[:, None]
 
 
-def _split(
-    labels: IntArray, owners: IntArray | None, test_fraction: float, seed: int
-) -> tuple[IntArray, IntArray]:
-    """Split by class and client; each client keeps an example to train on."""
-    if owners is None:
-        return stratified_split(labels, test_fraction, seed)
-    train, test = stratified_split(owners * (labels.max() + 1) + labels, test_fraction, seed)
-    lost = ~np.isin(owners[test], owners[train])
-    return np.sort(np.concatenate([train, test[lost]])), test[~lost]
+def _say_untrained(what: str, names: Sequence[str], trained: IntArray) -> None:
+    present = {*np.unique(trained).tolist()} if names else ()
+    if lacking := [name for place, name in enumerate(names) if place not in present]:
+        log.warning("%s without a training example: %s", what, listed(lacking))

@@ -1,7 +1,6 @@
 """`fedlocal-deploy`: set up and run a SuperLink and SuperNodes on a user's machines."""
 
 import argparse
-import json
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -9,6 +8,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy import checks, folders
 from fedlocal.flower.deploy import superlink_and_supernode as programs
+from fedlocal.flower.deploy.describe import add_arguments, describe
 from fedlocal.flower.deploy.doctor import examine
 from fedlocal.flower.deploy.machine_settings import (
     Value,
@@ -107,28 +107,6 @@ def _doctor(options: argparse.Namespace) -> int:
     bad = sum(not check.ok for check in checks)
     print(f"{len(checks)} checks, {bad or 'none'} failed")
     return 1 if bad else 0
-
-
-def _describe(options: argparse.Namespace) -> int:
-    # Only this command needs torch.
-    from fedlocal.data.tables.machines import description, joining
-
-    files: list[Path] = options.files
-    if all(file.suffix == ".json" for file in files):
-        joined = joining.join({str(file): description.read_description(file) for file in files})
-        text, notes = joined.to_json(), joined.lines()
-    elif len(files) == 1:
-        names = ("target", "drop", "keep", "task", "least")
-        given = {name: getattr(options, name) for name in names}
-        found = description.describe(files[0], **{k: v for k, v in given.items() if v is not None})
-        text = json.dumps(found, indent=1, ensure_ascii=False) + "\n"
-        notes = description.lines(found)
-    else:
-        raise ValueError("give one table to describe, or descriptions to join, which end in .json")
-    print(text, end="")
-    for note in notes:
-        print(visible(note), file=sys.stderr)
-    return 0
 
 
 def _run(folder: Path, program: Program, beside: Program | None, dry_run: bool) -> int:
@@ -236,19 +214,8 @@ def _parser() -> argparse.ArgumentParser:
     told = commands.add_parser(
         "describe", help="make columns.json, by which nodes read tables alike"
     )
-    told.add_argument(
-        "files", type=Path, nargs="+", metavar="FILE", help="a table, or descriptions of all tables"
-    )
-    told.add_argument("--target", metavar="COLUMN", help="to predict (label, y, ... or the last)")
-    told.add_argument("--drop", action="append", default=[], metavar="COLUMN", help="no input")
-    told.add_argument(
-        "--keep", action="append", default=[], metavar="COLUMN", help="an input, whatever its name"
-    )
-    told.add_argument("--task", choices=("classes", "numbers"), help="what the target has")
-    told.add_argument(
-        "--least", type=int, metavar="N", help="rows that must share a text before it is named (5)"
-    )
-    told.set_defaults(run=_describe)
+    add_arguments(told)
+    told.set_defaults(run=describe)
 
     doctor = commands.add_parser("doctor", help="check a folder, its data and the SuperLink")
     doctor.add_argument("folder", type=Path, metavar="DIR", help="of init, or one in it")

@@ -162,7 +162,7 @@ Columns = tuple[IntArray, FloatArray, FloatArray, FloatArray]
 
 def _of_table(file: Path) -> tuple[Columns, int | None]:
     """Return the columns of a table, and the number of clients unless they are numbers."""
-    frame = read_named(file, COLUMNS)
+    frame = read_named(file, COLUMNS).frame
     names = [str(name).lower() for name in frame]
     if names == ["column 1", "column 2", "column 3"]:
         names = COLUMNS

@@ -13,7 +13,7 @@ from fedlocal.utils.former_paths import present_name
 from fedlocal.utils.reading import FileRefused
 
 # A change of anything stored gets the next number, and a step from this one.
-FORMAT = 3
+FORMAT = 4
 # How a data set reads files that versions of fedlocal take differently; docs/formats.md lists the
 # differences.
 READING = "dataset.reading"

@@ -6,19 +6,25 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
 
-from fedlocal.data.tables.columns import Category, Kind, Number, listed
+from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.inputs import Category, Kind, Number
 from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.units import common_unit
 
 log = logging.getLogger(__name__)
 
 
-def outline(preparation: Preparation | None) -> str:
-    """Return what machines must have alike, as JSON: names, categories and scaling, but no rows."""
+def outline(preparation: Preparation | None, tested: int | None = None) -> str:
+    """Return what machines must have alike, as JSON: names, categories and scaling, but no rows.
+
+    `tested` is how many examples the machine sets aside, where its groups decide on that.
+    """
     if preparation is None:
         return ""
     target, columns = preparation.target, preparation.columns
     classes = list(target.classes or ())
-    scaling = [_scaling(each) for each in columns]
+    notation = preparation.notation
+    scaling = [*map(_scaling, columns), preparation.marked, sorted(notation.missing)]
     return json.dumps(
         {
             # Indices need no names: a machine may have them, and another one names.
@@ -26,6 +32,8 @@ def outline(preparation: Preparation | None) -> str:
             "scaling": [*scaling, (target.mean, target.scale)] if columns else [],
             "columns": [each.name for each in columns],
             "learnt": preparation.learnt,
+            "units": notation.units,
+            "tested": tested,
         }
     )
 
@@ -36,7 +44,7 @@ def _scaling(column: Kind) -> tuple[Any, ...]:
     return column.values if isinstance(column, Category) else (column.low, column.high, column.fill)
 
 
-def read_outline(text: str) -> dict[str, list[str]]:
+def read_outline(text: str) -> dict[str, Any]:
     """Return what `outline` has written; nothing for "".
 
     Raises:
@@ -45,6 +53,8 @@ def read_outline(text: str) -> dict[str, list[str]]:
     told = json.loads(text or "{}")
     texts = ("classes", "columns", "learnt") if isinstance(told, dict) else ()
     names = [name for key in texts for name in told.get(key, [])] if texts else [0]
+    units, tested = (told.get("units", {}), told.get("tested") or 0) if texts else (None, 0)
+    names += [*units.values()] if isinstance(units, dict) and isinstance(tested, int) else [0]
     if not all(isinstance(name, str) for name in names):
         raise ValueError(f"no outline of columns and classes: {text[:80]}")
     return told
@@ -66,6 +76,9 @@ def check_alike(outlines: Mapping[str, str]) -> None:
         pairs = ((one, other, a, b) for (one, a), (other, b) in pairwise(known) if a != b)
         return next(pairs, None)
 
+    units = {machine: each.get("units", {}) for machine, each in told.items()}
+    for name in {name: None for own in units.values() for name in own}:
+        common_unit(name, {machine: own.get(name, "") for machine, own in units.items()})
     if found := differing("scaling"):
         raise ValueError(
             f"{found[0]} and {found[1]} prepare their tables by different numbers; each needs the"

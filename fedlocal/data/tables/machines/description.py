@@ -12,17 +12,17 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.columns import Column, listed, numbers_of, texts_of
-from fedlocal.data.tables.fitting import (
-    ID,
-    MANY,
-    MOST_CATEGORIES,
-    find_column,
-    find_columns,
-    find_target,
-    fit_target,
-    record_names,
-)
+from fedlocal.data.tables.differences import span_of
+from fedlocal.data.tables.fitting import MOST_CATEGORIES
+from fedlocal.data.tables.identifiers import ID, MANY
 from fedlocal.data.tables.machines.first_line import read_named
+from fedlocal.data.tables.notation import Notation
+from fedlocal.data.tables.overview import Overview, overview_here
+from fedlocal.data.tables.preparation import say_left_out
+from fedlocal.data.tables.rows import Roles, checked, read_rows
+from fedlocal.data.tables.sheets import located
+from fedlocal.data.tables.splits import ties_of
+from fedlocal.data.tables.target import Target, fit_target
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
 
@@ -42,54 +42,63 @@ TOLD = {
 }
 
 
-def describe(
+def describe(path: str | Path, *given: Any, **named: Any) -> dict[str, Any]:
+    """Return what the coordinator of a deployment needs to know of a table; see `described`."""
+    return described(path, *given, **named)[0]
+
+
+def described(
     path: str | Path,
     target: str | None = None,
     drop: Sequence[str] = (),
     keep: Sequence[str] = (),
     task: str = "auto",
     least: int = LEAST,
-) -> dict[str, Any]:
-    """Return what the coordinator of a deployment needs to know about a table.
+    group: str | None = None,
+    missing: Sequence[Any] = (),
+    units: Sequence[str] = (),
+    positive: str | None = None,
+    indicators: bool = False,
+) -> tuple[dict[str, Any], Overview]:
+    """Return the description of a table, and its overview, which stays where the rows are.
 
-    Args:
-        path: The file.
-        target: Column to predict; by default see `find_target`.
-        drop: Columns that are no inputs.
-        keep: Columns that are inputs though they look like names of records or persons.
-        task: Whether the target has "classes" or "numbers".
-        least: Number of rows that must share a text or class before it is named.
+    `least` rows must share a text or class before it is named. For others see `fedlocal.data.csv`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
         ValueError: No such column, or what the reader refuses.
     """
-    path = Path(path).expanduser()
-    frame = read_named(path, [] if target is None else [target.lower()])
-    names = [str(name) for name in frame]
-    dropped = {name: "as you say" for name in find_columns(names, drop, "drop")}
-    kept = find_columns(names, keep, "keep")
-    free = [name for name in names if name not in dropped]
-    goal = find_target(free or names) if target is None else find_column(names, target, "target")
-    inputs = [name for name in free if name != goal]
-    frame = frame[frame[goal].notna()]
-    records = {name: reason for name in inputs if (reason := _names_rows(frame[name]))}
-    records |= record_names([frame], inputs)
-    left_out = {name: reason for name, reason in records.items() if name not in {goal, *kept}}
-    left_out |= dropped
-    try:
-        return {
+    path, expected = Path(path).expanduser(), [] if target is None else [target.lower()]
+    roles = Roles(target, None, drop, keep, group, None, Notation.of(missing, units))
+    rows = read_rows(
+        path, roles, lambda r: [read_named(path, expected, target=r.target, keep=keep)]
+    )
+    frame, goal, ties = rows.frame, rows.frame[rows.target], ties_of(rows)
+    unsure = [name for name in rows.inputs if name not in rows.roles.keep]
+    left_out = rows.left_out | {name: why for name in unsure if (why := _names_rows(frame[name]))}
+    inputs = [name for name in rows.inputs if name not in left_out]
+    notation = checked(path, rows, inputs)
+    with located(rows.sheets):
+        # A machine may hold one class only.
+        one = goal.nunique() < 2 and task != "numbers"
+        here = Target(rows.target, (*texts_of(goal[:1]),)) if one else fit_target(goal, task)
+        here = here if one else here.with_positive(positive)
+        found = {
             "format": FORMAT,
             "about": "statistics of a table, for `fedlocal-deploy describe`; it holds no rows, and"
             f" no text that fewer than {least} rows have",
             "source": path.name,
             "rows": len(frame),
-            "target": _described(frame[goal], least, _has_classes(frame[goal], task)),
-            "columns": [_described(frame[name], least) for name in inputs if name not in left_out],
-            "left_out": left_out,
+            "target": _described(goal, least, here.classes is not None),
+            "columns": [_described(frame[name], least) for name in inputs],
+            "left_out": {**rows.lost, **left_out},
+            "notation": vars(notation),
+            "group": rows.roles.group,
+            "groups": None if ties is None else ties.count,
+            "positive": positive,
+            "indicators": indicators,
         }
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}") from error
+    return found, overview_here(frame, here, inputs, rows.roles.group)
 
 
 def _names_rows(column: Column) -> str:
@@ -106,12 +115,6 @@ def _names_rows(column: Column) -> str:
     return "may name persons" if PERSONS.fullmatch(name) or ID.fullmatch(name) else ""
 
 
-def _has_classes(column: Column, task: str) -> bool:
-    # A machine may hold one class only.
-    one = column.nunique() < 2 and task != "numbers"
-    return one or fit_target(column, task).classes is not None
-
-
 def _described(column: Column, least: int, classes: bool = False) -> dict[str, Any]:
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
@@ -123,7 +126,9 @@ def _described(column: Column, least: int, classes: bool = False) -> dict[str, A
         counts = texts_of(known).value_counts()
         values = sorted(map(str, counts.index[counts >= least]))
         others = len(counts) - len(values)
-        return {**about, "kind": CLASSES if classes else TEXTS, "values": values, "unnamed": others}
+        about |= {"kind": CLASSES if classes else TEXTS, "values": values, "unnamed": others}
+        # The rows of a class that is not named would be the rest.
+        return about | ({"counts": counts[values].tolist()} if classes and not others else {})
     values = numbers_of(known)
     constant = bool((values == values[0]).all())
     whole = is_integer_dtype(column) and len(column) >= MANY
@@ -136,6 +141,8 @@ def _described(column: Column, least: int, classes: bool = False) -> dict[str, A
         "median": float(np.median(values)),
         "truth": is_bool_dtype(column),
         "unique": bool(whole and column.is_unique),
+        # Its ends are no extremes from ten rows on.
+        "usual": span_of(values) if len(values) >= 2 * max(least, LEAST) else None,
     }
 
 
@@ -144,14 +151,13 @@ def lines(description: Mapping[str, Any]) -> list[str]:
     parts = [description["target"], *description["columns"]]
     texts = [f"{part['name']} ({listed(part['values'])})" for part in parts if part.get("values")]
     rare = [f"{part['name']} ({part['unnamed']})" for part in parts if part.get("unnamed")]
-    left_out = [f"{name} ({reason})" for name, reason in description["left_out"].items()]
     said = {
         "it names these texts; look at them before you send it": texts,
         "texts and classes of too few rows, which it does not name": rare,
-        "left out": left_out,
-    }
+    } | Notation.of(**description["notation"]).lines()
     about = f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
-    return [about, *(f"{what}: {listed(names)}" for what, names in said.items() if names)]
+    told = [f"{what}: {listed(names)}" for what, names in said.items() if names]
+    return [about, *told, *say_left_out(description["left_out"])]
 
 
 def read_description(path: Path) -> dict[str, Any]:
@@ -169,4 +175,5 @@ def read_description(path: Path) -> dict[str, Any]:
         for part in (stored["target"], *stored["columns"]):
             for key in ("name", "known", *TOLD[part["kind"]]):
                 part[key]
+        Notation.of(**stored.get("notation", {}))
     return stored

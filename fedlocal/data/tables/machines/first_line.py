@@ -2,48 +2,46 @@
 
 from collections.abc import Collection
 from pathlib import Path
+from typing import Any
 
 from fedlocal.data.tables.columns import Frame
 from fedlocal.data.tables.files.cells import is_number
-from fedlocal.data.tables.files.frames import read_frame
+from fedlocal.data.tables.files.frames import Sheet, read_sheet
 from fedlocal.utils.reading import FileRefused
 
 
-def read_named(path: Path, expected: Collection[str], texts: Collection[str] = ()) -> Frame:
+def read_named(path: Path, expected: Collection[str], **named: Any) -> Sheet:
     """Read a table, also where its header looks like an example: 0, 1, 2, y.
 
     Args:
         path: The file.
         expected: Names in lower case, one of which such a header has.
-        texts: Names of columns that stay text.
+        named: Arguments of `read_sheet`.
 
     Raises:
-        ValueError: See `read_frame`.
+        ValueError: See `read_sheet`.
     """
-    frame = refusal = None
     try:
-        frame = read_frame(path, texts=texts)
-        first = {str(cell).lower() for cell in frame.iloc[0]}
-        if frame.columns[0] != "column 1" or first.isdisjoint(expected):
-            return frame
+        found: Sheet | FileRefused = read_sheet(path, **named)
+        first = {str(cell).lower() for cell in found.frame.iloc[0]}
+        if found.frame.columns[0] != "column 1" or first.isdisjoint(expected):
+            return found
     except FileRefused as error:
-        refusal = error
-    named = read_frame(path, header=True, texts=texts)
-    if _is_header(named, expected):
-        return named
-    if refusal is not None:
-        raise refusal
-    return frame
+        found = error
+    sheet = read_sheet(path, header=True, **named)
+    if _is_header(sheet.frame, expected):
+        return sheet
+    if isinstance(found, FileRefused):
+        raise found
+    return found
 
 
 def _is_header(frame: Frame, expected: Collection[str]) -> bool:
     """Return whether the first line names the columns: by a target's name, or text over numbers."""
-    from pandas.api.types import is_numeric_dtype
-
     texts = [name for name in map(str, frame) if not is_number(name, ".")]
     # y and n may be classes.
     return any(
-        is_numeric_dtype(frame[name])
+        frame[name].dtype.kind in "bif"
         or (name.lower() in expected and not (frame[name] == name).any())
         for name in texts
     )

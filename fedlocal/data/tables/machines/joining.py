@@ -1,68 +1,124 @@
 """One preparation for the tables of all machines, from their descriptions."""
 
+import logging
 import re
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import reduce
+from operator import or_
 from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Category, Number, Target, listed
-from fedlocal.data.tables.fitting import MOST_CATEGORIES, check_different
+from fedlocal.data.tables.columns import find_columns, listed, other_case
+from fedlocal.data.tables.fitting import MOST_CATEGORIES, Fitted, split_fitted
+from fedlocal.data.tables.inputs import Category, Number
+from fedlocal.data.tables.machines.comparison import Parts, differences, texts_in
 from fedlocal.data.tables.machines.description import FEW, NUMBERS, TEXTS
+from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation, learnt_for
-from fedlocal.utils.formats import check_format
-from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.data.tables.target import Target, check_different
+from fedlocal.data.tables.units import common_unit
 from fedlocal.utils.suggest import did_you_mean
 
-# File beside the data of each machine.
-COLUMNS = "columns.json"
-
-# A column in the descriptions that have it, by their names.
-Parts = Mapping[str, Mapping[str, Any]]
+log = logging.getLogger(__name__)
 
 
-def join(descriptions: Parts) -> Preparation:
-    """Return the preparation of all machines.
+def join(
+    descriptions: Parts,
+    drop: Sequence[str] = (),
+    positive: str | None = None,
+    indicators: bool = False,
+) -> Preparation:
+    """Return the preparation of all machines, and name how their columns differ.
 
     Mean and standard deviation are those of all rows together. Missing numbers become the mean of
-    the machines' medians, weighted by their rows. What one machine leaves out is no input.
+    the machines' medians, weighted by their rows. What one machine leaves out is no input, and what
+    one says of missing values, units and groups holds for all.
 
     Args:
         descriptions: By names for messages, such as their files.
+        drop: Further columns that are no inputs.
+        positive: Of two classes the one with the index 1.
+        indicators: Whether missing numbers are marked by inputs of their own.
 
     Raises:
-        ValueError: A column that a machine lacks, or has as another kind.
+        ValueError: A column that a machine lacks, or has as another kind or in another unit.
     """
-    left_out: dict[str, str] = {}
-    columns: dict[str, dict[str, Any]] = {}
-    for file, each in descriptions.items():
-        left_out |= each["left_out"]
-        for part in (each["target"], *each["columns"]):
-            columns.setdefault(part["name"], {})[file] = part
-    goal, *others = {each["target"]["name"]: file for file, each in descriptions.items()}.items()
-    if others:
-        raise ValueError(
-            f"{others[0][1]}: the target is {others[0][0]}, and {goal[0]} in {goal[1]}; describe"
-            " both tables with the same --target"
-        )
-    columns = {name: parts for name, parts in columns.items() if name not in left_out}
+    told = descriptions.values()
+    goal, columns = _columns(descriptions)
+    left_out = {name: why for each in told for name, why in each["left_out"].items()}
+    left_out |= dict.fromkeys(find_columns([*columns], drop, "drop"), "as you say")
+    gone = {name.casefold() for name in left_out} - {goal.casefold()}
+    columns = {name: parts for name, parts in columns.items() if name.casefold() not in gone}
     for name, parts in columns.items():
         for file in descriptions.keys() - parts.keys():
             near = did_you_mean(name, [other for other in columns if file in columns[other]])
             raise ValueError(
                 f"{file}: there is no column {name}{near}, which {next(iter(parts))} has; rename"
-                f" one, or describe the table that has it with --drop {name!r}"
+                f" one, or leave it out with --drop {name!r}"
             )
-    target = _joined_target(columns.pop(goal[0]))
-    rows = sum(each["rows"] for each in descriptions.values())
-    joined = {name: _joined(name, parts, rows) for name, parts in columns.items()}
-    left_out |= {name: reason for name, reason in joined.items() if isinstance(reason, str)}
-    inputs = tuple(column for column in joined.values() if not isinstance(column, str))
-    if not inputs:
-        raise ValueError(f"no column is left as an input beside {target.name}: {listed(left_out)}")
-    source = ", ".join(each["source"] for each in descriptions.values())
-    return Preparation(target, inputs, left_out, source, learnt_for(target, inputs))
+    notation = _notation(descriptions, columns)
+    for line in differences(columns):
+        log.warning("%s", line)
+    chosen = (
+        _one("positive", (each.get("positive") for each in told)) if positive is None else positive
+    )
+    target = _joined_target(goal, columns.pop(goal)).with_positive(chosen)
+    rows = sum(each["rows"] for each in told)
+    fitted = {name: _joined(name, parts, rows) for name, parts in columns.items()}
+    inputs, left_out = split_fitted(fitted, goal, left_out)
+    marks = indicators or any(each.get("indicators") for each in told)
+    return Preparation(
+        *(target, inputs, left_out, ", ".join(each["source"] for each in told)),
+        *(learnt_for(target, inputs), notation),
+        tuple(each.name for each in inputs if marks and isinstance(each, Number) and each.missing),
+        _one("group", (each.get("group") for each in told)),
+    )
+
+
+def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
+    """Return the name of the target, and the parts of all columns, as the first one spells them."""
+    columns, goals = dict[str, dict[str, Any]](), dict[str, str]()
+    for file, each in descriptions.items():
+        parts: dict[str, Any] = {one["name"]: one for one in (each["target"], *each["columns"])}
+        names = other_case(parts, columns)
+        if names:
+            taken = listed([f"{name} for {other}" for name, other in names.items()])
+            log.warning("%s: names of columns in other letter case are taken: %s", file, taken)
+        for name, part in parts.items():
+            columns.setdefault(names.get(name, name), {})[file] = part
+        goal: str = each["target"]["name"]
+        goals.setdefault(names.get(goal, goal), file)
+    goal, *others = goals
+    if others:
+        raise ValueError(
+            f"{goals[others[0]]}: the target is {others[0]}, and {goal} in {goals[goal]}; describe"
+            " both tables with the same --target"
+        )
+    return goal, columns
+
+
+def _one(setting: str, given: Iterable[str | None]) -> str | None:
+    """Return what all descriptions say that say anything."""
+    values = {value.casefold(): value for value in given if value is not None}
+    if len(values) > 1:
+        raise ValueError(
+            f"describe all tables with the same --{setting}, not {listed(values.values())}"
+        )
+    return next(iter(values.values()), None)
+
+
+def _notation(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
+    own = {file: Notation.of(**each.get("notation", {})) for file, each in descriptions.items()}
+    if len({frozenset(each.missing) for each in own.values()}) > 1:
+        log.warning("the descriptions differ in --missing; each code counts on all machines")
+    units = {}
+    for name, parts in columns.items():
+        numbers = {file: part for file, part in parts.items() if part["kind"] == NUMBERS}
+        written = {file: own[file].units.get(part["name"], "") for file, part in numbers.items()}
+        units[name] = common_unit(name, written, lambda file, of=numbers: of[file].get("usual"))
+    return replace(reduce(or_, own.values()), units={k: unit for k, unit in units.items() if unit})
 
 
 def _kind(name: str, parts: Parts) -> str:
@@ -77,16 +133,11 @@ def _kind(name: str, parts: Parts) -> str:
     return next(iter(kinds), "")
 
 
-def _texts(parts: Parts) -> set[str]:
-    return {text for part in parts.values() for text in part.get("values", ())}
-
-
-def _joined_target(parts: Parts) -> Target:
-    name = next(iter(parts.values()))["name"]
+def _joined_target(name: str, parts: Parts) -> Target:
     if _kind(name, parts) == NUMBERS:
         mean, std, _ = _pooled(parts)
         return Target(name, None, mean, std or 1.0)
-    classes = _texts(parts)
+    classes = texts_in(parts)
     if len(classes) < 2:
         raise ValueError(
             f"the target {name} needs two classes, and the descriptions name"
@@ -104,12 +155,12 @@ def _joined_target(parts: Parts) -> Target:
     return Target(name, tuple(sorted(classes, key=float if numbers else str)))
 
 
-def _joined(name: str, parts: Parts, rows: int) -> Number | Category | str:
+def _joined(name: str, parts: Parts, rows: int) -> Fitted:
     """Return how a column becomes inputs, or the reason why it cannot."""
     kind = _kind(name, parts)
     missing = rows - sum(part["known"] for part in parts.values())
     if kind == TEXTS:
-        texts = sorted(_texts(parts))
+        texts = sorted(texts_in(parts))
         check_different(name, texts)
         others = sum(part.get("unnamed", 0) for part in parts.values())
         if not 0 < len(texts) <= MOST_CATEGORIES:
@@ -126,7 +177,9 @@ def _joined(name: str, parts: Parts, rows: int) -> Number | Category | str:
     if all(part["truth"] for part in known):
         return Number(name, fill=0.0)
     unique = all(part["unique"] for part in known)
-    return Number(name, median, mean, std or 1.0, missing, unique=unique)
+    ends = [end for part in known for end in part.get("usual") or ()]
+    usual = [min(ends), max(ends)] if len(ends) == 2 * len(known) else None
+    return Number(name, median, mean, std or 1.0, missing, unique=unique, usual=usual)
 
 
 def _pooled(parts: Parts) -> tuple[float, float, float]:
@@ -140,21 +193,3 @@ def _pooled(parts: Parts) -> tuple[float, float, float]:
     mean = np.average(means, weights=rows)
     variance = np.average(deviations**2 + (means - mean) ** 2, weights=rows)
     return float(mean), float(np.sqrt(variance)), float(np.average(medians, weights=rows))
-
-
-def read_preparation(path: Path) -> Preparation:
-    """Read a preparation from a JSON file.
-
-    Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: No preparation.
-    """
-    stored = read_json(path)
-    with parsing(path, "the preparation of a table"):
-        check_format(path, stored["format"])
-        if "rows" in stored:
-            raise FileRefused(
-                f"{path} describes one table; join those of all machines with `fedlocal-deploy"
-                f" describe {path.name} OTHER.json > {COLUMNS}`"
-            )
-        return Preparation.from_json(stored)

@@ -1,0 +1,56 @@
+"""The partition of a table that names its clients, by a column or as a folder of files."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from hydra.core.hydra_config import HydraConfig
+from hydra.errors import HydraException
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+NATURAL = "partition=natural"
+TABLE, HUGGING_FACE = "fedlocal.data.csv", "fedlocal.data.huggingface"
+
+
+def with_own_clients(
+    composed: Callable[..., DictConfig], is_chosen: Callable[[], bool]
+) -> DictConfig:
+    """Return the configuration of a run, with `NATURAL` where its user has chosen no partition.
+
+    The composed values decide, so a path may be quoted, swept or refer to other settings.
+
+    Args:
+        composed: Returns the configuration with some more overrides.
+        is_chosen: Returns whether a file of the configuration chooses the partition.
+    """
+    cfg = composed()
+    typed = {one.lstrip("+").partition("=")[0] for one in cfg.hydra.overrides.task}
+    target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
+    if "partition" in typed or target not in (TABLE, HUGGING_FACE):
+        return cfg
+    client, path = _resolved(cfg, "dataset.client"), _resolved(cfg, "dataset.path")
+    named = "dataset.client" in typed and client not in ("", None)
+    folder = target == TABLE and bool(path) and Path(str(path)).expanduser().is_dir()
+    # The command line goes before files.
+    if not (named or (folder and ({"dataset", "dataset.path"} <= typed or not is_chosen()))):
+        return cfg
+    try:
+        natural = composed(NATURAL)
+    except HydraException:
+        return cfg
+    # Settings of another partition choose it, too.
+    return natural if {*natural.partition} <= {"_target_", "_partial_", "min_size", "seed"} else cfg
+
+
+def _resolved(cfg: DictConfig, key: str) -> object:
+    """Return a setting, which may refer to those of Hydra; None where it is not known yet."""
+    hydra = HydraConfig.instance()
+    before = hydra.cfg
+    if OmegaConf.is_interpolation(cfg.dataset, key.partition(".")[2]):
+        hydra.cfg = OmegaConf.masked_copy(cfg, ["hydra"])  # pyright: ignore[reportAttributeAccessIssue]
+    try:
+        return OmegaConf.select(cfg, key)
+    except OmegaConfBaseException:
+        return None
+    finally:
+        hydra.cfg = before

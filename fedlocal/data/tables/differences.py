@@ -1,0 +1,113 @@
+"""Differences between clients that may be those of their files: other units, other spellings.
+
+They look like heterogeneous clients, so they are named, and nothing is changed.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from itertools import compress, pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.tables.columns import Column, Frame, blocks, listed, of_kind, texts_of
+from fedlocal.utils.arrays import FloatArray, IntArray
+
+# Values that a range needs, and values that suffice for it.
+FEW, ENOUGH = 5, 10_000
+# Clients that are compared with each other, the largest ones; and columns, the first ones.
+CLIENTS, COLUMNS = 20, 1000
+# Values of a column of categories, at most: of text, and of numbers.
+TEXTS, NUMBERS = 100, 5
+# Chance below which a client lacks a category for a reason.
+CHANCE = 1e-3
+
+Span = Sequence[float]
+
+
+def sample(values: NDArray[Any]) -> NDArray[Any]:
+    """Return enough values from all parts of each line, [..., n]."""
+    return values[..., :: max(1, values.shape[-1] // ENOUGH)]
+
+
+def usual(ordered: FloatArray) -> FloatArray:
+    """Return the range of sorted values, [..., n], without a tenth at each end, [..., 2].
+
+    >>> usual(np.arange(20.0))
+    array([ 2., 17.])
+    """
+    end = ordered.shape[-1] // 10
+    return ordered[..., [end, -1 - end]]
+
+
+def span_of(values: FloatArray) -> Span | None:
+    """Return the `usual` range of the values that are not missing; None for too few."""
+    known = sample(values[~np.isnan(values)])
+    return usual(np.sort(known)).tolist() if len(known) >= FEW else None
+
+
+def apart(spans: Mapping[str, Span | None]) -> str:
+    """Return two ranges that a gap parts, with their names; "" if there is none.
+
+    >>> apart({"a": (36, 39), "b": (97, 102), "c": (35, 38), "d": None})
+    '36 to 39 in a, 97 to 102 in b'
+    """
+    ordered = sorted((tuple(span), name) for name, span in spans.items() if span is not None)
+    for k, (_, above) in enumerate(pairwise(ordered), start=1):
+        below = max(ordered[:k], key=lambda each: each[0][1])
+        if below[0][1] < above[0][0]:
+            return ", ".join(f"{a:.4g} to {b:.4g} in {name}" for (a, b), name in (below, above))
+    return ""
+
+
+def between(
+    frame: Frame, columns: Sequence[str], owners: IntArray, names: Sequence[str]
+) -> list[str]:
+    """Return lines on the columns that differ between the owners of the rows."""
+    largest: list[int] = np.argsort(-np.bincount(owners), kind="stable")[:CLIENTS].tolist()
+    rows = {names[k]: sample(np.flatnonzero(owners == k)) for k in sorted(largest)}
+    ranges, lone = dict[str, str](), dict[str, list[str]]()
+    numbers = of_kind(frame, columns[:COLUMNS], "if")
+    many = set[str]()
+    for some, block in blocks(frame, numbers):
+        for name, values in zip(some, block, strict=True):
+            ranges[name] = apart({owner: span_of(values[own]) for owner, own in rows.items()})
+            if ranges[name] or len(np.unique(sample(values))) > NUMBERS:
+                many.add(name)
+    for name in [name for name in columns[:COLUMNS] if name not in many]:
+        lone |= _lone(frame[name], owners, names)
+    return said(ranges, lone)
+
+
+def said(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list[str]:
+    """Return lines on what is `apart` in each column, and on the holders of some categories."""
+    found = {
+        "ranges that do not overlap; are the units the same?": [
+            f"{name} ({spans})" for name, spans in ranges.items() if spans
+        ],
+        "values that only some clients have; are they written alike?": [
+            f"{value} ({listed(holders)})" for value, holders in lone.items()
+        ],
+    }
+    return [f"{what} {listed(cases)}" for what, cases in found.items() if cases]
+
+
+def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, list[str]]:
+    """Return the holders of each category that one owner has, or that one lacks for a reason."""
+    import pandas as pd
+
+    codes, values = pd.factorize(column, sort=True)
+    if not 1 < len(values) <= TEXTS:
+        return {}
+    cells = (owners * len(values) + codes)[codes >= 0]
+    counts = np.bincount(cells, minlength=len(names) * len(values)).reshape(len(names), -1)
+    sizes, has = counts.sum(axis=1, keepdims=True), counts > 0
+    share = counts.sum(axis=0) / (sizes * has).sum(axis=0)
+    unlikely = ((1 - share) ** (sizes * ~has) < CHANCE).any(axis=0) & (len(names) <= CLIENTS)
+    # A rare number is no other spelling.
+    alone = (has.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
+    texts = texts_of(pd.Series(values))
+    return {
+        f"{column.name} = {texts[k]}": [*compress(names, has[:, k])]
+        for k in np.flatnonzero(unlikely | alone)
+    }

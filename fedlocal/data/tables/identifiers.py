@@ -1,0 +1,113 @@
+"""Columns that only tell which record or person a row is; a model would learn them by heart."""
+
+import re
+from collections.abc import Collection, Sequence
+
+import numpy as np
+
+from fedlocal.data.tables.columns import Column, Frame, of_kind, texts_of
+from fedlocal.utils.arrays import IntArray
+
+# Names of records where no value repeats: id, PassengerId, customerID, Patient No.
+ID = re.compile(
+    r"(.*[\W_])?(?i:id|uuid|guid|index|nr\.?|no\.?|number)|.*[a-z](Id|ID)|(?i:unnamed: ?\d+)"
+)
+# Names of records where there are many values, which may repeat; few are those of a place.
+RECORD = re.compile(r"(.*[\W_])?(?i:id|uuid|guid)|.*[a-z](Id|ID)|(?i:.*nummer|name)")
+_WHO = r"pat|patient(en)?|subj(ect)?|participant|proband(en)?|person"
+# Names of persons and their cases, however few there are.
+PERSON = re.compile(
+    rf"(?i)({_WHO}|case|fall|encounter|record|chart|nhs|versicherten)[\W_]?"
+    r"(id|nr|no|nbr|num|number|nummer|name)\.?"
+    r"|(.*[\W_])?(mrn|ssn)|medical.?record.*|usubjid|row.?names?"
+    r"|(sur|last|first|family|given|full|nach|vor|familien)[\W_]?name"
+)
+# Names of persons where the values are numbered or many; a subject may be one at school.
+WHO = re.compile(rf"(?i){_WHO}")
+NAMELESS = "has no name, as pandas writes an index"
+# Rows from which numbers without gaps count records, in whatever order they stand.
+MANY = 10
+# Values of a column of places, at most.
+PLACES = 20
+
+
+def record_names(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, str]:
+    """Return those of these columns that name records, each with the reason.
+
+    Args:
+        frames: One for each file.
+        columns: Those that may be inputs.
+    """
+    found = _nameless([*frames[0].columns])
+    found = {name: found[name] for name in columns if name in found}
+    frames = [frame for frame in frames if len(frame)]
+    counters = columns if max(map(len, frames), default=0) > 2 else []
+    for frame in frames:
+        counters = _counters(frame, counters)
+    for name in [name for name in columns if name not in found]:
+        parts = (frame[name] for frame in frames)
+        if name in counters:
+            found[name] = "counts the rows"
+        elif ID.fullmatch(name) and all(_is_unique(frame[name]) for frame in frames):
+            found[name] = "another value in each row"
+        elif _may_name(name) and (many := max(map(_records, parts), default=0)):
+            found[name] = f"names {many} records"
+    return found
+
+
+def say_groups(frame: Frame, columns: Collection[str], owners: IntArray | None) -> list[str]:
+    """Return a line for the column that seems to name persons with several rows, if one does."""
+    import pandas as pd
+
+    named = [name for name in columns if _may_name(name) and _records(frame[name])]
+    # Namesakes are not one person.
+    for name in sorted(named, key=lambda name: "name" in name.lower()):
+        # Clients may number their persons alike.
+        pairs = pd.DataFrame({"name": frame[name], "owner": 0 if owners is None else owners})
+        if count := int(pairs.dropna().duplicated(keep=False).sum()):
+            return [
+                f"{count} rows share their {name} with others; if these are of one person,"
+                f" dataset.group={name} keeps them from being both trained and tested on"
+            ]
+    return []
+
+
+def _may_name(name: str) -> bool:
+    return any(pattern.fullmatch(name) for pattern in (RECORD, PERSON, WHO))
+
+
+def _nameless(names: Sequence[str]) -> dict[str, str]:
+    """Return the columns that a header leaves without a name, with the likely reason."""
+    found = [
+        name
+        for place, name in enumerate(names, start=1)
+        if name == f"column {place}" or re.fullmatch(r"(?i)unnamed: ?\d+", name)
+    ]
+    # Without a header no column has one.
+    return {} if len(found) == len(names) else dict.fromkeys(found, NAMELESS)
+
+
+def _counters(frame: Frame, columns: Collection[str]) -> list[str]:
+    """Return the columns whose whole numbers have no gaps; few rows must stand in their order."""
+    whole = frame[of_kind(frame, columns, "i")]
+    spans = whole.max() - whole.min()
+    return [
+        name
+        for name in spans.index[spans == len(frame) - 1]
+        if (np.diff(frame[name]) == 1).all() or (len(frame) >= MANY and frame[name].is_unique)
+    ]
+
+
+def _records(column: Column) -> int:
+    """Return how many records a column names; 0 for fractions, and for too few for its name."""
+    values, name = column.dropna().drop_duplicates(), str(column.name)
+    if column.dtype.kind == "f" and (values % 1).any():
+        return 0
+    if len(values) > PLACES or len(values) <= 2:
+        return len(values) * (len(values) > 2)
+    numbered = WHO.fullmatch(name) and texts_of(values).str.contains(r"\d").all()
+    return len(values) if numbered or PERSON.fullmatch(name) else 0
+
+
+def _is_unique(column: Column) -> bool:
+    return column.dtype.kind != "f" and column.is_unique

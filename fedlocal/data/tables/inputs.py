@@ -1,0 +1,173 @@
+"""Rules by which columns become inputs of a model."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.tables.columns import (
+    BLOCK,
+    Column,
+    Frame,
+    codes_of,
+    numbers_of,
+    of_kind,
+    texts_of,
+    with_columns,
+)
+from fedlocal.utils.arrays import FloatArray
+
+
+@dataclass(frozen=True)
+class Number:
+    """Column of numbers, or of truth values: (value - mean) / scale.
+
+    Attributes:
+        name: Of the column.
+        fill: Median of the training examples, in place of missing values.
+        mean: Subtracted.
+        scale: Standard deviation; 1 for truth values, which stay 0 and 1.
+        missing: Number of training examples without a value.
+        merged: Whether float32 cannot tell some of its values apart.
+        unique: Whether each training example has another whole number, as names of records do.
+        usual: Range of most training examples, with which other rows are compared; or None.
+    """
+
+    name: str
+    fill: float
+    mean: float = 0.0
+    scale: float = 1.0
+    missing: int = 0
+    merged: bool = False
+    unique: bool = False
+    usual: Sequence[float] | None = field(default=None, compare=False)
+
+    @property
+    def features(self) -> list[str]:
+        """Names of its inputs."""
+        return [self.name]
+
+
+@dataclass(frozen=True)
+class Range:
+    """Column of numbers between known bounds, which become -1 and 1.
+
+    Attributes:
+        name: Of the column.
+        low: Smallest value; smaller ones count as this.
+        high: Largest value; larger ones count as this.
+        fill: In place of missing values.
+    """
+
+    name: str
+    low: float
+    high: float
+    fill: float
+
+    @property
+    def features(self) -> list[str]:
+        """Names of its inputs."""
+        return [self.name]
+
+    def encode(self, column: Column) -> FloatArray:
+        """Return its inputs, [n, 1]."""
+        values = numbers_of(column)
+        kept = np.clip(np.where(np.isnan(values), self.fill, values), self.low, self.high)
+        return ((2 * kept - self.low - self.high) / (self.high - self.low))[:, None]
+
+    def outside(self, column: Column) -> int:
+        """Count the values beyond the bounds."""
+        values = numbers_of(column)
+        return int(((values < self.low) | (values > self.high)).sum())
+
+
+@dataclass(frozen=True)
+class Category:
+    """Column of text: one input for each value, 1 where it holds.
+
+    Attributes:
+        name: Of the column.
+        values: Those of the training examples, in order; None, the last, for a missing one. Any
+            other value has zeros only.
+    """
+
+    name: str
+    values: tuple[str | None, ...]
+
+    @property
+    def features(self) -> list[str]:
+        """Names of its inputs."""
+        return [
+            f"{self.name} missing" if value is None else f"{self.name}={value}"
+            for value in self.values
+        ]
+
+    @property
+    def known(self) -> list[str]:
+        """Its values but the missing one."""
+        return [value for value in self.values if value is not None]
+
+    def unknown(self, column: Column) -> list[str]:
+        """Return the cells whose value has no input, in the order of these."""
+        present = column.dropna()
+        return sorted(texts_of(present[codes_of(present, self.known) < 0]))
+
+    def encode(self, column: Column) -> NDArray[np.bool_]:
+        """Return its inputs, [n, values]."""
+        codes = codes_of(column, self.known)
+        if None in self.values:
+            codes[column.isna().to_numpy()] = len(self.values) - 1
+        return codes[:, None] == np.arange(len(self.values))
+
+
+# Rule by which a column becomes inputs.
+Kind = Number | Range | Category
+
+
+def kind_of(stored: Mapping[str, Any]) -> Kind:
+    """Return a column from its fields, as JSON has them."""
+    if "values" in stored:
+        return Category(stored["name"], tuple(stored["values"]))
+    return Range(**stored) if "low" in stored else Number(**stored)
+
+
+def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDArray[np.float32]:
+    """Return the inputs of these columns, then 1 where a `marked` one has no value, [n, d].
+
+    Raises:
+        BadCell: Text in place of a number, or an infinite one.
+    """
+    starts = np.cumsum([0, *(len(column.features) for column in columns)]).tolist()
+    x = np.empty((len(frame), starts[-1] + len(marked)), dtype=np.float32)
+    numbers: dict[int, Number] = {}
+    for column, start in zip(columns, starts, strict=False):
+        if isinstance(column, Number):
+            numbers[start] = column
+        else:
+            x[:, start : start + len(column.features)] = column.encode(frame[column.name])
+    if numbers:
+        _write_numbers(x, frame[[column.name for column in numbers.values()]], numbers)
+    x[:, starts[-1] :] = frame[[*marked]].isna()
+    return x
+
+
+def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, Number]) -> None:
+    """Write the inputs of the frame's columns at these places, some rows at a time."""
+    texts = {*frame.columns} - {*of_kind(frame, [*frame.columns], "bif")}
+    frame = with_columns(frame, {name: numbers_of(frame[name]) for name in sorted(texts)})
+    fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in numbers.values()]).T
+    first, step = min(numbers), max(BLOCK // len(numbers), 256)
+    together = max(numbers) - first < len(numbers)
+    places = slice(first, first + len(numbers)) if together else [*numbers]
+    for start in range(0, len(frame), step):
+        values = frame.iloc[start : start + step].to_numpy(np.float64, copy=True, na_value=np.nan)
+        if not np.isfinite(values).all():
+            for place in np.flatnonzero(np.isinf(values).any(axis=0)):
+                numbers_of(frame.iloc[:, place])
+            np.copyto(values, fill, where=np.isnan(values))
+        # Scaled in float64: large numbers with small differences stay apart.
+        values -= mean
+        values /= scale
+        x[start : start + step, places] = values

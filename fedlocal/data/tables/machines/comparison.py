@@ -1,0 +1,57 @@
+"""The tables of all machines side by side, as far as their descriptions tell of them."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from fedlocal.data.tables.differences import apart, said
+from fedlocal.data.tables.overview import CLASS, COUNT, MISSING, ROWS, SUM, Overview, shown_classes
+from fedlocal.data.tables.preparation import Preparation
+
+# Descriptions, or a column in those that have it, by their names.
+Parts = Mapping[str, Mapping[str, Any]]
+
+
+def texts_in(parts: Parts) -> set[str]:
+    """Return the texts of a column that any machine names."""
+    return {text for part in parts.values() for text in part.get("values", ())}
+
+
+def differences(columns: Mapping[str, Parts]) -> list[str]:
+    """Return lines on ranges that do not overlap, and on texts that some machines lack."""
+    ranges, lone = dict[str, str](), dict[str, list[str]]()
+    for name, parts in columns.items():
+        ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
+        named = {file: part["values"] for file, part in parts.items() if "values" in part}
+        for text in sorted(texts_in(parts)):
+            # A machine with rare texts may have it among them.
+            lacks = [
+                file for file in named if text not in named[file] and not parts[file]["unnamed"]
+            ]
+            holders = [file for file in named if text in named[file]]
+            if lacks or len(holders) == 1 < len(named):
+                lone[f"{name} = {text}"] = holders
+    return said(ranges, lone)
+
+
+def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
+    """Return the overview of all machines, as far as their descriptions tell it."""
+    told, target = [*descriptions.values()], made.target
+    rows, goals = np.array([each["rows"] for each in told]), [each["target"] for each in told]
+    counts: dict[tuple[str, str], Any] = {ROWS: rows}
+    if made.group is not None:
+        counts[COUNT, f"groups by {made.group}"] = [e.get("groups") or e["rows"] for e in told]
+    if all("mean" in goal for goal in goals):
+        counts[SUM, f"mean of {target.name}"] = rows * [goal["mean"] for goal in goals]
+    elif target.classes and all("counts" in goal for goal in goals):
+        sizes = [dict(zip(goal["values"], goal["counts"], strict=True)) for goal in goals]
+        for place, line in shown_classes(target).items():
+            counts[CLASS, line] = [each.get(target.classes[place], 0) for each in sizes]
+    known = [{part["name"].casefold(): part["known"] for part in e["columns"]} for e in told]
+    for column in made.columns:
+        if (gaps := rows - [each[column.name.casefold()] for each in known]).any():
+            counts[MISSING, f"{column.name} missing"] = gaps
+    names = [re.sub(r"\.json$", "", file) for file in descriptions]
+    return Overview(names, {key: np.r_[sum(each), each] for key, each in counts.items()}, target)

@@ -1,0 +1,130 @@
+"""Values that stand for a missing one, such as -999: those that a user names, and likely ones."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from fnmatch import filter as matching
+from typing import Any
+
+import numpy as np
+
+from fedlocal.data.tables.columns import Column, Frame, blocks, listed, of_kind, with_columns
+from fedlocal.data.tables.differences import sample
+from fedlocal.data.tables.files.cells import clean, meaning
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.utils.arrays import FloatArray
+
+# Numbers that forms and programs write for "unknown", "refused" and "not asked".
+_LONG = [n for k in range(3, 10) for n in (10**k - 1, 10**k - 2, 10**k - 3, 10**k // 9 * 8)]
+_ANY_SIGN = (9, 99, 98, 97, 88, 77, 99.9, 999.9, 9999.9, 99.99, 999.99, 777, 7777, *_LONG)
+CODES = np.array([-1, -7, -8, *_ANY_SIGN, *(-code for code in _ANY_SIGN)], dtype=np.float64)
+# Different values from which the spread of a column says what is far.
+SPREAD = 8
+
+
+def codes_given(given: Any) -> tuple[str, ...]:
+    """Return a user's codes as `COLUMN:VALUE`, with `*` for all columns.
+
+    >>> codes_given([-999, "chol: 0"]), codes_given({"age": [-1, 999]})
+    (('*:-999', 'chol:0'), ('age:-1', 'age:999'))
+    """
+    if isinstance(given, Mapping):
+        return tuple(f"{name}:{value}" for name in given for value in _several(given[name]))
+    texts = [str(each) if ":" in str(each) else f"*:{each}" for each in _several(given)]
+    return tuple(":".join(part.strip() for part in text.split(":", 1)) for text in texts)
+
+
+def _several(given: Any) -> Collection[Any]:
+    if isinstance(given, Collection) and not isinstance(given, str):
+        return given
+    return () if given is None else [given]
+
+
+def without_codes(
+    sheet: Sheet, codes: Sequence[str], columns: Collection[str], texts: Collection[str]
+) -> Sheet:
+    """Return a table in which the codes are missing values.
+
+    Args:
+        sheet: The table.
+        codes: See `codes_given`.
+        columns: Those that they count in.
+        texts: Columns that stay text; others become numbers if only these are left.
+    """
+    meant, changed, units = dict[str, set[Any]](), {}, {**sheet.units}
+    for pattern, value in (code.split(":", 1) for code in codes):
+        for name in [pattern] if pattern in columns else matching(columns, pattern):
+            meant.setdefault(name, set()).add(meaning(value))
+    for name, values in meant.items():
+        column = sheet.frame[name]
+        if column.dtype.kind != "b" and (coded := _are(column, values)).any():
+            changed[name] = column.mask(coded)
+            if column.dtype.kind not in "if" and name not in texts:
+                changed[name], unit = clean(changed[name], sheet.layout.get("decimal"))
+                units |= {name: unit} if unit else {}
+    frame = with_columns(sheet.frame, changed)
+    odd = {name: cells for name, cells in sheet.odd.items() if frame[name].dtype.kind not in "bif"}
+    return sheet._replace(frame=frame, units=units, odd=odd)
+
+
+def _are(column: Column, values: Collection[Any]) -> Column:
+    numbers = [value for value in values if not isinstance(value, str)]
+    if column.dtype.kind in "if":
+        return column.isin(numbers)
+    cells = {cell: str(cell) for cell in column.dropna().unique()}
+    # A unit may follow the number.
+    first = [cell for cell, text in cells.items() if meaning(text.split(" ")[0]) in numbers]
+    return column.isin([*first, *(cell for cell, text in cells.items() if meaning(text) in values)])
+
+
+def say_codes(frame: Frame, columns: Collection[str]) -> list[str]:
+    """Return a line on the values that lie far from all others of their column, if some do."""
+    found = []
+    for names, block in blocks(frame, of_kind(frame, columns, "if")) if len(frame) else ():
+        ends = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
+        for place in np.flatnonzero(_may_be_far(block, ends)).tolist():
+            found += [(names[place], *each) for each in _far(block[place], ends[place])]
+    if not found:
+        return []
+    cases = listed([f"{name} has {value:.10g} in {count} rows" for name, value, count in found])
+    name, value, _ = found[0]
+    return [
+        f"far from all other values: {cases}; if it stands for a missing one, say"
+        f" 'dataset.missing=[{name}:{value:.10g}]', or [{value:.10g}] for all columns"
+    ]
+
+
+def _may_be_far(block: FloatArray, ends: FloatArray) -> FloatArray:
+    """Return which columns have a code, or a wide gap, at an end; a quick look at all of them."""
+    some, (low, high) = sample(block), ends.T[:, :, None]
+    inner = np.where((some > low) & (some < high), some, np.nan)
+    first, last = np.fmin.reduce(inner, axis=1), np.fmax.reduce(inner, axis=1)
+    gaps = np.maximum(first - ends[:, 0], ends[:, 1] - last)
+    return np.isin(ends, CODES).any(axis=1) | ((gaps > (last - first) / 20) & _repeat(block, ends))
+
+
+def _repeat(block: FloatArray, ends: FloatArray) -> FloatArray:
+    return np.any([np.count_nonzero(block == end[:, None], axis=1) > 1 for end in ends.T], axis=0)
+
+
+def _far(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:
+    """Yield the values of a column that may be codes, and how often each stands there."""
+    suspects = np.union1d(ends, CODES[(ends[0] <= CODES) & (ends[1] >= CODES)])
+    some = sample(values)
+    for end in ends:
+        coded = end in CODES
+        # Codes come in families: -9, -8, -7.
+        family = suspects[np.isin(suspects, CODES) & (abs(suspects) > 8.5)] if coded else []
+        rest = np.sort(some[~np.isin(some, [end, *family]) & ~np.isnan(some)])
+        different = len(np.unique(rest))
+        if different < 2:
+            continue
+        gap, width = max(rest[0] - end, end - rest[-1]), rest[-1] - rest[0]
+        half = rest[-1 - len(rest) // 4] - rest[len(rest) // 4]
+        count = int(np.count_nonzero(values == end))
+        if coded:
+            negative = end < 0 <= rest[0] and rest[-1] > 1
+            far = (gap > width or negative) and (count > 1 or abs(end) > 100)
+        else:
+            # Zero is no measurement where all others lie together far from it.
+            far = count > 1 and different >= SPREAD and gap > (half or width if end == 0 else width)
+        if far:
+            yield float(end), count

@@ -1,0 +1,98 @@
+"""How the owner of a table writes its values, which holds for all other rows of it as well."""
+
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from fedlocal.data.tables.columns import find_columns, listed, other_case
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.missing import codes_given, without_codes
+from fedlocal.data.tables.units import conversion, converted
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Notation:
+    """Codes for missing values, and units.
+
+    Attributes:
+        missing: Codes, as `COLUMN:VALUE`.
+        conversions: Equations such as `weight: 1 lb = 0.4536 kg`.
+        units: Unit of each column that has one, after the conversions.
+    """
+
+    missing: tuple[str, ...] = ()
+    conversions: tuple[str, ...] = ()
+    units: Mapping[str, str] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, missing: Any = (), conversions: Any = (), units: Any = ()) -> "Notation":
+        """Return the notation that settings, or the fields of a stored one, give.
+
+        Raises:
+            ValueError: A conversion that cannot be read.
+        """
+        if isinstance(conversions, Mapping):
+            conversions = [f"{name}: {text}" for name, text in conversions.items()]
+        texts = (conversions,) if isinstance(conversions, str) else (*map(str, conversions or ()),)
+        for text in texts:
+            conversion(text)
+        return cls(codes_given(missing), texts, dict(units))
+
+    def __or__(self, other: "Notation") -> "Notation":
+        """Return what either of two says."""
+        missing = tuple(dict.fromkeys(self.missing + other.missing))
+        conversions = tuple(dict.fromkeys(self.conversions + other.conversions))
+        return Notation(missing, conversions, {**self.units, **other.units})
+
+    def for_columns(self, columns: list[str]) -> "Notation":
+        """Return the notation with names as the table writes them.
+
+        Raises:
+            ValueError: It names a column that is none of these.
+        """
+
+        def named(setting: str, name: str, rest: str) -> str:
+            found = find_columns(columns, name.strip(), setting)
+            return f"{name if {*name} & {*'*?['} else found[0]}:{rest}"
+
+        missing = tuple(named("missing", *code.split(":", 1)) for code in self.missing)
+        conversions = tuple(named("units", *text.rsplit(":", 1)) for text in self.conversions)
+        return replace(self, missing=missing, conversions=conversions)
+
+    def applied(self, sheet: Sheet, columns: Collection[str], texts: Collection[str] = ()) -> Sheet:
+        """Return a table without codes and with converted units in these columns.
+
+        Args:
+            sheet: The table; it may lack some of the columns.
+            columns: Inputs and target.
+            texts: Those that stay text.
+        """
+        present = [name for name in columns if name in sheet.frame] if self != Notation() else []
+        if self.missing:
+            sheet = without_codes(sheet, self.missing, present, texts)
+        if self.conversions:
+            numbers = [name for name in present if name not in texts]
+            sheet = converted(sheet, self.conversions, numbers)
+        return sheet
+
+    def lines(self) -> dict[str, list[str]]:
+        """Return what was said, by a heading for each kind."""
+        codes = [code.removeprefix("*:").replace(":", " ", 1) for code in self.missing]
+        return {"counted as missing": codes, "converted": [*self.conversions]}
+
+
+def with_names(sheet: Sheet, wanted: Collection[str]) -> Sheet:
+    """Return a table whose columns have these names where they differ in letter case alone."""
+    names = other_case([*sheet.frame.columns], wanted)
+    if not names:
+        return sheet
+    taken = listed([f"{name} for {other}" for name, other in names.items()])
+    log.warning("%s: names of columns in other letter case are taken: %s", sheet.path, taken)
+    return sheet._replace(
+        frame=sheet.frame.rename(columns=names),
+        units={names.get(name, name): unit for name, unit in sheet.units.items()},
+        odd={names.get(name, name): cells for name, cells in sheet.odd.items()},
+    )

@@ -1,0 +1,97 @@
+"""Whether other rows fit a preparation: those of a test file, of a machine, or to predict."""
+
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedlocal.data.tables.columns import Frame, listed, numbers_of, with_columns
+from fedlocal.data.tables.differences import COLUMNS, apart, said, span_of
+from fedlocal.data.tables.files.cells import clean
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.inputs import Category, Number, Range
+from fedlocal.data.tables.missing import say_codes
+from fedlocal.data.tables.notation import with_names
+from fedlocal.data.tables.sheets import check_columns, located
+from fedlocal.data.tables.units import common_unit
+
+if TYPE_CHECKING:
+    from fedlocal.data.tables.preparation import Preparation
+
+log = logging.getLogger(__name__)
+
+TRAINED = "the training examples"
+# Standard deviations from which a few values are far from the training examples.
+FAR = 4
+
+
+def sheet_of(frame: Frame, made: "Preparation") -> Sheet:
+    """Return a user's frame as the table of a file; numbers may be texts with a unit."""
+    frame = frame.rename(columns=str)
+    numbers = {column.name.casefold() for column in made.columns} - {*map(str.casefold, made.texts)}
+    texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]
+    read = {name: clean(frame[name], ".") for name in texts if name.casefold() in numbers}
+    units = {name: unit for name, (_, unit) in read.items() if unit}
+    frame = with_columns(frame, {name: read[name][0] for name in units})
+    return Sheet(
+        Path("the given rows"), frame, "", units, {}, {"decimal": "."}, lambda row: row + 1
+    )
+
+
+def adopted(sheet: Sheet, made: "Preparation", *others: str) -> Sheet:
+    """Return a table with the names and in the notation of a preparation.
+
+    Args:
+        sheet: The table.
+        made: The preparation.
+        others: Columns that are needed beside the inputs, such as the target.
+
+    Raises:
+        ValueError: A column is missing, or has another unit.
+    """
+    names = [*(column.name for column in made.columns), *others]
+    sheet = with_names(sheet, names)
+    check_columns([sheet], names, f"{TRAINED} have")
+    sheet = made.notation.applied(sheet, [name for name in names if name != made.group], made.texts)
+    units = {name: sheet.units[name] for name in names if name in sheet.units}
+    for name, unit in units.items():
+        common_unit(name, {TRAINED: made.notation.units.get(name, ""), str(sheet.path): unit})
+    return sheet._replace(units=units)
+
+
+def losses(sheet: Sheet, made: "Preparation") -> list[str]:
+    """Return what the inputs do not tell of an `adopted` table, or may tell wrongly.
+
+    Raises:
+        ValueError: Only one of both states the unit of a column, and their numbers are far apart.
+    """
+    lines, ranges, frame = [], dict[str, str](), sheet.frame
+    for place, column in enumerate(made.columns):
+        name = column.name
+        if isinstance(column, Category) and (cells := column.unknown(frame[name])):
+            values = listed(dict.fromkeys(cells))
+            lines.append(f"no input stands for the {name} {values} in {len(cells)} rows")
+        if isinstance(column, Range) and (count := column.outside(frame[name])):
+            bounds = f"{column.low:g} to {column.high:g}"
+            lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")
+        if isinstance(column, Number) and place < COLUMNS:
+            ranges[name] = _apart(sheet, column, made.notation.units.get(name, ""))
+    return [*lines, *said(ranges, {})]
+
+
+def _apart(sheet: Sheet, column: Number, unit: str) -> str:
+    """Return the ranges of a table's numbers and of the training examples if a gap parts them."""
+    values, here = numbers_of(sheet.frame[column.name]), str(sheet.path)
+    spans = {TRAINED: column.usual, here: span_of(values)}
+    if spans[here] is not None:
+        common_unit(column.name, {TRAINED: unit, here: sheet.units.get(column.name, "")}, spans.get)
+    elif (far := values[abs(values - column.mean) > FAR * column.scale]).size:
+        spans[here] = [far.min(), far.max()]
+    return apart(spans)
+
+
+def say_losses(sheet: Sheet, made: "Preparation") -> None:
+    """Name the `losses` of a table, and its values that may stand for missing ones."""
+    with located([sheet]):
+        lines = losses(sheet, made)
+    for line in (*lines, *say_codes(sheet.frame, [column.name for column in made.columns])):
+        log.warning("%s: %s", sheet.path, line)

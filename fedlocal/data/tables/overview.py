@@ -1,0 +1,164 @@
+"""Table 1 of a paper: rows, groups, events and missing values of each client."""
+
+import csv
+import io
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.tables.columns import Frame, codes_of, numbers_of
+from fedlocal.data.tables.target import Target
+from fedlocal.data.tables.unprepared import Unprepared
+from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.escaping import csv_cell
+
+# File of a run folder.
+TABLE_1 = "table1.csv"
+# Clients that are printed one by one, and lines of one kind.
+EACH, LINES = 10, 12
+# Kinds of lines: a number of rows or groups, those of a class, a sum, and cells without a value.
+COUNT, CLASS, SUM, MISSING = "count", "class", "sum", "missing"
+ROWS = COUNT, "rows"
+# A number for all rows and one for each client, by the kind and the name of its line.
+Counts = dict[tuple[str, str], NDArray[Any]]
+
+
+class Overview(NamedTuple):
+    """Counts of each client.
+
+    Attributes:
+        names: Of the clients.
+        counts: Each is [1 + K].
+        target: Column to predict.
+        natural: Whether the table names the clients; otherwise a partition has made them.
+    """
+
+    names: Sequence[str]
+    counts: Counts
+    target: Target
+    natural: bool = True
+
+    def _values(self) -> dict[tuple[str, str], FloatArray]:
+        """Return the lines in their order, with means for sums and shares for missing cells."""
+        rows, order = np.maximum(self.counts[ROWS], 1), (COUNT, CLASS, SUM, MISSING)
+        keys = sorted(self.counts, key=lambda key: order.index(key[0]))
+        return {key: self.counts[key] / (rows if key[0] in (SUM, MISSING) else 1) for key in keys}
+
+    def to_csv(self) -> str:
+        """Return a line for all rows and one for each client."""
+        values, text = self._values(), io.StringIO()
+        lines = zip(["all", *self.names], np.transpose([*values.values()]).tolist(), strict=True)
+        writer = csv.writer(text, lineterminator="\n")
+        writer.writerow(["client", *(csv_cell(name) for _, name in values)])
+        writer.writerows([csv_cell(name), *(f"{x:.10g}" for x in line)] for name, line in lines)
+        return text.getvalue()
+
+    def lines(self, each: bool = True) -> list[str]:
+        """Return the table to print, for all rows and for `each` client or their extremes."""
+        values, names = self._values(), self.names if each else ()
+        heads = ["all", *names] if len(names) <= EACH else ["all", "least", "most"]
+        table = [[f"{len(names)} clients" if len(names) > EACH else "", *heads]]
+        for kind in (COUNT, CLASS, SUM, MISSING):
+            keys = [key for key in values if key[0] == kind]
+            if kind == MISSING and len(keys) > LINES:
+                keys.sort(key=lambda key: -values[key][0])
+            table += [[key[1], *self._cells(kind, values[key], len(names))] for key in keys[:LINES]]
+            if len(keys) > LINES:
+                table.append([f"and {len(keys) - LINES} more", *[""] * len(heads)])
+        widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+        shown = [
+            "  ".join([first.ljust(widths[0]), *map(str.rjust, cells, widths[1:])]).rstrip()
+            for first, *cells in table
+        ]
+        if len(classes := self.target.classes or ()) == 2:
+            shown.append(f"{classes[1]} counts as positive; or say dataset.positive={classes[0]}")
+        return shown
+
+    def _cells(self, kind: str, values: FloatArray, clients: int) -> list[str]:
+        shares = values / np.maximum(self.counts[ROWS], 1) if kind == CLASS else values
+        places: Iterable[int] = range(1 + clients)
+        if clients > EACH:
+            places = [0, 1 + int(shares[1:].argmin()), 1 + int(shares[1:].argmax())]
+        forms = {COUNT: "{0:,.0f}", CLASS: "{0:,.0f} ({1})", SUM: "{0:.4g}", MISSING: "{1}"}
+        return [forms[kind].format(values[k], _percent(shares[k])) for k in places]
+
+
+def _percent(share: float) -> str:
+    """Return a share in whole percent; only none and all are 0 and 100.
+
+    >>> [_percent(share) for share in (0, 0.001, 0.5, 0.999)]
+    ['0%', '<1%', '50%', '>99%']
+    """
+    return "<1%" if 0 < share < 0.01 else ">99%" if 0.99 < share < 1 else f"{share:.0%}"
+
+
+def counted(
+    frame: Frame,
+    target: Target,
+    inputs: Sequence[str],
+    group: object,
+    parts: Sequence[IntArray],
+) -> Counts:
+    """Return the counts of some parts of a frame, which are places of its rows."""
+    import pandas as pd
+
+    rows, ids = np.concatenate(parts), np.repeat(np.arange(len(parts)), [*map(len, parts)])
+
+    def sums(values: Frame) -> NDArray[Any]:
+        return np.bincount(ids, np.asarray(values, np.float64)[rows], len(parts))
+
+    counts: Counts = {ROWS: sums(np.ones(len(frame)))}
+    if group in frame:
+        codes = pd.factorize(frame[group])[0]
+        codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
+        pairs = np.unique(codes[rows] * len(parts) + ids)
+        counts[COUNT, f"groups by {group}"] = np.bincount(pairs % len(parts), None, len(parts))
+    if target.classes is None:
+        counts[SUM, f"mean of {target.name}"] = sums(numbers_of(frame[target.name]))
+    else:
+        codes = codes_of(frame[target.name], target.classes)
+        for place, name in shown_classes(target).items():
+            counts[CLASS, name] = sums(codes == place)
+    gaps = frame[[*inputs]].isna()
+    return counts | {
+        (MISSING, f"{name} missing"): sums(gaps[name]) for name in gaps.loc[:, gaps.any()]
+    }
+
+
+def overview_here(frame: Frame, target: Target, inputs: Sequence[str], group: object) -> Overview:
+    """Return the overview of the rows of one machine."""
+    return Overview((), counted(frame, target, inputs, group, [np.arange(len(frame))]), target)
+
+
+def shown_classes(target: Target) -> Mapping[int, str]:
+    """Return the name of a line for each class; of two classes for the positive one."""
+    lines = {place: f"{target.name} = {name}" for place, name in enumerate(target.classes or ())}
+    return {1: lines[1]} if len(lines) == 2 else lines
+
+
+def overview_of(data: Unprepared, partition: Sequence[IntArray]) -> Overview:
+    """Return the overview of the examples that a run has.
+
+    Clients that the table names have all their rows; those of a partition their training examples.
+    """
+    rows, target = data.draft.rows, data.draft.known.target
+    natural = rows.owners is not None
+    names = rows.names if natural else [f"client {k}" for k in range(len(partition))]
+    inputs = [column.name for column in data.draft.known.columns] or rows.inputs
+    counts: Counts = {}
+    for name, line in (("train", ""), ("val", "of them to validate"), ("test", "of them to test")):
+        table, places = data.part(name)
+        if not len(places):
+            continue
+        parts = [places[held] if name == "train" else places[:0] for held in partition]
+        if natural:
+            owners = np.full(len(places), -1) if table.owners is None else table.owners[places]
+            order = np.argsort(owners, kind="stable")
+            ends = np.searchsorted(owners[order], np.arange(len(names) + 1))
+            parts = np.split(places[order], ends)[1:-1]
+        found = counted(table.frame, target, inputs, rows.roles.group, [places, *parts])
+        for key, values in (found | ({(COUNT, line): found[ROWS]} if line else {})).items():
+            counts[key] = counts.get(key, 0) + values
+    return Overview(names, counts, target, natural)

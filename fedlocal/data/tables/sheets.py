@@ -1,0 +1,118 @@
+"""The files of a table, one or a folder with one for each client, and their rows together."""
+
+import logging
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from fedlocal.data.tables.columns import (
+    BadCell,
+    Frame,
+    listed,
+    numbers_of,
+    texts_of,
+    with_columns,
+)
+from fedlocal.data.tables.differences import span_of
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.units import common_unit
+from fedlocal.utils.suggest import did_you_mean
+
+log = logging.getLogger(__name__)
+
+SUFFIXES = (".csv", ".tsv", ".txt", ".data", ".arff", ".gz", ".xlsx", ".parquet")
+# Names of files in a folder that are parts of one table, and no clients.
+PARTS = ("train", "test", "training", "testing", "valid", "validation")
+
+
+def files_of(path: Path) -> list[Path]:
+    """Return the file, or those in a folder, in the order of their names."""
+    if not path.is_dir():
+        return [path]
+    visible = sorted(each for each in path.iterdir() if not each.name.startswith((".", "~$")))
+    files = [each for each in visible if each.suffix.lower() in SUFFIXES]
+    if not files:
+        raise ValueError(f"{path}: no tables in the folder; their names end in {listed(SUFFIXES)}")
+    parts = [each for each in files if name_of(each).lower() in PARTS]
+    if parts:
+        raise ValueError(
+            f"{path}: each file of a folder is a client, and {parts[0].name} is no name of one;"
+            " give the files as path=FILE and test=FILE"
+        )
+    if others := [each.name for each in visible if each not in files]:
+        log.warning("%s: not read: %s", path, listed(others))
+    return files
+
+
+def name_of(file: Path) -> str:
+    """Return the name of a file without its endings."""
+    name = file.name
+    while Path(name).suffix.lower() in SUFFIXES:
+        name = Path(name).stem
+    return name
+
+
+def check_columns(sheets: Sequence[Sheet], needed: Collection[str], others: str = "") -> None:
+    """Raise ValueError if a file lacks one of these columns; `others` says who has it."""
+    for sheet in sheets:
+        present = {*sheet.frame.columns}
+        for name in [name for name in needed if name not in present]:
+            holder = next((each.path.name for each in sheets if name in each.frame), "")
+            why = others or (
+                f"{holder} has; all files need the same names, and cells may be empty; or leave it"
+                f" out: 'dataset.drop=[{name}]'"
+            )
+            near = did_you_mean(name, present)
+            raise ValueError(f"{sheet.path}: there is no column {name}{near}, which {why}")
+
+
+def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str, str]:
+    """Return the unit of each of these columns that has one in some file.
+
+    Raises:
+        ValueError: Another file has another unit; or none, and numbers of another size.
+    """
+    units, stated = dict[str, str](), {name for sheet in sheets for name in sheet.units}
+    for name in [name for name in columns if name in stated]:
+        cells = {str(sheet.path): (sheet, sheet.frame[name]) for sheet in sheets}
+        cells = {
+            k: each for k, each in cells.items() if each[1].dtype.kind in "if" and each[1].count()
+        }
+        written = {file: sheet.units.get(name, "") for file, (sheet, _) in cells.items()}
+        units[name] = common_unit(name, written, lambda k, of=cells: span_of(numbers_of(of[k][1])))
+        if units[name] and (bare := [file for file, unit in written.items() if not unit]):
+            log.warning("%s: %s has no unit, and counts as in %s", listed(bare), name, units[name])
+    return {name: unit for name, unit in units.items() if unit}
+
+
+def joined(sheets: Sequence[Sheet]) -> Frame:
+    """Return the rows of all files, in the columns that all of them have."""
+    import pandas as pd
+
+    frames = [sheet.frame for sheet in sheets]
+    if len(frames) == 1:
+        return frames[0]
+    # Columns whose types differ between files: text if one has text, else numbers.
+    kinds = pd.concat([frame.dtypes for frame in frames], axis=1, join="inner")
+    alike: dict[str, Any] = {
+        name: numbers_of if all(kind.kind in "bif" for kind in own) else texts_of
+        for name, *own in kinds.itertuples()
+        if len({*own}) > 1
+    }
+    frames = [with_columns(each, {n: to(each[n]) for n, to in alike.items()}) for each in frames]
+    return pd.concat(frames, ignore_index=True, join="inner")
+
+
+@contextmanager
+def located(sheets: Sequence[Sheet]) -> Iterator[None]:
+    """Put file and line before what is said of a cell of their `joined` rows."""
+    try:
+        yield
+    except BadCell as error:
+        row = error.row
+        for sheet in sheets:
+            if row < len(sheet.frame):
+                raise ValueError(f"{sheet.path}, line {sheet.line(row)}: {error}") from error
+            row -= len(sheet.frame)
+        raise

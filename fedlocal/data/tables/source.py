@@ -1,0 +1,137 @@
+"""Reading a table for a simulation: what its rows, public knowledge or an earlier run decide."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from fedlocal.data.tables.columns import Column
+from fedlocal.data.tables.files.frames import Sheet, read_sheet
+from fedlocal.data.tables.notation import with_names
+from fedlocal.data.tables.other_rows import adopted
+from fedlocal.data.tables.preparation import PREPARATION, Preparation, say_left_out
+from fedlocal.data.tables.public import Public
+from fedlocal.data.tables.rows import Roles, Rows, checked, read_rows
+from fedlocal.data.tables.sheets import check_columns, common_units, files_of, joined, located
+from fedlocal.data.tables.splits import check_apart, owners_of_tests
+from fedlocal.data.tables.target import Target, fit_target
+from fedlocal.data.tables.units import common_unit
+from fedlocal.data.tables.unprepared import Draft
+
+log = logging.getLogger(__name__)
+
+# Stands before the names of test files, which may be those of the others.
+TEST = "test/"
+
+
+@dataclass(frozen=True)
+class Source:
+    """A table with all that is said of it; see `fedlocal.data.csv`.
+
+    Attributes:
+        reading: `header`, `encoding` and `decimal`.
+        public: Knowledge in place of what the rows tell.
+        stored: The preparation of a run that goes on, in place of all guesses.
+    """
+
+    path: Path
+    roles: Roles
+    reading: Mapping[str, Any]
+    task: str = "auto"
+    positive: object = None
+    indicators: bool = False
+    public: Public | None = None
+    stored: Preparation | None = None
+
+    def rows(self) -> Rows:
+        """Read the examples."""
+        roles, known = self.roles, self.public or self.stored
+        if known is not None:
+            goal = known.target if self.public is None else self.public.target_for(roles.target)
+            assert goal is not None
+            names = [goal.name, *(column.name for column in known.columns)]
+            notation = known.notation | roles.notation
+            target = goal.name if roles.target is None else roles.target
+            roles = replace(
+                roles,
+                target=target,
+                notation=notation,
+                inputs=names,
+                chosen_by=PREPARATION if self.public is None else self.public.name,
+                texts=known.texts,
+            )
+        return read_rows(self.path, roles, lambda said: self._sheets(self.path, said))
+
+    def _sheets(self, path: Path, roles: Roles, place: str = "") -> list[Sheet]:
+        named: dict[str, Any] = {"target": roles.target, "client": roles.client, "keep": roles.keep}
+        layouts = {} if self.stored is None else self.stored.layouts
+        return [
+            read_sheet(
+                file,
+                **self.reading,
+                **named,
+                texts=roles.texts,
+                layout=layouts.get(place + file.name),
+            )
+            for file in files_of(path)
+        ]
+
+    def draft(self, rows: Rows) -> Draft:
+        """Return what is known of the preparation but for its target, which `with_target` adds."""
+        if self.public is not None:
+            self.public.target_for(rows.target)
+            names = rows.frame.columns.tolist()
+            known = self.public.prepares(self.path, names, rows.inputs, self.indicators)
+            known = replace(known, left_out={**known.left_out, **rows.left_out})
+        else:
+            notes = "; ".join(dict.fromkeys(filter(None, (sheet.notes for sheet in rows.sheets))))
+            source = f"{self.path.name} ({notes})" if notes else self.path.name
+            known = self.stored or Preparation(Target(rows.target), (), {}, source)
+        notation = checked(self.path, rows, [each.name for each in known.columns] or rows.inputs)
+        for name, unit in notation.units.items():
+            common_unit(
+                name, {"the preparation": known.notation.units.get(name, ""), str(self.path): unit}
+            )
+        layouts = {sheet.path.name: sheet.layout for sheet in rows.sheets}
+        group = None if rows.roles.group is None else str(rows.roles.group)
+        known = replace(known, notation=known.notation | notation, group=group, layouts=layouts)
+        if self.public is not None:
+            self.public.check(self.path, rows, known)
+        return Draft(rows, known, self.indicators, self.public is not None)
+
+    def with_target(self, draft: Draft, column: Column) -> Draft:
+        """Return a draft with the classes of this column, or knowing that it has numbers."""
+        known = draft.known
+        with located(draft.rows.sheets):
+            target = known.target if known.columns else fit_target(column, self.task)
+        return replace(draft, known=replace(known, target=target.with_positive(self.positive)))
+
+    def tests(self, path: Path, draft: Draft) -> tuple[Draft, Rows]:
+        """Read test examples, whose columns are the same; the draft learns how they were read."""
+        rows, known = draft.rows, draft.known
+        roles, needed = rows.roles, [each.name for each in known.columns] or rows.inputs
+        needed = [*needed, rows.target]
+        others = [str(name) for name in (roles.client, roles.group) if name is not None]
+        sheets = self._sheets(path, replace(roles, texts=[*roles.texts, *others[:1]]), TEST)
+        sheets = [with_names(sheet, [*needed, *others]) for sheet in sheets]
+        check_columns(sheets, needed, "the examples have")
+        bare = replace(known, columns=())
+        sheets = [adopted(sheet, bare, *needed) for sheet in sheets]
+        common_units(sheets, needed)
+        tests = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
+        tests = tests.only(tests.frame[rows.target].notna().to_numpy(), f"no {rows.target}")
+        tests = replace(tests, owners=owners_of_tests(path, sheets, tests.frame, rows))
+        if roles.group in tests.frame:
+            check_apart(path, tests.frame[roles.group], rows.frame[roles.group])
+        elif roles.group is not None:
+            log.warning("%s has no column %s; its groups count as other ones", path, roles.group)
+        lost = {f"{count} of {path.name}": why for count, why in tests.lost.items()}
+        layouts = {**known.layouts, **{TEST + sheet.path.name: sheet.layout for sheet in sheets}}
+        rows = replace(rows, lost={**rows.lost, **lost})
+        return replace(draft, rows=rows, known=replace(known, layouts=layouts)), tests
+
+    def say_lost(self, rows: Rows) -> None:
+        """Name the rows that are no examples, whose number a public preparation does not store."""
+        for line in say_left_out(rows.lost) if self.public is not None else ():
+            log.warning("%s: %s", self.path, line)

@@ -1,0 +1,142 @@
+"""Which rows of a table are tested on: some of each class, whole groups, the latest, or a file."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from fedlocal.data.stratified_split import check_test_fraction, split_by_place, stratified_split
+from fedlocal.data.tables.columns import Column, Frame, codes_of, listed, texts_of
+from fedlocal.data.tables.dates import time_given, times_of
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.rows import Rows
+from fedlocal.data.tables.sheets import name_of
+from fedlocal.data.ties import Ties
+from fedlocal.utils.arrays import IntArray
+
+log = logging.getLogger(__name__)
+
+
+def groups_of(column: Column) -> IntArray:
+    """Return the group of each row, in the order of the rows; one without a value is alone."""
+    import pandas as pd
+
+    groups, values = pd.factorize(column)
+    if alone := int((groups < 0).sum()):
+        log.warning("%d rows have no %s, and each is a group of its own", alone, column.name)
+        groups[groups < 0] = len(values) + np.arange(alone)
+    return pd.factorize(groups)[0].astype(np.int64)
+
+
+def ties_of(rows: Rows) -> Ties | None:
+    """Return the group and the time of each example; None if the user has named neither."""
+    group, date, frame = rows.roles.group, rows.roles.split_by, rows.frame
+    if group is None and date is None:
+        return None
+    groups = np.arange(len(frame)) if group is None else groups_of(frame[group])
+    if group is not None and rows.owners is not None:
+        pairs = np.unique(groups * len(rows.names) + rows.owners)
+        if shared := int((np.bincount(pairs // len(rows.names)) > 1).sum()):
+            log.warning("%d values of %s are at several clients; each is one group", shared, group)
+    return Ties(groups, None if date is None else times_of(frame[date]))
+
+
+def at_random(
+    labels: IntArray | None, owners: IntArray, ties: Ties | None, fraction: float, seed: int
+) -> tuple[IntArray, IntArray]:
+    """Return training and test examples of each class and client; each client keeps one to train.
+
+    Args:
+        labels: Class of each example, [n]; None where no label may decide on other examples.
+        owners: Client of each, [n].
+        ties: With them groups stand in place of examples.
+        fraction: Share to test on.
+        seed: Of the split.
+    """
+    if ties is not None:
+        each = None if labels is None else ties.rarest(labels)
+        train, test = ties.examples(*at_random(each, ties.rarest(owners), None, fraction, seed))
+        return train, test
+    if labels is None:
+        return split_by_place(owners, len(owners), fraction, seed)
+    train, test = stratified_split(owners * (labels.max() + 1) + labels, fraction, seed)
+    lost = ~np.isin(owners[test], owners[train])
+    return np.sort(np.concatenate([train, test[lost]])), test[~lost]
+
+
+def by_date(
+    rows: Rows, ties: Ties, fraction: float, start: str | float | None
+) -> tuple[IntArray, IntArray]:
+    """Return the examples before a time, and those of the groups that begin from then on.
+
+    Args:
+        rows: The examples.
+        ties: Their groups and times.
+        fraction: Share of the groups to test on, where `start` is None.
+        start: The time, as the user has given it.
+
+    Raises:
+        ValueError: One of both would be empty.
+    """
+    assert ties.times is not None
+    check_test_fraction(fraction)
+    column = rows.frame[rows.roles.split_by]
+    cut = ties.cut(fraction) if start is None else time_given(start, column)
+    train, test = (
+        np.flatnonzero(ties.times < cut),
+        np.flatnonzero(ties.begins()[ties.groups] >= cut),
+    )
+
+    def span(some: IntArray) -> str:
+        assert ties.times is not None
+        ends = some[[ties.times[some].argmin(), ties.times[some].argmax()]]
+        return " to ".join(texts_of(column.iloc[ends]))
+
+    if not len(train) or (not len(test) and (fraction or start is not None)):
+        who = "rows" if rows.roles.group is None else f"values of {rows.roles.group} that begin"
+        raise ValueError(
+            f"split_by={column.name} leaves no {who} on one side of the split; the column has"
+            f" {span(np.arange(len(column)))}"
+        )
+    if len(test):
+        log.warning("by %s: trained on %s, tested on %s", column.name, span(train), span(test))
+    return train, test
+
+
+def owners_of_tests(
+    path: Path, sheets: Sequence[Sheet], frame: Frame, rows: Rows
+) -> IntArray | None:
+    """Return the client of each row of a test file, or of a folder; None if nobody is named.
+
+    A file names clients by the same column, a folder by its files. Rows of others have the number
+    after the last client.
+    """
+    import pandas as pd
+
+    if rows.roles.client in frame:
+        column = frame[rows.roles.client]
+    elif path.is_dir() and rows.roles.client is None and rows.owners is not None:
+        names = np.repeat([name_of(each.path) for each in sheets], [len(s.frame) for s in sheets])
+        column = pd.Series(names[frame.index])
+    else:
+        return None
+    codes = codes_of(column, rows.names)
+    unknown: Column = column[codes < 0]
+    if len(others := texts_of(unknown.drop_duplicates().dropna())):
+        log.warning(
+            "%s: %d rows are of clients without training examples, and test the shared model: %s",
+            *(path, (codes < 0).sum(), listed(others)),
+        )
+    return np.where(codes < 0, len(rows.names), codes) if (codes >= 0).any() else None
+
+
+def check_apart(path: Path, tested: Column, trained: Column) -> None:
+    """Raise ValueError if a group has rows in a test file and among the training examples."""
+    values = texts_of(tested.dropna().drop_duplicates())
+    both = values[codes_of(values, [*texts_of(trained.dropna().drop_duplicates()).unique()]) >= 0]
+    if len(both):
+        raise ValueError(
+            f"{path}: {len(both)} values of {tested.name} are in the training examples, too"
+            f" ({listed(both)}); take their rows out of one table"
+        )

@@ -1,0 +1,136 @@
+"""The column that a model predicts: which one it is, and whether it has classes or numbers."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from numpy.typing import NDArray
+
+from fedlocal.data.tables.columns import BadCell, Column, codes_of, listed, numbers_of, texts_of
+
+# Names of a target, the first one first.
+TARGETS = ("target", "label", "class", "y")
+TASKS = ("auto", "classes", "numbers")
+# Whole numbers with more different values are numbers to predict, and no classes.
+MOST_CLASSES = 20
+
+
+@dataclass(frozen=True)
+class Target:
+    """Column that a model predicts: classes by name, or numbers as (value - mean) / scale.
+
+    Of two classes the second one counts as positive.
+    """
+
+    name: str
+    classes: tuple[str, ...] | None = None
+    mean: float = 0.0
+    scale: float = 1.0
+
+    def encode(self, column: Column) -> NDArray[Any]:
+        """Return class indices, int64 [n], or scaled numbers, float64 [n].
+
+        Raises:
+            BadCell: A value that is no known class, or missing.
+        """
+        if self.classes is None:
+            return (numbers_of(column) - self.mean) / self.scale
+        codes = codes_of(column, self.classes)
+        if (codes < 0).any():
+            raise BadCell(
+                column[codes < 0].rename(self.name), f"and the classes are {listed(self.classes)}"
+            )
+        return codes
+
+    def scaled_by(self, column: Column) -> "Target":
+        """Return the target with the scale that its numbers have in these training examples."""
+        if self.classes is not None:
+            return self
+        values = numbers_of(column)
+        # Rounding gives equal numbers a deviation.
+        if (values == values[0]).all():
+            return Target(self.name, None, float(values[0]))
+        return Target(self.name, None, float(values.mean()), float(values.std()))
+
+    def with_positive(self, given: object) -> "Target":
+        """Return the target with this class as the second one; None leaves it as it is.
+
+        Raises:
+            ValueError: It is none of two classes.
+
+        >>> Target("outcome", ("ill", "well")).with_positive("ill").classes
+        ('well', 'ill')
+        """
+        import pandas as pd
+
+        if given is None:
+            return self
+        classes = self.classes or ()
+        place = codes_of(pd.Series([given]), classes)[0] if len(classes) == 2 else -1
+        if place < 0:
+            has = f"the classes {listed(classes)}" if classes else "numbers"
+            raise ValueError(f"positive={given} must be one of two classes; {self.name} has {has}")
+        return replace(self, classes=(classes[1 - place], classes[place]))
+
+
+def find_target(columns: Sequence[str]) -> str:
+    """Return the column whose name says that it is the target, else the last one.
+
+    `y` beside `x` is a coordinate.
+
+    >>> find_target(["label", "a", "b"]), find_target(["X", "Y", "area"])
+    ('label', 'area')
+    """
+    lower = [name.lower() for name in columns]
+    for name in TARGETS:
+        if lower.count(name) == 1 and not (name == "y" and "x" in lower):
+            return columns[lower.index(name)]
+    return columns[-1]
+
+
+def fit_target(column: Column, task: str) -> Target:
+    """Decide whether a column has classes or numbers.
+
+    Args:
+        column: Of all examples, without missing values.
+        task: "classes", "numbers", or "auto": text, truth values and few whole numbers that
+            repeat are classes.
+
+    Raises:
+        ValueError: A column that cannot be predicted, or an unknown task.
+    """
+    if task not in TASKS:
+        raise ValueError(f"task must be one of {', '.join(TASKS)}, got {task!r}")
+    name, different = str(column.name), column.drop_duplicates()
+    if len(different) < 2:
+        raise ValueError(
+            f"the target {name} has one value in all examples; target=COLUMN gives another"
+        )
+    numeric = task == "auto" and column.dtype.kind in "if"
+    if task == "numbers" or (numeric and not _are_classes(different, len(column))):
+        return Target(name)
+    if task == "auto" and len(different) == len(column) > 2:
+        raise ValueError(
+            f"each example has another value in the column {name}: is it the target? target=COLUMN"
+            " gives another, and task=classes takes these as classes"
+        )
+    classes = tuple(texts_of(different.sort_values()))
+    check_different(name, classes)
+    return Target(name, classes)
+
+
+def _are_classes(different: Column, rows: int) -> bool:
+    values = numbers_of(different)
+    few = len(values) <= max(2, min(MOST_CLASSES, rows // 2))
+    return few and bool((values == values.round()).all())
+
+
+def check_different(column: str, texts: Collection[str]) -> None:
+    """Raise ValueError where two texts differ in upper and lower case or a final period only."""
+    known: dict[str, str] = {}
+    for text in texts:
+        same = known.setdefault(text.lower().rstrip("."), text)
+        if same != text:
+            raise ValueError(
+                f"the column {column} has {same} and {text}, which seem to be one; write them alike"
+            )

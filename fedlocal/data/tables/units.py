@@ -1,0 +1,151 @@
+"""Units of numbers: a column has one, and another one is converted only as its user says."""
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from fnmatch import filter as matching
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedlocal.data.tables.columns import Column, listed, numbers_of, texts_of, with_columns
+from fedlocal.data.tables.differences import Span, apart
+from fedlocal.data.tables.files.cells import clean
+from fedlocal.data.tables.files.frames import Sheet
+
+# A number as a table writes it, with money before it or a unit after it.
+_CELL = re.compile(r"(?P<before>[$\u20ac\xa3\xa5]?)\s*(?P<number>[-+]?[\d.,']*\d)\s*(?P<after>.*)")
+_SIDE = r"\s*([-+]?[\d.]+(?:e[-+]?\d+)?)\s*([^=,;]*?)\s*"
+_EQUATION = re.compile(f"{_SIDE}={_SIDE}")
+
+
+class Conversion(NamedTuple):
+    """Numbers of some columns in the unit `source` are `factor * number + shift` in `unit`."""
+
+    columns: str
+    source: str
+    unit: str
+    factor: float
+    shift: float
+
+
+def conversion(text: str) -> Conversion:
+    """Read one equation, or two where the units begin at different points.
+
+    Raises:
+        ValueError: Something else.
+
+    >>> conversion("fever: 32 F = 0 C, 212 F = 100 C")[:4]
+    ('fever', 'F', 'C', 0.5555555555555556)
+    """
+    columns, _, equations = text.rpartition(":")
+    found = [_EQUATION.fullmatch(each) for each in re.split("[,;]", equations)]
+    try:
+        ((source, unit),) = {(each[2], each[4]) for each in found if each}
+        points = [(float(each[1]), float(each[3])) for each in found if each]
+        (a, b), (c, d) = points if len(points) > 1 else [(0.0, 0.0), *points]
+        factor = (d - b) / (c - a)
+    except (ValueError, ZeroDivisionError):
+        source, unit, factor, a, b = "", "", 0, 0, 0
+    if not (columns and all(found) and factor > 0) or same(source, unit):
+        raise ValueError(
+            f"units: cannot read {text!r}; write 'weight: 1 lb = 0.4536 kg', or with two points"
+            " 'fever: 32 F = 0 C, 212 F = 100 C'"
+        )
+    return Conversion(columns.strip(), source, unit, factor, b - factor * a)
+
+
+def same(one: str, other: str) -> bool:
+    """Return whether two spellings are one unit.
+
+    >>> same("mg/dL", "mg/dl"), same("°C", "C"), same("lbs", "lb"), same("ms", "m")
+    (True, True, True, False)
+    """
+    one, other = (re.sub(r"[\s.\xb0]|(?<=\w\w)s$", "", unit.casefold()) for unit in (one, other))
+    return one == other
+
+
+def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]) -> Sheet:
+    """Return a table whose numbers in these columns have the units that the conversions give.
+
+    Cells of one column may have different units. It stays text unless all become one.
+    """
+    rules, changed, units = dict[str, list[Conversion]](), {}, {**sheet.units}
+    for rule in map(conversion, conversions):
+        for name in [rule.columns] if rule.columns in columns else matching(columns, rule.columns):
+            rules.setdefault(name, []).append(rule)
+    for name, own in rules.items():
+        column = sheet.frame[name]
+        parts = _by_unit(column, units.get(name, ""), sheet.layout.get("decimal"))
+        values, reached = np.full(len(column), np.nan), list[str]()
+        for unit, (rows, numbers) in parts.items():
+            rule = next((rule for rule in own if same(rule.source, unit)), None)
+            values[rows] = numbers if rule is None else rule.factor * numbers + rule.shift
+            reached.append(unit if rule is None else rule.unit)
+        if reached and all(same(unit, reached[0]) for unit in reached):
+            changed[name], units[name] = values, reached[0]
+    odd = {name: cells for name, cells in sheet.odd.items() if name not in changed}
+    units = {name: unit for name, unit in units.items() if unit}
+    return sheet._replace(frame=with_columns(sheet.frame, changed), units=units, odd=odd)
+
+
+def _by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
+    """Return the rows and numbers of each unit in a column; nothing if a cell is no number."""
+    if column.dtype.kind in "bif":
+        return {unit: (slice(None), numbers_of(column))}
+    cells = texts_of(column.reset_index(drop=True).dropna()).astype(object).str.extract(_CELL)
+    if cells.empty or cells["number"].hasnans:
+        return {}
+    numbers, _ = clean(cells["number"], decimal)
+    if numbers.dtype.kind not in "if":
+        return {}
+    places = cells.groupby(cells["before"] + cells["after"]).groups
+    return {str(unit): (rows, np.asarray(numbers[rows], float)) for unit, rows in places.items()}
+
+
+def say_mixed(sheet: Sheet, columns: Collection[str]) -> list[str]:
+    """Return a line for each column of text whose cells are numbers in a few different units."""
+    lines = []
+    for name in columns:
+        some = sheet.frame[name].iloc[:: 1 + len(sheet.frame) // 1000].dropna().unique()
+        cells = [_CELL.fullmatch(str(cell)) for cell in some]
+        units = sorted({cell["before"] + cell["after"] for cell in cells if cell})
+        named = all(re.fullmatch(r"([^\W\d]|[%\xb0$\u20ac\xa3\xa5])\S*|", unit) for unit in units)
+        if all(cells) and named and 1 < len(units) <= len(cells) / 2:
+            shown = listed([unit or "none" for unit in units])
+            lines.append(
+                f"{name} is text, as it has the units {shown}; {_advice(name, *units[:2])}"
+            )
+    return lines
+
+
+def common_unit(
+    name: str, units: Mapping[str, str], span: Callable[[str], Span | None] = lambda _: None
+) -> str:
+    """Return the unit of a column, or "".
+
+    Args:
+        name: Of the column.
+        units: That of each table with numbers in it, by a name for messages; "" for none.
+        span: Returns the usual range of a table.
+
+    Raises:
+        ValueError: Two units; or one and none, with ranges that do not overlap.
+    """
+    first, known = next(((table, unit) for table, unit in units.items() if unit), ("", ""))
+    for table, unit in units.items():
+        if same(unit, known):
+            continue
+        gap = "" if unit else apart({table: span(table), first: span(first)})
+        if unit or gap:
+            has = f"is in {unit}" if unit else "has no unit"
+            raise ValueError(
+                f"{name} {has} in {table}, and is in {known} in {first}{f' ({gap})' * bool(gap)};"
+                f" {_advice(name, unit, known)}"
+            )
+    return known
+
+
+def _advice(name: str, source: str, unit: str) -> str:
+    source, unit = (unit, source) if not unit else (source, unit)
+    equation = " ".join(f"1 {source} = FACTOR {unit}".split())
+    return f"""to convert, say 'dataset.units=["{name}: {equation}"]'"""

@@ -1,0 +1,75 @@
+"""Examples that a split must keep together, or in the order of their time."""
+
+from dataclasses import dataclass
+from math import ceil
+
+import numpy as np
+
+from fedlocal.utils.arrays import FloatArray, IntArray
+
+
+@dataclass(frozen=True, eq=False)
+class Ties:
+    """Group and time of each example.
+
+    Attributes:
+        groups: Examples of one group, such as the visits of a patient, stay on one side of every
+            split; numbers from 0 without gaps, [n].
+        times: A split sets aside the groups that begin last, [n]; None draws them at random.
+    """
+
+    groups: IntArray
+    times: FloatArray | None = None
+
+    @property
+    def count(self) -> int:
+        """Number G of groups."""
+        return int(self.groups.max(initial=-1)) + 1
+
+    def take(self, rows: IntArray) -> "Ties":
+        """Return the ties of these examples."""
+        groups = np.unique(self.groups[rows], return_inverse=True)[1]
+        return Ties(groups, None if self.times is None else self.times[rows])
+
+    def rarest(self, labels: IntArray) -> IntArray:
+        """Return a label for each group, [G]: of those of its examples the rarest among all.
+
+        >>> Ties(np.array([0, 0, 1, 1])).rarest(np.array([5, 7, 5, 5])).tolist()
+        [7, 5]
+        """
+        _, codes, sizes = np.unique(labels, return_inverse=True, return_counts=True)
+        order = np.lexsort((codes, sizes[codes], self.groups))
+        return labels[order[np.unique(self.groups[order], return_index=True)[1]]]
+
+    def begins(self) -> FloatArray:
+        """Return the first time of each group, [G]."""
+        assert self.times is not None
+        first = np.full(self.count, np.inf)
+        np.minimum.at(first, self.groups, self.times)
+        return first
+
+    def cut(self, fraction: float) -> float:
+        """Return the time from which this share of the groups begins; equal times stay together.
+
+        >>> Ties(np.arange(5), np.array([1.0, 2, 3, 3, 4])).cut(0.4)
+        3.0
+        """
+        begins = np.sort(self.begins())
+        if fraction == 0:
+            return np.inf
+        # Some must begin before it.
+        later = begins[begins > begins[0]][-ceil(fraction * len(begins)) :]
+        return float(later[0]) if len(later) else np.inf
+
+    def examples(self, *chosen: IntArray) -> list[IntArray]:
+        """Return the sorted examples of each set of groups.
+
+        >>> [rows.tolist() for rows in Ties(np.array([1, 0, 1])).examples(np.array([1]))]
+        [[0, 2]]
+        """
+        order, sizes = np.argsort(self.groups, kind="stable"), np.bincount(self.groups)
+        ends, found = np.cumsum(sizes), []
+        for some in chosen:
+            shifts = np.repeat(ends[some] - np.cumsum(sizes[some]), sizes[some])
+            found.append(np.sort(order[shifts + np.arange(len(shifts))]))
+        return found
