@@ -14,20 +14,17 @@ from fedlocal.utils.reading import FileRefused
 NAME = re.compile(r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{]+)""", re.I)
 
 
-def arff_as_csv(path: Path, file: BinaryIO) -> tuple[BinaryIO, int] | None:
+def arff_as_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
     """Return a file in ARFF as CSV with names, and how many lines the names took; else None.
 
     Raises:
         ValueError: It lists the cells that are not 0 only.
     """
-    file.seek(0)
-    head = file.read(1 << 16).decode("latin-1").splitlines()
-    file.seek(0)
+    head = _lines(file, 1 << 16)
     first = next((line for line in head if line.strip() and line.strip()[0] != "%"), "")
     if not re.match(r"\W*@relation\s", first, re.I):
         return None
-    # Any byte is a character there, and the reader of CSV decides on the encoding.
-    lines = file.read().decode("latin-1").splitlines()
+    lines = _lines(file)
     start = next((k for k, line in enumerate(lines, 1) if re.match(r"\s*@data\b", line, re.I)), 0)
     names = [match[1] for match in map(NAME.match, lines[:start]) if match]
     rows = ["" if line.lstrip().startswith("%") else line for line in lines[start:]]
@@ -38,4 +35,11 @@ def arff_as_csv(path: Path, file: BinaryIO) -> tuple[BinaryIO, int] | None:
     cells = csv.reader(rows, quotechar=quote, escapechar="\\", skipinitialspace=True)
     bare = [re.sub(r"\\(.)", r"\1", name.strip("'\"")) for name in names]
     csv.writer(text, lineterminator="\n").writerows([bare, *cells])
-    return io.BytesIO(text.getvalue().encode("latin-1")), start - 1
+    return text.getvalue().encode("latin-1"), start - 1
+
+
+def _lines(file: BinaryIO, size: int = -1) -> list[str]:
+    file.seek(0)
+    lines = file.read(size).removeprefix(b"\xef\xbb\xbf").splitlines()
+    # Any byte is a character there, and the reader of CSV decides on the encoding.
+    return [line.decode("latin-1") for line in lines]

@@ -2,13 +2,17 @@
 
 import re
 import unicodedata
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from pandas import Series
 
-# A missing value in any column, beside what pandas knows: empty, NA, N/A, NaN, null, None, ...
-MISSING = ("?",)
+# A missing value in any column, beside an empty cell: a question mark, and the words of pandas.
+MISSING = (
+    *("?", "NA", "N/A", "n/a", "<NA>", "#N/A", "#N/A N/A", "#NA", "NULL", "null", "None", "NaN"),
+    *("nan", "-NaN", "-nan", "1.#IND", "1.#QNAN", "-1.#IND", "-1.#QNAN"),
+)
 # A missing value where all other cells are numbers; in a column of text these may be categories.
 MISSING_NUMBERS = {
     *("-", "--", "---", "\u2013", "\u2014", ".", "..", "null", "none", "nil", "missing", "unknown"),
@@ -27,24 +31,19 @@ _GROUPED = r"[1-9]\d{{0,2}}(?:[{0} '\u2019\u00a0\u202f]\d{{3}})+"
 _NUMBER = r"[+-]?(?:" + _GROUPED + r"|\d+|(?=[{1}]\d))(?P<rest>(?:[{1}]\d*)?(?:[eE][+-]?\d+)?)"
 _OTHER = {".": ",", ",": "."}
 _NUMBERS = {sign: re.compile(_NUMBER.format(_OTHER[sign], sign), re.ASCII) for sign in _OTHER}
-# Minus signs, and digits as Japanese and Chinese keyboards write them.
-_TYPED = {code: code - 0xFEE0 for code in range(0xFF0B, 0xFF1A)} | {0x2212: "-"}
+# Letters and digits as Japanese and Chinese keyboards write them, and minus signs.
+_TYPED = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {0x2212: "-"}
 # A number in money or percent, or with a unit after a space.
 _MONEY = "$\u20ac\xa3\xa5"
 _WITH_UNIT = re.compile(
     rf"(?P<before>[{_MONEY}]?)[^{_MONEY}]*\d(?P<after>\s?[%{_MONEY}]|\s[^\W\d]\S{{0,9}}|)"
 )
 # 12 May is no number with a unit.
-_MONTHS = {
-    *(
-        "jan january januar janvier feb february februar f\u00e9vrier mar march m\u00e4rz mars"
-    ).split(),
-    *("apr april avril may mai jun june juni juin jul july juli juillet aug august").split(),
-    *("ao\u00fbt sep sept september septembre oct october okt oktober octobre").split(),
-    *("nov november novembre dec december dez dezember d\u00e9cembre").split(),
-}
-# Blood pressure: 120/80
-_PAIR = re.compile(r"\d+ ?/ ?\d+")
+_MONTHS = re.compile(
+    r"jan(uary?|vier)?|feb(ruary?)?|février|mar(ch|s)?|märz|apr(il)?|avril|ma[iy]|jun[ei]?|juin"
+    r"|jul[iy]?|juillet|aug(ust)?|août|sept?|o[ck]t|nov|de[cz]"
+    r"|(sept|nov|d[eé]c|dez)emb(er|re)|o[ck]tob(er|re)"
+)
 _TRUTH = {"true": True, "false": False}
 
 
@@ -57,24 +56,32 @@ def is_number(cell: str, decimal: str) -> bool:
     return _NUMBERS[decimal].fullmatch(cell) is not None
 
 
+def is_numeric(cell: str) -> bool:
+    """Whether a cell is a number with either decimal sign."""
+    return is_number(cell, ".") or is_number(cell, ",")
+
+
+def is_missing(cell: str) -> bool:
+    """Whether a cell is a missing value in a column of numbers."""
+    return not cell or cell == "?" or cell.lower() in MISSING_NUMBERS
+
+
 def is_truth(cell: str) -> bool:
     """Whether a cell is true or false, in any capitals."""
     return cell.lower() in _TRUTH
 
 
-def decimal_sign(cells: list[str]) -> str | None:
+def decimal_sign(cells: Iterable[str]) -> str | None:
     """Return the decimal sign that these cells must have, or None if any would do.
 
     >>> decimal_sign(["5,8", "1.234"]), decimal_sign(["1,234", "7"])
     (',', None)
     """
-    certain = {
-        sign: sum(is_number(cell, sign) and not is_number(cell, _OTHER[sign]) for cell in cells)
-        for sign in _OTHER
-    }
-    if not any(certain.values()):
-        return None
-    return max(certain, key=lambda sign: certain[sign])
+    signed = [cell for cell in cells if "." in cell or "," in cell]
+    lead = sum(is_number(cell, ".") - is_number(cell, ",") for cell in signed)
+    if lead or any(is_number(cell, ".") != is_number(cell, ",") for cell in signed):
+        return "." if lead >= 0 else ","
+    return None
 
 
 def clean(column: "Series", decimal: str | None) -> tuple["Series", str]:
@@ -94,10 +101,11 @@ def clean(column: "Series", decimal: str | None) -> tuple["Series", str]:
     import pandas as pd
 
     codes, values = pd.factorize(column)
-    bare, unit = _without_unit([*map(_clean_text, values)])
+    cells = [*map(clean_text, values.tolist())]
+    bare, unit = _without_unit(cells)
     numbers = _as_numbers(bare, decimal)
     if numbers is None:
-        return as_text(column), ""
+        return _texts(cells, codes, column), ""
     # The last one is for code -1, a missing cell.
     meant = [*numbers, None]
     missing = np.array([value is None for value in meant])
@@ -114,10 +122,25 @@ def as_text(column: "Series") -> "Series":
     import pandas as pd
 
     codes, values = pd.factorize(column)
+    different = values.tolist()
+    if column.dtype.kind == "f":
+        # A whole number is the same text as integer and as float.
+        different = [int(value) if value.is_integer() else value for value in different]
+    return _texts([*map(clean_text, different)], codes, column)
+
+
+def _texts(cells: list[str], codes: Any, column: "Series") -> "Series":
+    """Return the cell of each code; one in full-width letters is its twin, if it has one."""
+    import pandas as pd
+
+    known = {*cells}
+    twins = (cell if cell.isascii() else cell.translate(_TYPED) for cell in cells)
+    meant = [
+        (twin if twin in known else cell) or None for cell, twin in zip(cells, twins, strict=True)
+    ]
     # The last one is for code -1, a missing cell.
-    meant = [*(_clean_text(value) or None for value in values), None]
-    text = pd.Series(meant, dtype=pd.Series(["text"]).dtype)
-    return text.take(codes).set_axis(column.index)
+    text = pd.Series([*meant, None], dtype=pd.Series(["text"]).dtype)
+    return pd.Series(text.array.take(codes), column.index, copy=False)
 
 
 def meaning(cell: str) -> str | float:
@@ -128,11 +151,12 @@ def meaning(cell: str) -> str | float:
     """
     number = _value(cell, ".")
     if number is None:
-        return cell.lower() if is_truth(cell) else _with_plain_spaces(cell)
+        return cell.lower() if is_truth(cell) else _with_plain_spaces(cell).translate(_TYPED)
     return number
 
 
-def _clean_text(value: Any) -> str:
+def clean_text(value: Any) -> str:
+    """Return a cell as text in NFC, without outer spaces."""
     return _with_plain_spaces(unicodedata.normalize("NFC", str(value)).strip(_BLANK))
 
 
@@ -143,19 +167,6 @@ def _with_plain_spaces(text: str) -> str:
     'typical angina'
     """
     return " ".join(part.strip(" ") for part in _SPACES.split(text))
-
-
-def odd_cells(column: Any, decimal: str) -> Any:
-    """Return the cells that make text of a column in which most are numbers, or all are pairs."""
-    present = column.dropna()
-    # A look at the first ones spares columns of text the time.
-    for some in (present.head(1000), present):
-        different = some.drop_duplicates()
-        others = different[[not is_number(cell, decimal) for cell in different]]
-        odd = some[some.isin(others)]
-        if 2 * len(odd) > len(some) and not all(map(_PAIR.fullmatch, others)):
-            return odd.head(0)
-    return odd
 
 
 def _present(cells: list[str]) -> list[str]:
@@ -173,12 +184,9 @@ def _without_unit(cells: list[str]) -> tuple[list[str], str]:
     if match is None:
         return cells, ""
     before, after = match["before"], match["after"].strip()
-    month = after.rstrip(".").lower() in _MONTHS
-    if (
-        not before + after
-        or month
-        or not all(cell.startswith(before) and cell.endswith(after) for cell in present)
-    ):
+    month = _MONTHS.fullmatch(after.rstrip(".").lower())
+    alike = all(cell.startswith(before) and cell.endswith(after) for cell in present)
+    if not before + after or month or not alike:
         return cells, ""
     return [cell.removeprefix(before).removesuffix(after).strip() for cell in cells], before + after
 

@@ -8,25 +8,14 @@ from fedlocal.data.tables.files.cells import LARGEST, MISSING
 
 log = logging.getLogger(__name__)
 
-# What pandas takes for a missing value, beside an empty cell.
-WORDS = (
-    *("NA", "N/A", "n/a", "<NA>", "#N/A", "#N/A N/A", "#NA", "NULL", "null", "None", "NaN", "nan"),
-    *("-NaN", "-nan", "1.#IND", "1.#QNAN", "-1.#IND", "-1.#QNAN"),
-)
-
 
 def names_in(path: Path, name: str, column: Any, kept: bool) -> Any:
     """Return a column without words for missing values, and name these in a line.
 
     R writes NA for a missing label, and others write None for a class: only a user knows.
-
-    Args:
-        path: The file, for messages.
-        name: Of the column.
-        column: Its cells as they are written; NaN where they are empty.
-        kept: Whether such words are names.
+    `kept` says that they are names.
     """
-    words = column.isin((*MISSING, *WORDS))
+    words = column.isin(MISSING)
     if kept or not words.any():
         return column
     log.warning(

@@ -1,0 +1,118 @@
+"""Which of four types a column has, and which cells keep one from being numbers."""
+
+import re
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from typing import Any
+
+from fedlocal.data.tables.files.cells import LARGEST, as_text, clean, is_number
+from fedlocal.utils.reading import FileRefused
+
+# Cells that stand for numbers, and what to write in their place.
+_FORMS = {
+    r"[<>\u2264\u2265]=? ?[\d.,]+": "write a number, such as half of a lower limit",
+    r"\d+ ?/ ?\d+": "write two columns for two numbers",
+    r"\([\d.,]+\)|[\d.,]+-": "if it is negative, write the minus in front",
+}
+
+
+def typed(
+    path: Path, frame: Any, decimal: str | None, texts: Collection[str]
+) -> tuple[Any, dict[str, str]]:
+    """Return columns of float64, int64, bool or text, and the units in their cells.
+
+    The columns among `texts` stay text.
+    """
+    import numpy as np
+    import pandas as pd
+
+    plain, changed, units = {*map(np.dtype, ("float64", "int64", "bool"))}, {}, {}
+    for name, kind in zip(frame.columns.tolist(), frame.dtypes, strict=True):
+        if name in texts:
+            changed[name] = as_text(frame[name])
+        elif kind in plain:
+            continue
+        elif kind.kind == "b" or not pd.api.types.is_numeric_dtype(kind):
+            try:
+                changed[name], units[name] = clean(frame[name], decimal)
+            except ValueError as error:
+                raise FileRefused(f"{path}, column {name}: {error}") from None
+        elif kind.kind in "iu" and not frame[name].hasnans:
+            changed[name] = frame[name].astype("int64" if kind != "uint64" else "str")
+        else:
+            changed[name] = frame[name].astype("float64")
+    frame = _replaced(frame, [pd.DataFrame(changed, copy=False)] if changed else [])
+    return frame, {name: unit for name, unit in units.items() if unit}
+
+
+def floats_of(frame: Any) -> Iterator[tuple[Any, Any]]:
+    """Give names, [k], and values, [n, k], of the columns of floats, a million cells at a time."""
+    floats, step = frame.select_dtypes("float64"), 1 + (1 << 20) // (len(frame) + 1)
+    for start in range(0, floats.shape[1] if len(frame) else 0, step):
+        some = floats.iloc[:, start : start + step]
+        yield some.columns, some.to_numpy()
+
+
+def with_whole_numbers(frame: Any) -> Any:
+    """Make integers of 1.0, 2.0, ..., which programs write where a cell was missing once."""
+    import pandas as pd
+
+    def whole(values: Any) -> Any:
+        return ((values.round() == values) & (abs(values) < LARGEST)).all(axis=0)
+
+    found = []
+    for names, values in floats_of(frame):
+        # A look at the first ones spares fractions the time.
+        if whole(values[:100]).any() and (are := whole(values)).any():
+            found.append(pd.DataFrame(values[:, are].astype("int64"), frame.index, names[are]))
+    return _replaced(frame, found)
+
+
+def _replaced(frame: Any, parts: list[Any]) -> Any:
+    """Return a frame with other columns of the same names; setting each takes quadratic time."""
+    import pandas as pd
+
+    if not parts:
+        return frame
+    others = frame.drop(columns=[name for part in parts for name in part.columns.tolist()])
+    return pd.concat([others, *parts], axis=1)[frame.columns]
+
+
+def odd_cells(
+    frame: Any, decimal: str, texts: Collection[str], lines: Callable[[list[int]], list[int]]
+) -> dict[str, str]:
+    """Return a line on the cells that make text of a column of numbers, by its name.
+
+    `lines` returns the lines of rows, by the frame's index.
+    """
+    columns = frame.select_dtypes(exclude=["number", "bool"]).items()
+    found = {name: _odd(column, decimal) for name, column in columns if name not in texts}
+    found = {name: odd for name, odd in found.items() if len(odd)}
+    first = lines([odd.index[0] for odd in found.values()]) if found else []
+    return {name: _told(found[name], line) for name, line in zip(found, first, strict=True)}
+
+
+def _odd(column: Any, decimal: str) -> Any:
+    """Return the cells that are no numbers, if most are, or if all stand for some."""
+    head = column.head(1000)
+    # A look at the first ones spares columns of text the time.
+    for some in (column.dropna().head(1000) if head.hasnans else head, column):
+        others = [cell for cell in some.dropna().unique() if not is_number(cell, decimal)]
+        odd = some[some.isin(others)]
+        if 2 * len(odd) > some.count() and not all(map(_advice, others)):
+            return odd.head(0)
+    return odd
+
+
+def _advice(cell: str) -> str:
+    return next((advice for form, advice in _FORMS.items() if re.fullmatch(form, cell)), "")
+
+
+def _told(odd: Any, line: int) -> str:
+    cell, advice = odd.iloc[0], "correct it or leave it empty"
+    if cell.isalpha():
+        advice = f"if it means a missing value, say 'dataset.missing=[{cell}]'"
+    elif re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
+        advice = f"""if it means a missing value, say 'dataset.missing=["{cell}"]'"""
+    more = f" and {len(odd) - 1} more" * (len(odd) > 1)
+    return f"{cell[:40]!r} in line {line}{more} ({_advice(cell) or advice})"

@@ -1,0 +1,118 @@
+"""Whether rows are damaged, which pandas reads in silence: cells too few or too many, a lost end."""
+
+import csv
+import io
+import re
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
+from typing import Any, TextIO
+
+from fedlocal.data.tables.files.cells import is_number
+from fedlocal.data.tables.files.layout import Layout
+from fedlocal.data.tables.files.packing import Source
+from fedlocal.data.tables.files.separator import Row, split
+from fedlocal.utils.reading import FileRefused
+
+_SHORT = "write a separator for each missing value"
+_CUT_OFF = "if the file is cut off here, copy it again, else "
+
+
+@contextmanager
+def text_of(source: Source, layout: Layout) -> Iterator[TextIO]:
+    """Give the lines from the first example on."""
+    source.file.seek(layout.start)
+    text = io.TextIOWrapper(source.file, layout.encoding, newline="")
+    try:
+        yield text
+    finally:
+        text.detach()
+
+
+def parts_of(source: Source, layout: Layout) -> Iterator[bytes]:
+    """Return the bytes from the first example on."""
+    source.file.seek(layout.start)
+    return iter(partial(source.file.read, 1 << 20), b"")
+
+
+def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]:
+    """Return the lines of the file at which rows begin; these count from 0, without blank lines."""
+    with text_of(source, layout) as text:
+        starts = (row.line for row in split(text, layout.separator) if row.cells)
+        found = [*islice(starts, max(rows, default=-1) + 1)]
+    return [source.line(layout.lines + found[row]) for row in rows]
+
+
+def are_regular(source: Source, layout: Layout, width: int) -> bool:
+    """Whether it is plain that all rows have as many cells, by the separators outside of quotes."""
+    import numpy as np
+
+    if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
+        return False
+    usual, pending, quoted, end = max(width, layout.usual) - 1, 0, False, ord("\n")
+    for part in parts_of(source, layout):
+        signs, outside = np.frombuffer(part, np.uint8), True
+        if quoted or b'"' in part:
+            inside = np.logical_xor.accumulate(signs == ord('"')) ^ quoted
+            outside, quoted = ~inside, bool(inside[-1])
+        places = np.flatnonzero((signs == ord(layout.separator)) & outside)
+        before = np.searchsorted(places, np.flatnonzero((signs == ord("\n")) & outside))
+        if (np.diff(before, prepend=-pending) != usual).any():
+            return False
+        pending = len(places) - before[-1] if len(before) else pending + len(places)
+        end = part[-1]
+    return pending == (0 if end == ord("\n") else usual)
+
+
+def check_rows(source: Source, layout: Layout, width: int) -> None:
+    """Refuse a row with cells beyond `width`, or with too few, as any of them may be missing.
+
+    A single text below the table is a note, and no row.
+    """
+
+    def refused(row: Row, others: int, advice: str) -> FileRefused:
+        count = f"{len(row.cells)} cell{'s' * (len(row.cells) > 1)}, and {others} in other lines"
+        return source.refused(layout.lines + row.line, f"{count}; {advice}")
+
+    usual, short = max(width, layout.usual), None
+    with text_of(source, layout) as text:
+        rows = split(text, layout.separator)
+        for row in rows:
+            if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
+                raise refused(row, width, "quote cells that hold the separator")
+            if not short and len(row.cells) < usual and row.filled:
+                short = row
+            if short and row.filled > 1:
+                is_last = short is row and next(rows, None) is None
+                raise refused(short, usual, _CUT_OFF * is_last + _SHORT)
+    if short and (usual == 2 or is_number(short.cells[0], layout.decimal or ".")):
+        raise refused(short, usual, _CUT_OFF + _SHORT)
+
+
+def check_end(source: Source, layout: Layout, column: Any) -> None:
+    """Refuse a file that is cut off in its last cell, by which a class may come into being.
+
+    Its last line has no end, and the cell begins like others of the column.
+    """
+    last, others = column.iloc[-1], column.iloc[:-1]
+    if not isinstance(last, str) or any((some == last).any() for some in (others[:1000], others)):
+        return
+    alike = others[others.str.startswith(last, na=False)]
+    source.file.seek(-2, io.SEEK_END)
+    if len(alike) and not re.search(rb"[\r\n]", source.file.read()):
+        raise FileRefused(
+            f"{source.path}, line {lines_of(source, layout, [len(others)])[0]}: ends in {last!r},"
+            f" and others in {alike.iloc[0]!r}; {_CUT_OFF}end the line"
+        )
+
+
+def check_quotes(source: Source, layout: Layout) -> None:
+    """Refuse a quote without its partner, which makes one cell of several lines."""
+    last = 0
+    with text_of(source, layout) as text:
+        try:
+            for row in split(text, layout.separator, strict=True):
+                last = row.last
+        except csv.Error:
+            raise source.refused(layout.lines + last + 1, "a quote is missing") from None

@@ -1,0 +1,67 @@
+"""Which sheet of a workbook holds the table, and its cells as CSV."""
+
+from importlib import import_module
+from itertools import accumulate
+from pathlib import Path
+from typing import Any
+from zipfile import ZipFile
+
+from fedlocal.utils.reading import FileRefused, parsing
+
+
+def require(path: Path, package: str) -> None:
+    """Refuse a file whose reader is not installed."""
+    try:
+        import_module(package)
+    except ModuleNotFoundError as error:
+        needs = f"{path} needs {package}: pip install 'fedlocal[tables]'"
+        raise ModuleNotFoundError(needs) from error
+
+
+def sheet_as_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, str]:
+    """Return the text, the line at which each row begins, the sheet's name and a note on others.
+
+    Without a name it is the first sheet that holds a table.
+    """
+    import pandas as pd
+
+    require(path, "openpyxl")
+    with parsing(path, "an .xlsx file", "save it as CSV"):
+        sheets = pd.read_excel(path, None, header=None, dtype=object, keep_default_na=False)
+        if _has_merged_cells(path):
+            _fill_down(path, sheets)
+        filled = {each: sheet for each, sheet in sheets.items() if sheet.size}
+        name = name or max(filled, key=lambda each: _is_table(filled[each]), default=None)
+        if name is None or name not in filled:
+            raise FileRefused(f"{path}: holds no table" + f" in a sheet {name}" * bool(name))
+        text = filled[name].to_csv(None, index=False, header=False).encode()
+    heights = (
+        len(f"{' '.join(map(str, row))} ".encode().splitlines()) for row in filled[name].values
+    )
+    note = f"sheet {name} of {len(filled)}" * (len(filled) > 1)
+    return text, [*accumulate(heights, initial=1)], name, note
+
+
+def _has_merged_cells(path: Path) -> bool:
+    """Return whether a sheet has some; the reader of plain values does not tell."""
+    with ZipFile(path) as book:
+        parts = (name for name in book.namelist() if "worksheets/" in name)
+        return any(b"mergeCell " in book.read(part) for part in parts)
+
+
+def _fill_down(path: Path, sheets: dict[str, Any]) -> None:
+    """Write the value of merged cells into each of their rows: one may name many rows' client."""
+    from openpyxl import load_workbook
+
+    for sheet in load_workbook(path).worksheets:
+        values = sheets[sheet.title]
+        for merged in sheet.merged_cells.ranges:
+            column, row = merged.min_col - 1, merged.min_row - 1
+            if row < len(values) and column < values.shape[1]:
+                values.iloc[row : merged.max_row, column] = values.iloc[row, column]
+
+
+def _is_table(sheet: Any) -> bool:
+    """Whether two rows or more have several cells; notes have one in a row."""
+    cells = (sheet.notna() & (sheet != "")).sum(axis=1)
+    return (cells > 1).sum() > 1

@@ -1,0 +1,88 @@
+"""What a table is packed in: gzip, a workbook or ARFF give plain text, Parquet a frame."""
+
+import gzip
+import io
+from bisect import bisect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+from fedlocal.data.tables.files.arff import arff_as_csv
+from fedlocal.data.tables.files.excel import require, sheet_as_csv
+from fedlocal.utils.free_memory import free_memory
+from fedlocal.utils.reading import FileRefused, check_size, parsing, regular_file
+
+
+class Source(NamedTuple):
+    """Text of a table.
+
+    note: What it is packed in. fixed: Choices of the layout that the packing settles. line: Returns
+    the line of the file, or the row of the sheet, for a line of the text.
+    """
+
+    path: Path
+    file: BinaryIO
+    note: str = ""
+    fixed: Mapping[str, Any] = {}
+    line: Callable[[int], int] = int
+
+    def refused(self, line: int, cause: str) -> FileRefused:
+        """Return the error about a line of the text."""
+        return FileRefused(f"{self.path}, line {self.line(line)}: {cause}")
+
+
+class _Gzip(gzip.GzipFile):
+    """Refuses what unpacks to far too much."""
+
+    def read(self, size: int | None = -1) -> bytes:
+        data = super().read(size)
+        check_size(Path(self.name), self.tell(), "if that is right, unpack it: gunzip")
+        return data
+
+
+def first_bytes(path: Path) -> bytes:
+    """Return what tells the kind of a file; refuse one that is larger than the free memory."""
+    size, free = regular_file(path).stat().st_size / 1e9, free_memory() / 1e9
+    if size > free:
+        raise FileRefused(f"{path} has {size:.1f} GB, and {free:.1f} GB of memory are free")
+    with path.open("rb") as file:
+        return file.read(4)
+
+
+@contextmanager
+def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
+    """Open a file by its content, not its name; `sheet` is that of a workbook, None to decide."""
+    magic = first_bytes(path)
+    if magic == b"\xd0\xcf\x11\xe0":
+        raise FileRefused(f"{path}: an old Excel file; save it as .xlsx or CSV")
+    if magic == b"PK\3\4":
+        text, starts, sheet, note = sheet_as_csv(path, sheet)
+        fixed = {"encoding": "utf-8", "sheet": sheet}
+        yield Source(path, io.BytesIO(text), note, fixed, partial(bisect, starts))
+    elif magic.startswith(b"\x1f\x8b"):
+        with parsing(path, "a gzip file", "download it again"), _Gzip(path) as file:
+            yield _text(path, file)
+    else:
+        with path.open("rb") as file:
+            yield _text(path, file)
+
+
+def _text(path: Path, file: Any) -> Source:
+    if (found := arff_as_csv(path, file)) is None:
+        return Source(path, file)
+    text, above = found
+    fixed = {"separator": ",", "header": True, "above": 0, "units": False, "below": 0, "totals": 0}
+    return Source(path, io.BytesIO(text), "ARFF", fixed, lambda line: line + above)
+
+
+def read_parquet(path: Path) -> Any:
+    """Return the frame of a .parquet file, whose index is a column unless it counts the rows."""
+    import pandas as pd
+
+    require(path, "pyarrow")
+    with parsing(path, "a .parquet file"):
+        frame = pd.read_parquet(path)
+    frame.attrs = {}
+    return frame.reset_index(drop=isinstance(frame.index, pd.RangeIndex))

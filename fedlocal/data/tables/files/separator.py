@@ -1,0 +1,106 @@
+"""Which sign separates the cells of a line."""
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from fedlocal.data.tables.files.cells import is_numeric
+
+# In the order of preference where several would do. A space stands for any run of white space.
+SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": "spaces"}
+# Lines that decide, and the cells at either end of a long row that do.
+LINES, ENDS = 100, 100
+
+
+class Row(NamedTuple):
+    """Cells of a row, none for a blank line, and the numbers of its first and its last line."""
+
+    cells: list[str]
+    line: int
+    last: int
+
+    @property
+    def filled(self) -> int:
+        return len(self.cells) - self.cells.count("")
+
+    @property
+    def some(self) -> list[str]:
+        """Cells by which a layout is guessed."""
+        return self.cells[:ENDS] + self.cells[ENDS:][-ENDS:]
+
+    def __str__(self) -> str:
+        return " ".join(", ".join(self.some).splitlines())[:80]
+
+
+def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterator[Row]:
+    """Split lines into rows, as pandas does; a quoted cell may span several, and be of any length."""
+    blank = " \t\r\n".replace(separator, "")
+    if separator == " ":
+        lines = (line.replace("\t", " ").strip(" \r\n") + "\n" for line in lines)
+    lines = (line if line.lstrip(blank) else "\n" for line in lines)
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=strict)
+    limit, last = csv.field_size_limit((1 << 31) - 1), 0
+    try:
+        for cells in reader:
+            yield Row(cells, last + 1, last := reader.line_num)
+    finally:
+        csv.field_size_limit(limit)
+
+
+def rows_of(lines: list[str], separator: str) -> list[Row]:
+    """Return the rows of a sample, without spaces around their cells."""
+    return [row._replace(cells=[*map(str.strip, row.cells)]) for row in split(lines, separator)]
+
+
+def usual(rows: list[Row]) -> int:
+    """Return the commonest number of cells."""
+    return Counter(len(row.cells) for row in rows).most_common(1)[0][0]
+
+
+def find_separator(lines: list[str]) -> str:
+    """Return what splits the first lines most regularly; a comma if all have one cell."""
+    lines = lines[:LINES]
+    text = "".join(lines)
+    present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]
+    rows = {each: rows_of(lines, each) if each in present else [] for each in SEPARATORS}
+    # A title above the table may have as many words as it has columns.
+    rows = {each: some[10:] if len(some) > 20 else some for each, some in rows.items()}
+    regularity = {each: _regularity(rows[each]) for each in SEPARATORS}
+    best = max(SEPARATORS, key=lambda each: regularity[each])
+    if best == " ":
+        # Cells may have spaces: 20 mg,m
+        other = max([*SEPARATORS][:-1], key=lambda each: regularity[each])
+        words = [cell for row in rows[" "] for cell in row.some if " " not in cell]
+        joined = [word for word in words if other in word and not is_numeric(word)]
+        if 2 * len(joined) > len(rows[" "]) and _leading(rows[other]) >= _leading(rows[" "]):
+            return other
+    return best if any(regularity[best]) else ","
+
+
+def is_prose(text: str) -> bool:
+    """Whether a text has sentences, which no separator splits into rows of one length."""
+    # Lines of a letter often end in a comma.
+    lines = [*filter(None, (line.strip(" ,") for line in re.split(r"[\r\n]+", text)))][:LINES]
+    text = "\n".join(lines)
+    return (
+        len(text.split()) >= 3 * len(lines) > 3
+        and 20 * len(re.findall(r"\d", text)) < len(text)
+        and all(_regularity(rows_of(lines, each))[0] <= 0.5 for each in SEPARATORS)
+    )
+
+
+def _leading(rows: list[Row]) -> int:
+    """Return how many cells begin with a number, which a unit may follow."""
+    return sum(is_numeric(cell.split(" ")[0]) for row in rows for cell in row.some)
+
+
+def _regularity(rows: list[Row]) -> tuple[float, float]:
+    """Return the share of rows with the commonest number of cells, and that of numbers."""
+    filled = [row for row in rows if any(row.cells)]
+    if not filled or (width := usual(filled)) == 1:
+        return 0, 0
+    cells = [cell for row in filled for cell in row.some]
+    regular = sum(len(row.cells) == width for row in filled)
+    return regular / len(filled), sum(map(is_numeric, cells)) / len(cells)
