@@ -3,7 +3,7 @@ defaults:
   - override /model@_global_.model: text_cnn
 
 _target_: fedlocal.data.text_csv
-path: ???             # CSV of texts and their classes; or folder with train.csv and test.csv
+path: ???             # CSV or .xlsx of texts and their classes; or folder with train.csv and test.csv
 target: null          # column of the class; null: label, class, ..., or else the first
 length: 50            # words per example
 min_count: 2          # rarer words map to one unknown word
@@ -12,5 +12,6 @@ word_vectors: null    # GloVe's text, or .npz with words and vectors: defines th
 first_class: 1        # lowest class number
 test_fraction: 0.2    # unused for a folder
 seed: 0               # seed of the train/test split
-reading: 2            # 1: as fedlocal 0.2 read files, which runs that it began keep
+reading: 3            # 2: as fedlocal 0.3 read files, 1: as 0.2; runs that they began keep it
 preparation: null     # public text or list of words: defines the vocabulary
+encoding: null        # such as cp1250; null: UTF-8, UTF-16, or cp1252 with western letters

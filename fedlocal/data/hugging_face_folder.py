@@ -1,8 +1,6 @@
 """A Hugging Face data set on the disk: written by `save_to_disk`, or Parquet files of the Hub."""
 
 import logging
-import re
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
@@ -16,6 +14,7 @@ from torch import Tensor
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.hugging_face import Columns, column_of, columns_of, inputs_of
+from fedlocal.data.hugging_face_splits import USES, candidates, chosen, files_of_splits
 from fedlocal.data.labels import count_classes
 from fedlocal.data.public_text import public_words
 from fedlocal.data.stratified_split import stratified_split
@@ -25,8 +24,6 @@ from fedlocal.utils.suggest import did_you_mean
 
 log = logging.getLogger(__name__)
 
-_TRAIN, _TEST = ("train", "training"), ("test", "testing")
-_VALIDATION = ("validation", "val", "valid", "dev")
 _HOW = "set dataset.target=NAME, and dataset.drop=[...] to the columns that are no inputs"
 
 
@@ -42,15 +39,20 @@ def huggingface(
     test_fraction: float = 0.2,
     seed: int = 0,
     preparation: str | None = None,
+    reading: int = 3,
+    train_split: str | None = None,
+    test_split: str | None = None,
+    validation_split: str | None = None,
 ) -> Dataset:
     """Read a data set that `save_to_disk` has written, or one downloaded from the Hub as Parquet.
 
     One with the splits train and test (or validation, where test is missing or has no labels) is
-    used as it is; of any other a part is the test set. The types of the columns tell the target and
-    the inputs, see `fedlocal.data.hugging_face`, and one line names them.
+    used as it is; of any other a part is the test set. Where several splits may have one use, as
+    train_r1 and train_r2, a setting must choose. The types of the columns tell the target and the
+    inputs, see `fedlocal.data.hugging_face`. One line names them, and the splits with their uses.
 
     Args:
-        path: The folder. Parquet files have the name of their split in their own or their folder's.
+        path: The folder. Parquet files form splits as in `datasets.load_dataset`.
         target: Column to predict: classes, or numbers with a decimal point.
         client: Column that names the owner of each example, for partition=natural.
         drop: Columns that are no inputs.
@@ -62,35 +64,41 @@ def huggingface(
         seed: Of that share.
         preparation: A public text, or a list of words, whose words are the vocabulary of texts;
             None takes their own.
+        reading: 2 reads as fedlocal 0.3, for runs that it began; see docs/formats.md.
+        train_split: Name of the split to train on; None finds it by its name, as for the next two.
+        test_split: Name of the split to test on.
+        validation_split: Name of the split to validate on.
 
     Raises:
         FileNotFoundError: No folder at `path`.
-        ValueError: No such data set, columns that do not tell what they are for, or values that
-            cannot be used.
+        ValueError: No such data set, columns or splits that do not tell what they are for, or
+            values that cannot be used.
     """
-    path = Path(path).expanduser()
-    splits = _load(path)
-    columns = _columns(path, splits, target, client, drop)
-    used = _used(splits, columns.target)
-    log.warning("%s: %s; splits: %s", path, columns, ", ".join(used))
-    whole = _joined(path, [*used.values()], {*columns.inputs, columns.target, client} - {None})
+    path, reading = Path(path).expanduser(), max(reading, 2)
+    splits = _load(path, reading)
+    wishes = zip(USES, (train_split, test_split, validation_split), strict=True)
+    given = {use: str(name) for use, name in wishes if name is not None}
+    first = next(
+        name for name in (train_split, *candidates(splits, "train"), *splits) if name in splits
+    )
+    columns = _columns(path, splits[first], target, client, drop)
+    used = _used(path, splits, columns, given, reading)
+    whole = _joined(path, used, {*columns.inputs, columns.target, client} - {None})
     y, num_classes = _targets(whole, columns.target, str(path))
     names, owners = (None, None) if client is None else _owners(whole, client, str(path))
     if len(used) > 1:
-        ends = np.cumsum([0, *map(len, used.values())]).tolist()
+        ends = np.cumsum([0, *map(len, used)]).tolist()
         rows = [np.arange(*pair) for pair in pairwise(ends)]
     else:
         # Each owner has test examples of its own.
         strata = y.numpy() if num_classes else np.zeros(len(y), np.int64)
         rows = [*stratified_split(strata if owners is None else owners, test_fraction, seed)]
     if columns.kind == "text":
-        texts = Texts()
-        for text in column_of(whole, columns.inputs[0], str(path)):
-            texts.add(text)
+        texts = Texts(column_of(whole, columns.inputs[0], str(path)), reading)
         if preparation is None:
             words = texts.most_frequent(rows[0], min_count, max_words, path)
         else:
-            words = public_words(preparation, "huggingface", max_words)
+            words = public_words(preparation, "huggingface", max_words, reading)
         x = texts.tokens(np.arange(len(whole)), words, length)
         num_tokens = UNKNOWN + 1 + len(words)
     else:
@@ -115,7 +123,7 @@ def huggingface(
     )
 
 
-def _load(path: Path) -> dict[str, Any]:
+def _load(path: Path, reading: int) -> dict[str, Any]:
     """Return the splits by name, each a `datasets.Dataset`; a single one is `all`."""
     try:
         from datasets import load_from_disk
@@ -124,39 +132,25 @@ def _load(path: Path) -> dict[str, Any]:
     if not path.is_dir():
         raise FileNotFoundError(f"dataset huggingface: no folder {path}; save_to_disk writes one")
     files = sorted(path.rglob("*.parquet"))
+    parts = files_of_splits(path, files, reading) if files else {}
     with parsing(path, "a data set", "write it with .save_to_disk(...) of datasets"):
-        saved = _read_parquet(path, files) if files else load_from_disk(str(path))
+        saved = _read_parquet(parts) if files else load_from_disk(str(path))
     if not isinstance(saved, Mapping):
         return {"all": saved}
     return {str(name): part for name, part in saved.items()}
 
 
-def _read_parquet(path: Path, files: Sequence[Path]) -> dict[str, Any]:
-    """Return the splits of `data/train-00000-of-00002.parquet` or `train/0000.parquet`."""
+def _read_parquet(splits: Mapping[str, list[Path]]) -> dict[str, Any]:
     from datasets import Dataset
     from datasets.table import InMemoryTable
     from pyarrow.parquet import read_table
 
-    splits = defaultdict[str, list[Path]](list)
-    for file in files:
-        words = re.split(r"[^a-z]+", str(file.relative_to(path)).lower())
-        known = (word for word in words if word in (*_TRAIN, *_TEST, *_VALIDATION))
-        splits[next(known, "all")].append(file)
-    for name, parts in splits.items():
-        folders = sorted({str(file.parent) for file in parts})
-        if len(folders) > 1:
-            raise ValueError(f"{name} is in {' and '.join(folders[:2])}; give one of the folders")
     return {name: Dataset(InMemoryTable(read_table(each))) for name, each in splits.items()}
 
 
 def _columns(
-    path: Path,
-    splits: Mapping[str, Any],
-    target: str | None,
-    client: str | None,
-    drop: Sequence[str],
+    path: Path, first: Any, target: str | None, client: str | None, drop: Sequence[str]
 ) -> Columns:
-    first = splits[_named(splits, _TRAIN) or next(iter(splits))]
     outside = [*drop, *([] if client is None else [client])]
     for column in (*outside, *([] if target is None else [target])):
         if column not in first.column_names:
@@ -165,22 +159,22 @@ def _columns(
     return columns_of(first.remove_columns(outside), str(path), target, _HOW)
 
 
-def _named(splits: Mapping[str, Any], names: Sequence[str]) -> str | None:
-    return next((name for name in names if name in splits), None)
-
-
-def _used(splits: Mapping[str, Any], target: str) -> dict[str, Any]:
-    """Return the splits to train, to test and to validate on, as far as there are such."""
-    if len(splits) == 1:
-        return dict(splits)
-    labelled = {name: part for name, part in splits.items() if _has_targets(part, target)}
-    found = [_named(labelled, names) for names in (_TRAIN, _TEST, _VALIDATION)]
-    if found[0] is None:
-        raise ValueError(
-            f"the splits are {', '.join(splits)}; one must be train, with targets: save that which"
-            " you mean"
-        )
-    return {name: splits[name] for name in found if name is not None}
+def _used(
+    path: Path, splits: Mapping[str, Any], columns: Columns, given: Mapping[str, str], reading: int
+) -> list[Any]:
+    """Return the splits to train, to test and to validate on, and name all in a line."""
+    labelled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
+    names = chosen(path, splits, labelled, given, reading)
+    uses = [
+        f"{name} to {use}" for name, use in zip(names, ("train", "test", "validate"), strict=False)
+    ]
+    uses += ["a part of it to test"] * (len(names) == 1)
+    others = [
+        name + " (no targets)" * (name not in labelled) for name in splits if name not in names
+    ]
+    left = f"; splits not used: {', '.join(others)} (see dataset.test_split)" * bool(others)
+    log.warning("%s: %s; splits: %s%s", path, columns, ", ".join(uses), left)
+    return [splits[name] for name in names]
 
 
 def _has_targets(part: Any, target: str) -> bool:

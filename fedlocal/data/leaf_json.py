@@ -190,12 +190,11 @@ def _inputs(
         return [read_pictures("leaf", each, _SIZE, stretch) for each in files], None
     if kind != "O":
         return [torch.from_numpy(part) for part in parts], None
-    texts = Texts()
-    for text in np.concatenate(parts):
-        texts.add(text)
+    # JSON has escapes of its own, so a backslash in a tweet is a backslash.
+    texts = Texts(np.concatenate(parts), reading=2)
     rows = np.split(np.arange(sum(map(len, parts))), [len(parts[0])])[: len(parts)]
     if preparation is None:
         words = texts.most_frequent(rows[0], min_count=2, max_words=_MOST_WORDS, path=path)
     else:
-        words = public_words(preparation, "leaf", _MOST_WORDS)
+        words = public_words(preparation, "leaf", _MOST_WORDS, reading=2)
     return [texts.tokens(each, words, _WORDS) for each in rows], UNKNOWN + 1 + len(words)

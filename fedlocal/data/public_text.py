@@ -9,7 +9,7 @@ from fedlocal.data.words import Texts
 from fedlocal.utils.reading import read_text
 
 
-def public_words(path: str | Path, name: str, max_words: int, reading: int = 2) -> list[str]:
+def public_words(path: str | Path, name: str, max_words: int, reading: int) -> list[str]:
     """Return the words of a text by falling frequency, or of a list of words in the alphabet.
 
     Args:
@@ -22,9 +22,8 @@ def public_words(path: str | Path, name: str, max_words: int, reading: int = 2) 
         FileNotFoundError: No file at `path`.
         ValueError: No text, or one without words.
     """
-    path, texts = _file(path, name), Texts(reading)
-    texts.add(read_text(path))
-    return texts.most_frequent(np.arange(1), 1, max_words, path)
+    path = _file(path, name)
+    return Texts([read_text(path)], reading).most_frequent(np.arange(1), 1, max_words, path)
 
 
 def public_characters(path: str | Path, name: str) -> str:

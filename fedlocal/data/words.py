@@ -1,10 +1,11 @@
 """Texts as words: a vocabulary, and the tokens of each text."""
 
+import logging
 import re
 import unicodedata
 from array import array
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -15,27 +16,28 @@ from torch import Tensor
 
 from fedlocal.utils.arrays import IntArray
 
+log = logging.getLogger(__name__)
+
 PADDING, UNKNOWN = 0, 1
 # What `Texts.most_frequent` takes from training examples; see `Dataset.learnt`.
 LEARNT = ("the most frequent words",)
 # Words that are counted at a time.
 _BLOCK = 1 << 20
+_ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|[nrt'\\])")
 
 
 class Texts:
     """Texts as indices of their words, which take four bytes each."""
 
-    def __init__(self, reading: int = 2) -> None:
-        """Begin without any text; see `words_of` for `reading`."""
-        self._reading = reading
+    def __init__(self, texts: Collection[str], reading: int) -> None:
+        """Split texts into words; see `words_of` for `reading`."""
+        self._reading = reading if reading < 3 or _have_escapes(texts) else 2
         self._index: defaultdict[str, int] = defaultdict()
         self._index.default_factory = self._index.__len__
         self._words, self._ends = array("i"), array("q", [0])
-
-    def add(self, text: str) -> None:
-        """Append one text."""
-        self._words.extend(map(self._index.__getitem__, words_of(text, self._reading)))
-        self._ends.append(len(self._words))
+        for text in texts:
+            self._words.extend(map(self._index.__getitem__, words_of(text, self._reading)))
+            self._ends.append(len(self._words))
 
     def most_frequent(
         self, rows: IntArray, min_count: int, max_words: int, path: Path
@@ -80,14 +82,44 @@ class Texts:
         return np.frombuffer(self._words, np.int32), np.frombuffer(self._ends, np.int64)
 
 
-def words_of(text: str, reading: int = 2) -> list[str]:
-    """Split a text of any script into words in lower case, equal however the text is encoded.
+def _have_escapes(texts: Collection[str]) -> bool:
+    r"""Return whether most backslashes before letters begin an escape, and say so in a line.
 
-    With reading=1 accents in code points of their own and typographic apostrophes end a word.
+    Yelp's reviews have good\nfood for a break. AG News has a backslash alone, as in dwindling\band,
+    so that its a\new is a and new; so it is in paths and in LaTeX.
+    """
+    escapes = lone = 0
+    for text in texts:
+        for found in re.findall(r"\\(u[0-9a-fA-F]{4}|\\|[^\W\d_])", text):
+            escape = found == "n" or len(found) > 1
+            escapes += escape
+            # \r and \t come with both.
+            lone += not escape and found not in "rt\\"
+    if escapes > lone:
+        log.warning(r"texts: \n is a break and \u00e9 a letter, in %d places", escapes)
+    elif escapes:
+        log.warning(r"texts: a backslash alone parts words, also in %d places like \n", escapes)
+    return escapes > lone
+
+
+def _unescaped(found: re.Match[str]) -> str:
+    code = found[1]
+    return chr(int(code[1:], 16)) if len(code) > 1 else code if code == "'" else " "
+
+
+def words_of(text: str, reading: int = 3) -> list[str]:
+    r"""Split a text of any script into words in lower case, equal however the text is encoded.
+
+    With reading=2 a backslash begins no escape. With reading=1 accents in code points of their own
+    and typographic apostrophes also end a word.
 
     >>> words_of("Wall St. doesn\u2019t <b>sleep</b>")
     ['wall', 'st', "doesn't", 'b', 'sleep', 'b']
+    >>> words_of(r"Good\nfood, \"bad\" caf\u00e9")
+    ['good', 'food', 'bad', 'café']
     """
+    if reading > 2:
+        text = _ESCAPE.sub(_unescaped, text)
     if reading == 1 or text.isascii():
         return re.findall(r"\w+(?:'\w+)*", text.lower())
     # Typographic apostrophes, and places where a word may be hyphenated.

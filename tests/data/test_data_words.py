@@ -215,7 +215,7 @@ def test_bad_word_vectors(tmp_path, arrays, message):
         ("1\n", {}, "line 1: 1 columns, and 1 in the first row; a class and at least one text"),
         ("1,a\nx,b\n", {}, "line 2: the class is 'x'; it must be a whole number from 1 on"),
         ("1,a\n0,b\n", {}, r"the class is '0'; .* from 1 on \(dataset.first_class\)"),
-        ('1,"a\n2,b\n', {}, "line 2: unexpected end of data"),
+        ('1,"a\n2,b\n', {}, "line 1: unexpected end of data; a text with a quote stands in"),
         ('1,"a"b\n', {}, "line 1: ',' expected after '\"'"),
         ("1,a b\n2,c d\n", {}, r"no word occurs 2 times; lower dataset.min_count"),
         ("1,a a\n1,a a\n", {}, "dataset text_csv: 1 class; at least 2 needed"),

@@ -14,7 +14,7 @@ import fedlocal
 from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.report.command import main as report
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.utils.formats import FORMAT
+from fedlocal.utils.formats import FORMAT, with_former_settings
 from partitions import storage
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.stored import DATA_LENGTH, DATA_RUNS, ENDS, SIMULATE, write_files
@@ -154,3 +154,17 @@ def test_the_version_is_later_than_that_of_a_released_state(state):
 def test_everything_has_one_number():
     text = (Path(__file__).parents[2] / "conf/config.yaml").read_text()
     assert storage.FORMAT == FORMAT and f"format: {FORMAT} " in text
+
+
+@pytest.mark.parametrize(
+    ("data", "version", "stored_reading", "kept"),
+    [
+        ("huggingface", "0.3.0", {}, 2),
+        ("text_csv", "0.3.0", {}, 2),
+        ("text_csv", "0.3.0", {"reading": 1}, 1),
+        ("text_csv", "0.2.0", {}, 1),
+    ],
+)
+def test_the_reading_of_texts_in_earlier_runs(data, version, stored_reading, kept):
+    config = {"dataset": {"_target_": f"fedlocal.data.{data}"} | stored_reading}
+    assert with_former_settings(config, version)["dataset"]["reading"] == kept

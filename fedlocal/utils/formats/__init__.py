@@ -37,6 +37,9 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         "loss": {"_context_by_name_": True},
         # Momentum and step sizes weighed the features in class means.
         "strategies.fedproto": {"by_steps": True},
+        # A backslash began no escape, an empty cell was a class, and splits had few names.
+        "fedlocal.data.text_csv": {"reading": 2},
+        "fedlocal.data.huggingface": {"reading": 2},
     },
 }
 # Beginnings of targets that are no parts of a user's own.
@@ -102,6 +105,9 @@ def _with_settings(
     place = name if name.startswith(KNOWN) else group
     # The first change after the run began tells what was done then.
     former = {key: value for each in reversed(later) for key, value in each.get(place, {}).items()}
+    if "reading" in former and config.get("reading") in range(1, former["reading"]):
+        # A run that asked for a still earlier reading, or began with it, keeps that one.
+        del former["reading"]
     return {key: _with_settings(each, later, key) for key, each in config.items()} | former
 
 

@@ -1,0 +1,200 @@
+"""Splits of a Hugging Face data set: the Parquet files of each, and what each one is used for.
+
+Files belong to splits by the rules of `datasets.load_dataset`, which are written out here: a run
+then has the same splits with every version of that package, and nothing is fetched or executed.
+"""
+
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from glob import glob
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from fedlocal.utils.reading import parsing, read_text
+
+log = logging.getLogger(__name__)
+
+# Names of splits by their use, in the order of preference.
+USES = {
+    "train": ("train", "training"),
+    "test": ("test", "testing", "eval", "evaluation"),
+    "validation": ("validation", "val", "valid", "dev"),
+}
+# Those that reading=2 knows.
+_FORMER = USES | {"test": ("test", "testing")}
+_SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
+
+
+def files_of_splits(path: Path, files: Sequence[Path], reading: int) -> dict[str, list[Path]]:
+    """Return the Parquet files of each split of a folder.
+
+    Raises:
+        ValueError: A split in several folders, a file in two splits, or several configurations.
+    """
+    names = [file.relative_to(path) for file in files]
+    if reading < 3:
+        splits = _grouped({name: _first_word(str(name), _FORMER) or "all" for name in names})
+    elif declared := _declared(path, names):
+        return {split: [path / name for name in some] for split, some in declared.items()}
+    else:
+        splits = _by_shards(names) or _by_words(path, names)
+        used = {name for some in splits.values() for name in some}
+        # Other files are splits that nothing chooses by itself, unless there is no other.
+        splits |= _grouped({name: f"./{_stem(name)}" for name in names if name not in used})
+    for split, some in splits.items():
+        folders = sorted({str(path / name.parent) for name in some})
+        if len(folders) > 1:
+            raise ValueError(f"{split} is in {' and '.join(folders[:2])}; give one of the folders")
+        if len({*map(_stem, some)}) > 1:
+            log.warning("%s: the split %s joins %s", path, split, _listed(some))
+    return {split: [path / name for name in some] for split, some in splits.items()}
+
+
+def _grouped(split_of: Mapping[Path, str]) -> dict[str, list[Path]]:
+    splits = defaultdict[str, list[Path]](list)
+    for name, split in split_of.items():
+        splits[split].append(name)
+    return dict(splits)
+
+
+def _stem(name: Path) -> str:
+    """Return the name of a file without the number of its shard."""
+    return re.sub(r"(-\d{5}-of-\d{5}.*|\b\d+)$", "", name.with_suffix("").as_posix())
+
+
+def _listed(names: Sequence[Path]) -> str:
+    return ", ".join(map(str, names[:5])) + f" and {len(names) - 5} more" * (len(names) > 5)
+
+
+def _first_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
+    words = re.split(r"[^a-z]+", name.lower())
+    return next((word for word in words if any(word in each for each in uses.values())), None)
+
+
+def _declared(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
+    """Return the splits that the head of README.md declares, as far as their files are there."""
+    card = path / "README.md"
+    if not card.is_file():
+        return {}
+    with parsing(card, "the card of a data set"):
+        head = re.match(r"\s*---\n(.*?)\n---", read_text(card), re.DOTALL)
+        configs = (yaml.safe_load(head[1]) or {}).get("configs", []) if head else []
+        found = {each["config_name"]: _config(path, each, names) for each in configs}
+        marked = [each["config_name"] for each in configs if each.get("default")]
+    found = {config: splits for config, splits in found.items() if splits}
+    chosen = [config for config in (*marked, "default") if config in found][:1] or [*found]
+    if len(chosen) > 1:
+        raise ValueError(
+            f"{card} has the configurations {', '.join(map(str, chosen))}; give one of the folders"
+        )
+    splits = found[chosen[0]] if chosen else {}
+    used = {name for some in splits.values() for name in some}
+    if splits and (others := [name for name in names if name not in used]):
+        log.warning("%s: not used, as README.md gives them to no split: %s", path, _listed(others))
+    return splits
+
+
+def _config(path: Path, config: Mapping[str, Any], names: Sequence[Path]) -> dict[str, list[Path]]:
+    """Return the splits of a configuration, whose data_files are patterns or named splits."""
+    given, splits = config.get("data_files", []), defaultdict[str, list[Path]](list)
+    for each in [given] if isinstance(given, str) else given:
+        split, patterns = (
+            ("train", each) if isinstance(each, str) else (each["split"], each["path"])
+        )
+        for pattern in [patterns] if isinstance(patterns, str) else patterns:
+            there = path / config.get("data_dir", "")
+            found = {there / name for name in glob(pattern, root_dir=there, recursive=True)}
+            splits[str(split)] += [name for name in names if path / name in found]
+    return {split: some for split, some in splits.items() if some}
+
+
+def _by_shards(names: Sequence[Path]) -> dict[str, list[Path]]:
+    """Return the splits of `data/SPLIT-00000-of-00002.parquet`.
+
+    The folder of one configuration of the Hub counts as `data`: its card, one level up, says so.
+    """
+    shards = {name: found[1] for name in names if (found := _SHARD.fullmatch(name.name))}
+    if len(shards) == len(names) and len({name.parent for name in names}) == 1:
+        return _grouped(shards)
+    return _grouped({name: split for name, split in shards.items() if name.parent == Path("data")})
+
+
+def _by_words(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
+    """Return the splits by a word in the names of folders, or of files where these tell more."""
+    by_folder = {name: _uses(name.parent.as_posix()) for name in names}
+    by_file = {name: _uses(name.name) for name in names}
+    uses = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
+    for name, some in uses.items():
+        if len(some) > 1:
+            raise ValueError(f"{path}: {name} is named for {' and '.join(some)}; rename it")
+    splits = _grouped({name: some[0] for name, some in uses.items() if some})
+    return splits or {"train": [*names]}
+
+
+def _uses(name: str) -> tuple[str, ...]:
+    words = {*re.split(r"[-._ 0-9/]", name.lower())}
+    return tuple(use for use, known in USES.items() if words & {*known})
+
+
+def candidates(splits: Collection[str], use: str) -> list[str]:
+    """Return the split with a usual name for this use; or else all that have such a word.
+
+    >>> candidates(["train", "train_extra"], "train"), candidates(["test_a", "eval_b"], "test")
+    (['train'], ['test_a', 'eval_b'])
+    """
+    usual = [name for name in USES[use] if name in splits]
+    own = [name for name in splits if not name.startswith("./")]
+    return usual[:1] or [name for name in own if _first_word(name, USES) in USES[use]]
+
+
+def chosen(
+    path: Path,
+    splits: Collection[str],
+    labelled: Collection[str],
+    given: Mapping[str, str],
+    reading: int,
+) -> list[str]:
+    """Return the splits to train, to test and to validate on, as far as there are such.
+
+    Args:
+        path: The folder, for messages.
+        splits: Names of all splits.
+        labelled: Those with targets.
+        given: Those that the user has chosen, by their use.
+        reading: See `fedlocal.data.huggingface`.
+
+    Raises:
+        ValueError: A choice that the user must make, or one that cannot be used.
+    """
+    for use, name in given.items():
+        if name not in labelled or [*given.values()].count(name) > 1:
+            raise ValueError(
+                f"{path}: dataset.{use}_split={name} must be a split with targets and no other use;"
+                f" those with targets are {', '.join(labelled) or 'none'}"
+            )
+    if len(splits) == 1:
+        return [*splits]
+    free = [name for name in labelled if name not in given.values()]
+    if reading < 3:
+        found = {use: [name for name in _FORMER[use] if name in free][:1] for use in USES}
+    else:
+        found = {use: candidates(free, use) for use in USES}
+    found |= {use: [name] for use, name in given.items()}
+    if "validation" not in given and not found["test"]:
+        found |= {"test": found["validation"], "validation": []}
+    elif "validation" not in given and _first_word(found["test"][0], USES) in USES["validation"]:
+        # validation_mismatched is a second test set beside validation_matched.
+        found["validation"] = []
+    needed = ("train", "test") if found["validation"] else ("train",)
+    asked = [
+        f"dataset.{use}_split={' or '.join(names or free) or 'NAME'}"
+        for use, names in found.items()
+        if len(names) > 1 or (use in needed and not names)
+    ]
+    if asked:
+        raise ValueError(f"{path}: the splits are {', '.join(splits)}; choose {', '.join(asked)}")
+    return [name for names in found.values() for name in names]

@@ -1,0 +1,141 @@
+"""Classes of texts, from the cells that name them: which are missing, which the same."""
+
+import logging
+import re
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+from unicodedata import normalize
+
+import numpy as np
+
+from fedlocal.data.labels import count_classes
+from fedlocal.utils.arrays import IntArray
+
+log = logging.getLogger(__name__)
+
+# What programs and people write for a missing number; the errors of spreadsheets begin with #.
+_MISSING = re.compile(r"|-+|\?|na|n/a|<na>|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE)
+# Classes of one example that are named in a line each.
+_NAMED = 3
+
+
+class Row(NamedTuple):
+    """A row of a file: its first line, its class as it is written, and its text."""
+
+    line: int
+    cell: str
+    text: str
+
+
+def is_whole(cell: str) -> bool:
+    """Return whether a cell has only digits."""
+    return re.fullmatch(r"\s*\d+\s*", cell) is not None
+
+
+def whole(cell: str) -> str:
+    """Return the digits of a whole number from 0 on, however it is written; else nothing.
+
+    >>> whole(" 2 "), whole("2.0"), whole("2.000e+00"), whole("2.5"), whole("two")
+    ('2', '2', '2', '', '')
+    """
+    if is_whole(cell):
+        return cell.strip()
+    written = re.fullmatch(r"\s*\+?\d{1,15}(\.\d*)?(e\+?0?\d)?\s*", cell, re.IGNORECASE)
+    return str(int(float(cell))) if written and float(cell).is_integer() else ""
+
+
+def is_missing(cell: str) -> bool:
+    """Return whether a cell among numbers stands for none."""
+    return _MISSING.fullmatch(cell.strip()) is not None
+
+
+def tell(path: Path, lines: Sequence[int], what: str, column: str = "") -> None:
+    """Say in one line what is the matter with these lines of a file, if there are any."""
+    if lines:
+        more = f" and {len(lines) - 1} more" * (len(lines) > 1)
+        place = f", column {column}" * bool(column)
+        log.warning("%s, line %d%s%s: %s", path, lines[0], more, place, what)
+
+
+def labelled(path: Path, rows: list[Row], column: str) -> list[Row]:
+    """Return the rows that have a class, and name the others and those without text.
+
+    Among class numbers NA and null are missing values; among names they are names.
+    """
+    cells = {row.cell for row in rows}
+    missing = {*filter(is_missing, cells)}
+    if cells == missing or not all(whole(cell.removeprefix("-")) for cell in cells - missing):
+        missing &= {""}
+    for cell in sorted(missing):
+        lines = [row.line for row in rows if row.cell == cell]
+        tell(path, lines, f"left out, as the class is {cell or 'missing'}", column)
+    rows = [row for row in rows if row.cell not in missing]
+    empty = [row.line for row in rows if not row.text.strip()]
+    tell(path, empty, "the text is empty; it stays an example, without words")
+    return rows
+
+
+def tell_doubtful(path: Path, rows: list[Row], column: str) -> None:
+    """Name classes that may be slips: other spellings, names among numbers, single examples."""
+    spelling, lines = _spellings([row.cell for row in rows]), defaultdict[str, list[int]](list)
+    for row in rows:
+        lines[spelling[row.cell]].append(row.line)
+    numbers = 2 * sum(len(each) for name, each in lines.items() if whole(name)) > len(rows)
+    usual, single = dict[str, str](), list[str]()
+    for name in sorted(lines, key=lambda name: -len(lines[name])):
+        other = usual.setdefault(name.casefold().rstrip("."), name)
+        if other != name:
+            what = f"{name!r} and {other!r} are two classes; if they are one, write them alike"
+            tell(path, lines[name], what, column)
+        elif numbers and not re.fullmatch(r"[-+]?[\d.]+", name):
+            what = f"{name[:40]!r} is no number as the other classes are, and a class of its own"
+            tell(path, lines[name], what, column)
+        elif len(lines[name]) == 1 and len(rows) > 2 * len(lines):
+            single.append(name)
+    for name in single if len(single) <= _NAMED else ():
+        tell(path, lines[name], f"the class {name[:40]!r} has no other example", column)
+
+
+def check_shared(path: Path, rows: list[Row]) -> None:
+    """Refuse numbers of rows in place of classes; two texts of two classes are a first try."""
+    if 2 < len(rows) == len({row.cell for row in rows}):
+        raise ValueError(
+            f"{path}: each of the {len(rows)} texts has a class of its own; the first column must"
+            " be the class, not a number of the row, or dataset.target its name in the first line"
+        )
+
+
+def classes_of(
+    path: Path, cells: list[str], first_class: int, reading: int
+) -> tuple[IntArray, int]:
+    """Return the class of every text, and the number of classes."""
+    names = (
+        _spellings(cells) if reading > 2 else {each: normalize("NFC", each) for each in {*cells}}
+    )
+    if all(map(is_whole, names.values())):
+        # Only a file that names its columns has got here with a lower class than the first one.
+        first = min(first_class, *map(int, names.values()))
+        labels = np.array([int(names[cell]) - first for cell in cells])
+        return labels, count_classes(labels, str(path))
+    known = sorted(set(names.values()))
+    log.warning("%s: the classes are %s", path, ", ".join(known[:10]) + ", ..." * (len(known) > 10))
+    number = {cell: known.index(name) for cell, name in names.items()}
+    return np.array([number[cell] for cell in cells]), len(known)
+
+
+def _spellings(cells: list[str]) -> dict[str, str]:
+    """Return for each cell one spelling of its class: the plain one, or else the commonest.
+
+    Spaces and the width of letters make no other class, and 1.0 is 1 among whole numbers.
+    """
+    plain = {
+        cell: " ".join(normalize("NFKC", cell).split()) for cell, _ in Counter(cells).most_common()
+    }
+    if all(map(whole, plain)):
+        plain = {cell: whole(cell) for cell in plain}
+        if any(map(is_whole, plain)):
+            return plain
+    usual = {key: key for key in plain.values() if key in plain}
+    return {cell: usual.setdefault(key, normalize("NFC", cell)) for cell, key in plain.items()}

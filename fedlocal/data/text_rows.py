@@ -1,0 +1,220 @@
+"""Rows of a file of classified texts: its encoding, its separator, and the column of the class."""
+
+import csv
+import io
+import logging
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+from fedlocal.data.tables.encoding import check_western, marked_encoding, other_kind
+from fedlocal.data.tables.opening import first_sheet
+from fedlocal.data.text_classes import Row, is_missing, is_whole, tell, whole
+from fedlocal.utils.reading import parsing, read_bytes, read_text
+
+log = logging.getLogger(__name__)
+
+# Names of the column of the class, in lower case.
+_CLASS = ("label", "labels", "class", "category", "target", "sentiment", "y")
+# Rows that decide which columns are text, and most rows above a table.
+_SAMPLE, _TITLES = 100, 10
+# Files of other programs by their first bytes.
+_OTHER = {
+    b"\xd0\xcf\x11\xe0": "an old Excel file; save it as .xlsx or CSV",
+    b"PAR1": "Parquet; dataset=huggingface reads its folder",
+}
+
+
+class _Columns(NamedTuple):
+    """How rows are read.
+
+    separator: Between columns. titles: Rows above the table. target: Column of the class. left_out:
+    Columns without text, and that of the class. name: Of the class's column; empty without a name.
+    """
+
+    separator: str
+    titles: int
+    target: int = 0
+    left_out: frozenset[int] = frozenset({0})
+    name: str = ""
+
+
+def read_rows(
+    path: Path, target: str | None, first_class: int, reading: int, encoding: str | None
+) -> tuple[list[Row], str]:
+    """Return the rows of a file, and the name or number of its class's column; see `text_csv`.
+
+    Raises:
+        ValueError: Another kind of file, an unknown encoding, or a malformed row.
+    """
+    content = read_text(path) if reading < 3 and not encoding else _content(path, encoding)
+    limit = csv.field_size_limit(len(content) + 1)
+    try:
+        columns = _Columns(",", 0) if reading == 1 else _columns(path, content, target, reading)
+        return [*_rows(path, content, columns, first_class, reading)], columns.name or "1"
+    finally:
+        csv.field_size_limit(limit)
+
+
+def _content(path: Path, encoding: str | None) -> str:
+    """Return the text of a file, or a sheet of Excel as CSV."""
+    data = read_bytes(path)
+    if data.startswith(b"PK\3\4"):
+        with first_sheet(path) as (file, note):
+            data, encoding = file.read(), "utf-8"
+        if note:
+            log.warning("%s: %s", path, note)
+    mark, marked = marked_encoding(data[:4096])
+    encoding = marked if mark or encoding is None else encoding
+    kind = next((kind for begins, kind in _OTHER.items() if data.startswith(begins)), "")
+    if kind := kind or other_kind(data[mark:4096], marked):
+        raise ValueError(f"{path}: no table of texts but {kind}")
+    with parsing(path, f"text in {encoding}", "set dataset.encoding, for example to cp1252"):
+        try:
+            text = data[mark:].decode(encoding)
+        except UnicodeDecodeError:
+            check_western(path, io.BytesIO(data), encoding)
+            log.warning("%s: read as cp1252; dataset.encoding names another encoding", path)
+            text = data[mark:].decode("cp1252")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _cells(
+    content: str, separator: str, reading: int, strict: bool = False
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the first line and the cells of each row that is not blank.
+
+    Raises:
+        csv.Error: With `strict`, a quote without its partner; the message begins with the line.
+    """
+    # No copy of the whole text is made.
+    lines = (line[0] for line in re.finditer(r".*\n|.+", content))
+    rows = csv.reader(lines, delimiter=separator, strict=strict, skipinitialspace=True)
+    line = 1
+    try:
+        for row in rows:
+            if row and (reading < 3 or _filled(row)):
+                yield line, row
+            line = rows.line_num + 1
+    except csv.Error as error:
+        raise csv.Error(f"line {line}: {error}") from None
+
+
+def _filled(row: list[str]) -> int:
+    return sum(bool(cell.strip()) for cell in row)
+
+
+def _columns(path: Path, content: str, target: str | None, reading: int) -> _Columns:
+    """Find the column of the class by its name, or else take the first one."""
+    for separator in ",;\t|":
+        with suppress(csv.Error):
+            rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
+            for titles, names in enumerate(rows[: _titles(rows, reading) + 1]):
+                found = [place for place, name in enumerate(names) if _is_class(name, target)]
+                if len(names) > 1 and found:
+                    numbers = _numbers(path, names, found[0], rows[titles + 1 :], reading)
+                    left_out = frozenset({found[0], *numbers})
+                    return _Columns(separator, titles, found[0], left_out, names[found[0]].strip())
+    if target is not None:
+        raise ValueError(f"{path}: the first line does not name a column {target}")
+    # What follows the class of the first example.
+    after = re.search(r'^ *("?) *\d+(?:\.0+)? *\1 *([,;|\t])', content, re.MULTILINE)
+    separator = after[2] if after else ","
+    rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
+    return _Columns(separator, _titles(rows, reading))
+
+
+def _titles(rows: list[list[str]], reading: int) -> int:
+    """Return the number of rows above a table: comments, and single cells without a number."""
+    for place, row in enumerate(rows[: _TITLES + 1] if reading > 2 else ()):
+        if whole(row[0]) or (_filled(row) > 1 and not row[0].startswith("# ")):
+            return place
+    return 0
+
+
+def _is_class(name: str, target: str | None) -> bool:
+    return name.strip().lower() in _CLASS if target is None else name.strip() == target
+
+
+def _numbers(
+    path: Path, names: list[str], target: int, sample: list[list[str]], reading: int
+) -> set[int]:
+    """Return the columns of numbers, which are no text, and name the others in a line."""
+    numbers = set[int]()
+    for place in range(len(names)):
+        cells = [row[place] for row in sample if place < len(row)]
+        if reading > 2:
+            cells = [cell for cell in cells if cell != names[place]]
+            cells = [cell for cell in cells if not is_missing(cell)] or cells
+        if sample and all(re.fullmatch(r"\s*[-+]?\d+([.,]\d+)?\s*", cell) for cell in cells):
+            numbers.add(place)
+    texts = [name for place, name in enumerate(names) if place not in {target, *numbers}]
+    if sample and not texts:
+        raise ValueError(f"{path} has no column of text; for a table of numbers take dataset=csv")
+    log.warning("%s: the class is %s, and the text %s", path, names[target], ", ".join(texts))
+    return numbers
+
+
+def _rows(
+    path: Path, content: str, columns: _Columns, first_class: int, reading: int
+) -> Iterator[Row]:
+    """Yield the rows below the header, and name all others in a line."""
+    # Strict: an open quote would swallow the rest of the file.
+    rows = _cells(content, columns.separator, reading, strict=True)
+    first, odd = list[str](), defaultdict[str, list[int]](list)
+    try:
+        for place, (line, row) in enumerate(rows):
+            if place < columns.titles:
+                odd["left out above the table"].append(line)
+            elif not first and (columns.name or not _number(row[0], reading)):
+                first = row
+                if not columns.name:
+                    odd["taken as names of columns: column 1 has no class number"].append(line)
+            elif reading > 2 and row == first and (columns.name or not whole(row[0])):
+                odd["left out: the names of the columns again"].append(line)
+            else:
+                first = first or row
+                cell = _class(f"{path}, line {line}", row, first, columns, first_class, reading)
+                text = " ".join(each for at, each in enumerate(row) if at not in columns.left_out)
+                if columns.separator == "\t" and "\n" in text and "\t" in text:
+                    odd["quotes make one text of several lines with tabs"].append(line)
+                yield Row(line, sys.intern(cell), text)
+    except csv.Error as error:
+        raise ValueError(
+            f'{path}, {error}; a text with a quote stands in quotes, and has "" for each of its own'
+        ) from None
+    for what, lines in odd.items():
+        tell(path, lines, what)
+
+
+def _number(cell: str, reading: int) -> str:
+    """Return the class number in a cell, or nothing."""
+    return whole(cell) if reading > 2 else cell.strip() * is_whole(cell)
+
+
+def _class(
+    where: str, row: list[str], first: list[str], columns: _Columns, first_class: int, reading: int
+) -> str:
+    """Return the class of a row; empty where a class number is missing."""
+    if len(row) != len(first) or len(first) < 2:
+        raise ValueError(
+            f"{where}: {len(row)} columns, and {len(first)} in the first row; a class and at least"
+            " one text are needed, quoted where it holds commas"
+        )
+    cell = row[columns.target]
+    if columns.name:
+        return cell.strip()
+    number = _number(cell, reading)
+    if (number and int(number) >= first_class) or (reading > 2 and is_missing(cell)):
+        return number
+    if any(_is_class(each, None) for each in row) and not number:
+        raise ValueError(f"{where}: if this line names the columns, delete the lines above it")
+    raise ValueError(
+        f"{where}: the class is {cell[:40]!r}; it must be a whole number from {first_class} on"
+        " (dataset.first_class), or the first line must name the columns, such as text,label"
+    )
