@@ -11,9 +11,8 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.columns import Column, Frame, listed, texts_of
-from fedlocal.data.tables.files.cells import is_number
+from fedlocal.data.tables.files.cells import MISSING, is_number
 from fedlocal.data.tables.files.frames import say_odd
-from fedlocal.data.tables.files.naming import WORDS
 from fedlocal.data.tables.identifiers import NAMELESS, record_names, say_groups
 from fedlocal.data.tables.inputs import Number
 from fedlocal.data.tables.machines.first_line import read_named
@@ -53,7 +52,7 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
     """Read a table as all machines do."""
     made = given.alone() if isinstance(given, Public) else given
     goal, group = made.target.name, made.group
-    keep = [goal] if any(name in WORDS for name in made.target.classes or ()) else []
+    keep = [goal] if any(name in MISSING for name in made.target.classes or ()) else []
     sheet = read_named(path, [goal.lower()], texts=made.texts, target=goal, keep=keep)
     sheet = with_names(sheet, [goal, *filter(None, [group]), *(c.name for c in made.columns)])
     check_columns([sheet], [goal], "is the target")

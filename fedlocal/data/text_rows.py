@@ -12,8 +12,8 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.data.tables.encoding import check_western, marked_encoding, other_kind
-from fedlocal.data.tables.opening import first_sheet
+from fedlocal.data.tables.files.encoding import check_western, marked_encoding, other_kind
+from fedlocal.data.tables.files.excel import sheet_as_csv
 from fedlocal.data.text_classes import Row, is_missing, is_whole, tell, whole
 from fedlocal.utils.reading import parsing, read_bytes, read_text
 
@@ -65,8 +65,7 @@ def _content(path: Path, encoding: str | None) -> str:
     """Return the text of a file, or a sheet of Excel as CSV."""
     data = read_bytes(path)
     if data.startswith(b"PK\3\4"):
-        with first_sheet(path) as (file, note):
-            data, encoding = file.read(), "utf-8"
+        (data, _, _, note), encoding = sheet_as_csv(path, None), "utf-8"
         if note:
             log.warning("%s: %s", path, note)
     mark, marked = marked_encoding(data[:4096])
