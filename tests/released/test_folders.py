@@ -40,7 +40,10 @@ def end(folder: Path) -> dict[str, float]:
 
 
 def expected(here: Path, strategy: str):  # noqa: F811
-    return pytest.approx(json.loads((here / "ends.json").read_text())[strategy], rel=1e-12)
+    """The end of a run of that state. On another processor its own code rounds otherwise: by 8e-12
+    after 40 rounds in float64, and by 2e-7 in the float32 of the runs on files."""
+    ends = json.loads((here / "ends.json").read_text())[strategy]
+    return pytest.approx(ends, rel=1e-6 if strategy in DATA_RUNS else 1e-10)
 
 
 def test_an_interrupted_run_goes_on(stored, cli):  # noqa: F811
