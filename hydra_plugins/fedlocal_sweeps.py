@@ -83,10 +83,7 @@ class JobLoader:
             dirname = dirname.replace(str(mark), number)
         config.hydra.job.override_dirname = dirname
         # Composing may add some.
-        config.hydra.overrides.task = [
-            *sweep_overrides,
-            *config.hydra.overrides.task[len(marked) :],
-        ]
+        config.hydra.overrides.task = [*sweep_overrides, *_task(config)[len(marked) :]]
         return config
 
     def _compose(
@@ -99,12 +96,14 @@ class JobLoader:
             # An error names the number.
             return None
         stay = all(OmegaConf.select(config, key) == mark for mark, (key, _) in numbers.items())
-        # Whether a path is a folder of clients decides on the partition.
-        path = OmegaConf.select(config, "dataset.path", throw_on_resolution_failure=False)
-        stay = stay and not any(str(mark) in str(path) for mark in numbers)
-        stay = stay and (path is not None or "path" not in (config.get("dataset") or ()))
-        same = config.hydra.overrides.task[: len(marked)] == [*marked]
-        return pickle.dumps(config) if stay and same else None
+        # What a path leads to decides on the partition.
+        stay = stay and not OmegaConf.is_interpolation(config.get("dataset") or config, "path")
+        return pickle.dumps(config) if stay and _task(config)[: len(marked)] == [*marked] else None
+
+
+def _task(config: DictConfig) -> Any:
+    """Return the overrides of a job as they are written."""
+    return OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
 
 
 def _mark(overrides: Sequence[str]) -> tuple[tuple[str, ...], dict[int, tuple[str, str]]]:

@@ -15,7 +15,7 @@ import fedlocal.config.resolvers  # what the configuration computes with
 import fedlocal.config.yaml_files  # noqa: F401 - Hydra reads options once
 from fedlocal.config.arguments import digits_as_text, with_limit
 from fedlocal.config.errors import ConfigError, one_line
-from fedlocal.config.own_clients import NATURAL
+from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.unread import tell_unread, used
 from fedlocal.config.users_names import OWN
 from fedlocal.utils.used_settings import used_settings, with_used
@@ -45,11 +45,10 @@ def compose(line: str) -> Composed:
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
         raise ConfigError(one_line(error)) from error
     choices = group_choices(cfg.hydra.runtime.choices)
-    # Composing adds the partition of a table that names its clients.
-    added = [NATURAL] if NATURAL in cfg.hydra.overrides.task and NATURAL not in overrides else []
+    # Composing may add one.
+    own = overrides_of(cfg)
     with open_dict(cfg):
         del cfg["hydra"]
-    own = [one for one in (*overrides, *added) if not one.startswith(("hydra.", "hydra/"))]
     composed = Composed(cfg, own, choices)
     tell_unread(*composed)
     return composed

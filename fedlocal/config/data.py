@@ -96,7 +96,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     clients.
     """
     tested = cfg.evaluate.clients and client_test_of(cfg, dataset, partition) is None
-    rows = dataset.unprepared if tested else dataset
+    rows = (dataset.unprepared or dataset) if tested else dataset
     if not isinstance(rows, Unprepared):
         return dataset
     clients = clients_of(rows, partition)

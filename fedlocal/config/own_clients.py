@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from hydra.core.hydra_config import HydraConfig
 from hydra.errors import HydraException
@@ -24,7 +25,7 @@ def with_own_clients(
         is_chosen: Returns whether a file of the configuration chooses the partition.
     """
     cfg = composed()
-    typed = {one.lstrip("+").partition("=")[0] for one in cfg.hydra.overrides.task}
+    typed = {one.lstrip("+").partition("=")[0] for one in overrides_of(cfg)}
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     if "partition" in typed or target not in (TABLE, HUGGING_FACE):
         return cfg
@@ -40,6 +41,12 @@ def with_own_clients(
         return cfg
     # Settings of another partition choose it, too.
     return natural if {*natural.partition} <= {"_target_", "_partial_", "min_size", "seed"} else cfg
+
+
+def overrides_of(cfg: DictConfig) -> list[str]:
+    """Return the overrides of a configuration as they are written; they may refer to settings."""
+    written: Any = OmegaConf.to_container(cfg.hydra.overrides.task, resolve=False)
+    return written
 
 
 def _resolved(cfg: DictConfig, key: str) -> object:

@@ -184,6 +184,8 @@ def test_classes_that_are_whole_numbers_are_predicted_as_such(written):
     [
         "dataset.validation_fraction=0.25",
         "evaluate.clients=true",
+        "evaluate.clients=true dataset.validation_fraction=0.25",
+        "evaluate.clients=true dataset.limit=60",
         "evaluate.clients=true dataset.client=owner partition=natural dataset.test=test.csv",
         "dataset.limit=60",
     ],

@@ -182,6 +182,27 @@ def test_tables_in_different_orders_are_refused_or_prepared_alike(tmp_path):
         run(tmp_path, overrides, configs)
 
 
+def test_machines_keep_their_patients_together_and_print_their_table_1(tmp_path, capsys):
+    """The second has no column of patients."""
+    known = {"columns": {"dose": [0, 9]}, "target": {"ill": [0, 1]}}
+    (tmp_path / "public.json").write_text(json.dumps(known))
+    table = pd.DataFrame({"dose": [-9, 1, 2, 3] * 7, "ill": [0, 1] * 14})
+    table.assign(patient=np.arange(28) // 7).to_csv(tmp_path / "0.csv", index=False)
+    table.to_csv(tmp_path / "1.csv", index=False)
+    overrides = (
+        f"dataset=on_nodes dataset.preparation={tmp_path}/public.json dataset.group=patient"
+        " dataset.missing=[-9] evaluate.clients=true K=2 H=1 rounds=1 model=logistic"
+    )
+    folder = run(tmp_path, overrides, [{"data": str(tmp_path / f"{k}.csv")} for k in (0, 1)])
+    clients = pd.read_csv(folder / "clients.csv")
+    assert clients[["train_examples", "test_examples"]].values.tolist() == [[21, 7], [22, 6]]
+    lines = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert ["groups", "by", "patient", "4"] in lines and lines.count(
+        ["dose", "missing", "25%"]
+    ) == 2
+    assert not (folder / "table1.csv").exists()
+
+
 def test_public_knowledge_reaches_machines_that_have_no_file(tmp_path):
     """Names that Hydra, shells and JSON read otherwise, in tables of other orders."""
     rng, odd = np.random.default_rng(0), 'patient\'s "dose" ${x}\\'

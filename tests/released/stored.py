@@ -51,6 +51,8 @@ TABLE = (
     "model=logistic", "H=2", "batch_size=4", "dtype=float64", "device=cpu",
     f"rounds={ROUNDS}", f"evaluate.every={ROUNDS}", "checkpoint.every=1",
 )  # fmt: skip
+# Numbers of patients, which 0.3 took as an input.
+MISREAD = f"dataset=csv dataset.path=files/numbered.csv model=logistic rounds=2 {DATA_LENGTH}"
 ANSWER = """
 import fedlocal
 answers = fedlocal.predict("table/finished", "files/patients.csv", client="Ost")
@@ -134,6 +136,7 @@ def store_table_runs(tree: Path, here: Path) -> None:
     _finish(_start(tree, here, *TABLE, finished))
     _finish(_python(tree, here, ANSWER))
     _interrupt(_start(tree, here, *TABLE, interrupted), here / "table/interrupted")
+    _finish(_start(tree, here, *MISREAD.split(), "hydra.run.dir=table/numbered"))
 
 
 def write_files(folder: Path) -> None:
@@ -164,6 +167,9 @@ def write_files(folder: Path) -> None:
     )
     columns = "hospital,age,sex,pressure,outcome\n"
     (folder / "patients.csv").write_text(columns + "".join(patients))
+
+    visits = (f"{i * i % 29},{age},{i % 2}\n" for i, (age, _) in enumerate(people))
+    (folder / "numbered.csv").write_text("MRN,age,outcome\n" + "".join(visits))
 
     for shade, name in enumerate(("Bär", "Bison")):
         place = folder / "animals" / normalize("NFD", name)

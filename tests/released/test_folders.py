@@ -104,6 +104,16 @@ def test_a_run_on_a_table_goes_on_and_answers(stored, cli):  # noqa: F811
         pd.testing.assert_frame_equal(answers, then, rtol=1e-12)
 
 
+def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):  # noqa: F811
+    shutil.copytree(Path(__file__).parent / "05d290d/folders/table/numbered", here / "run")
+    write_files(here / "files")
+    before = digests(here / "run")
+    assert len(fedlocal.predict("run", "files/numbered.csv")) == 60
+    refusal = cli("resume=run", "rounds=4").err
+    assert "the data differ" in refusal and "left out: MRN (names 15 records)" in refusal
+    assert digests(here / "run") == before
+
+
 def test_all_jobs_of_a_sweep_read_alike(here, cli):  # noqa: F811
     write_files(here / "files")
     settings = f"{DATA_RUNS['pictures']} {DATA_LENGTH} rounds=1".split()

@@ -26,20 +26,20 @@ def times_of(column: Column) -> FloatArray:
 
     if column.dtype.kind in "bif":
         return numbers_of(column)
-    first, formats = str(column.dropna().iloc[0]), ["ISO8601"]
-    if not re.match(r"\d{4}-", first):
+    some = column.dropna().drop_duplicates().head(20).tolist()
+    formats = ["ISO8601"]
+    if not re.match(r"\d{4}-", some[0]):
         # Points stand after the day, and a year in front has the month after it.
-        days = [True] if re.match(r"\d\d?\.", first) else [False, not re.match(r"\d{4}", first)]
+        days = [True] if re.match(r"\d\d?\.", some[0]) else [False, not re.match(r"\d{4}", some[0])]
         with warnings.catch_warnings(action="ignore"):
-            formats = [
-                *filter(None, (guess_datetime_format(first, dayfirst=each) for each in days))
-            ]
+            found = {guess_datetime_format(cell, dayfirst=day) for cell in some for day in days}
+        formats = sorted(filter(None, found))
     tries = [pd.to_datetime(column, format=each, errors="coerce", utc=True) for each in formats]
     lost = min((each.isna() for each in tries), key=np.sum, default=column.notna()) & column.notna()
     if lost.any():
         raise BadCell(column[lost], f"no date like the others; {_ISO}")
     times, *others = [each for each in tries if each.count() == column.count()]
-    if others and (unsure := (times != others[0]) & column.notna()).any():
+    for unsure in filter(np.any, ((times != other) & column.notna() for other in others)):
         raise BadCell(column[unsure], f"in which day and month may be either way round; {_ISO}")
     return (times - pd.Timestamp(0, tz="UTC")).dt.total_seconds().to_numpy(np.float64)
 

@@ -3,6 +3,7 @@
 import csv
 import io
 from collections.abc import Iterable, Mapping, Sequence
+from math import isnan
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +21,7 @@ TABLE_1 = "table1.csv"
 EACH, LINES = 10, 12
 # Kinds of lines: a number of rows or groups, those of a class, a sum, and cells without a value.
 COUNT, CLASS, SUM, MISSING = "count", "class", "sum", "missing"
-ROWS = COUNT, "rows"
+ROWS, GROUPS = (COUNT, "rows"), "groups by "
 # A number for all rows and one for each client, by the kind and the name of its line.
 Counts = dict[tuple[str, str], NDArray[Any]]
 
@@ -43,7 +44,7 @@ class Overview(NamedTuple):
     def _values(self) -> dict[tuple[str, str], FloatArray]:
         """Return the lines in their order, with means for sums and shares for missing cells."""
         rows, order = np.maximum(self.counts[ROWS], 1), (COUNT, CLASS, SUM, MISSING)
-        keys = sorted(self.counts, key=lambda key: order.index(key[0]))
+        keys = sorted(self.counts, key=lambda key: (order.index(key[0]), key[1].startswith(GROUPS)))
         return {key: self.counts[key] / (rows if key[0] in (SUM, MISSING) else 1) for key in keys}
 
     def to_csv(self) -> str:
@@ -52,7 +53,10 @@ class Overview(NamedTuple):
         lines = zip(["all", *self.names], np.transpose([*values.values()]).tolist(), strict=True)
         writer = csv.writer(text, lineterminator="\n")
         writer.writerow(["client", *(csv_cell(name) for _, name in values)])
-        writer.writerows([csv_cell(name), *(f"{x:.10g}" for x in line)] for name, line in lines)
+        writer.writerows(
+            [csv_cell(name), *("" if isnan(x) else f"{x:.10g}" for x in line)]
+            for name, line in lines
+        )
         return text.getvalue()
 
     def lines(self, each: bool = True) -> list[str]:
@@ -73,7 +77,9 @@ class Overview(NamedTuple):
             for first, *cells in table
         ]
         if len(classes := self.target.classes or ()) == 2:
-            shown.append(f"{classes[1]} counts as positive; or say dataset.positive={classes[0]}")
+            shown.append(
+                f"{classes[1]} counts as positive; dataset.positive={classes[0]} takes the other"
+            )
         return shown
 
     def _cells(self, kind: str, values: FloatArray, clients: int) -> list[str]:
@@ -82,7 +88,10 @@ class Overview(NamedTuple):
         if clients > EACH:
             places = [0, 1 + int(shares[1:].argmin()), 1 + int(shares[1:].argmax())]
         forms = {COUNT: "{0:,.0f}", CLASS: "{0:,.0f} ({1})", SUM: "{0:.4g}", MISSING: "{1}"}
-        return [forms[kind].format(values[k], _percent(shares[k])) for k in places]
+        return [
+            "" if isnan(values[k]) else forms[kind].format(values[k], _percent(shares[k]))
+            for k in places
+        ]
 
 
 def _percent(share: float) -> str:
@@ -114,7 +123,7 @@ def counted(
         codes = pd.factorize(frame[group])[0]
         codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
         pairs = np.unique(codes[rows] * len(parts) + ids)
-        counts[COUNT, f"groups by {group}"] = np.bincount(pairs % len(parts), None, len(parts))
+        counts[COUNT, f"{GROUPS}{group}"] = np.bincount(pairs % len(parts), None, len(parts))
     if target.classes is None:
         counts[SUM, f"mean of {target.name}"] = sums(numbers_of(frame[target.name]))
     else:
@@ -159,6 +168,9 @@ def overview_of(data: Unprepared, partition: Sequence[IntArray]) -> Overview:
             ends = np.searchsorted(owners[order], np.arange(len(names) + 1))
             parts = np.split(places[order], ends)[1:-1]
         found = counted(table.frame, target, inputs, rows.roles.group, [places, *parts])
-        for key, values in (found | ({(COUNT, line): found[ROWS]} if line else {})).items():
+        if line:
+            # They are nobody's where a partition makes the clients.
+            found[COUNT, line] = np.r_[len(places), found[ROWS][1:] * (1 if natural else np.nan)]
+        for key, values in found.items():
             counts[key] = counts.get(key, 0) + values
     return Overview(names, counts, target, natural)

@@ -132,10 +132,12 @@ def common_unit(
         ValueError: Two units; or one and none, with ranges that do not overlap.
     """
     first, known = next(((table, unit) for table, unit in units.items() if unit), ("", ""))
-    for table, unit in units.items():
+    for table, unit in sorted(units.items(), key=lambda each: not each[1]):
         if same(unit, known):
             continue
-        gap = "" if unit else apart({table: span(table), first: span(first)})
+        own = None if unit else span(table)
+        # One value in all rows is a code, in whatever unit.
+        gap = apart({table: own, first: span(first)}) if own and own[0] < own[1] else ""
         if unit or gap:
             has = f"is in {unit}" if unit else "has no unit"
             raise ValueError(

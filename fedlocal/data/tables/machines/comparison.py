@@ -7,7 +7,16 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.differences import apart, said
-from fedlocal.data.tables.overview import CLASS, COUNT, MISSING, ROWS, SUM, Overview, shown_classes
+from fedlocal.data.tables.overview import (
+    CLASS,
+    COUNT,
+    GROUPS,
+    MISSING,
+    ROWS,
+    SUM,
+    Overview,
+    shown_classes,
+)
 from fedlocal.data.tables.preparation import Preparation
 
 # Descriptions, or a column in those that have it, by their names.
@@ -42,7 +51,7 @@ def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
     rows, goals = np.array([each["rows"] for each in told]), [each["target"] for each in told]
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
     if made.group is not None:
-        counts[COUNT, f"groups by {made.group}"] = [e.get("groups") or e["rows"] for e in told]
+        counts[COUNT, GROUPS + made.group] = [e.get("groups") or e["rows"] for e in told]
     if all("mean" in goal for goal in goals):
         counts[SUM, f"mean of {target.name}"] = rows * [goal["mean"] for goal in goals]
     elif target.classes and all("counts" in goal for goal in goals):
