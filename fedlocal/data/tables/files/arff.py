@@ -15,13 +15,8 @@ NAME = re.compile(r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{
 
 
 def arff_as_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
-    """Return a file in ARFF as CSV with names, and how many lines the names took; else None.
-
-    Raises:
-        ValueError: It lists the cells that are not 0 only.
-    """
-    head = _lines(file, 1 << 16)
-    first = next((line for line in head if line.strip() and line.strip()[0] != "%"), "")
+    """Return ARFF as CSV with names, and how many more lines the names took; None for others."""
+    first = next((line for line in _lines(file, 1 << 16) if line.strip()[:1] not in "%"), "")
     if not re.match(r"\W*@relation\s", first, re.I):
         return None
     lines = _lines(file)

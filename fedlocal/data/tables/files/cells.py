@@ -3,10 +3,8 @@
 import re
 import unicodedata
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from pandas import Series
+from itertools import filterfalse
+from typing import Any
 
 # A missing value in any column, beside an empty cell: a question mark, and the words of pandas.
 MISSING = (
@@ -23,7 +21,7 @@ MISSING_NUMBERS = {
 # Exports of fixed width fill up with zero bytes.
 _BLANK = "".join(map(chr, range(33))) + "\x85\xa0\u2007\u202f\u3000\ufeff"
 # Spaces that look like the common one.
-_SPACES = re.compile("[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]+")
+_SPACES = re.compile(" *[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]+ *")
 # Up to here float64 holds every whole number.
 LARGEST = 1 << 53
 
@@ -77,22 +75,16 @@ def decimal_sign(cells: Iterable[str]) -> str | None:
     >>> decimal_sign(["5,8", "1.234"]), decimal_sign(["1,234", "7"])
     (',', None)
     """
-    signed = [cell for cell in cells if "." in cell or "," in cell]
-    lead = sum(is_number(cell, ".") - is_number(cell, ",") for cell in signed)
-    if lead or any(is_number(cell, ".") != is_number(cell, ",") for cell in signed):
-        return "." if lead >= 0 else ","
-    return None
+    signed = (cell for cell in cells if "." in cell or "," in cell)
+    votes = [is_number(cell, ".") - is_number(cell, ",") for cell in signed]
+    return None if not any(votes) else "." if sum(votes) >= 0 else ","
 
 
-def clean(column: "Series", decimal: str | None) -> tuple["Series", str]:
+def clean(column: Any, decimal: str | None) -> tuple[Any, str]:
     """Return a column of text as float64, int64, bool, or text in NFC without outer spaces.
 
-    Args:
-        column: Text, or text and truth values; missing cells are NaN or None.
-        decimal: The file's decimal sign, None if no cell shows it.
-
-    Returns:
-        The column, and the unit that all of its numbers have: 20 % is 20.
+    The unit that all of its numbers have comes beside it: 20 % is 20. `decimal` is the file's sign,
+    None if no cell shows it.
 
     Raises:
         ValueError: The cells are numbers, and the decimal sign decides which.
@@ -107,17 +99,12 @@ def clean(column: "Series", decimal: str | None) -> tuple["Series", str]:
     if numbers is None:
         return _texts(cells, codes, column), ""
     # The last one is for code -1, a missing cell.
-    meant = [*numbers, None]
-    missing = np.array([value is None for value in meant])
-    found = np.array([0 if value is None else value for value in meant])
-    if any(isinstance(value, bool) for value in meant) and not missing[codes].any():
-        found = found.astype(bool)
-    elif missing[codes].any():
-        found = np.where(missing, np.nan, found)
+    complete = None not in numbers and (codes >= 0).all()
+    found = np.array(numbers) if complete else np.array([*numbers, None], float)
     return pd.Series(found[codes], column.index), unit
 
 
-def as_text(column: "Series") -> "Series":
+def as_text(column: Any) -> Any:
     """Return a column as text in NFC without outer spaces, whatever it means."""
     import pandas as pd
 
@@ -129,17 +116,14 @@ def as_text(column: "Series") -> "Series":
     return _texts([*map(clean_text, different)], codes, column)
 
 
-def _texts(cells: list[str], codes: Any, column: "Series") -> "Series":
+def _texts(cells: list[str], codes: Any, column: Any) -> Any:
     """Return the cell of each code; one in full-width letters is its twin, if it has one."""
     import pandas as pd
 
     known = {*cells}
-    twins = (cell if cell.isascii() else cell.translate(_TYPED) for cell in cells)
-    meant = [
-        (twin if twin in known else cell) or None for cell, twin in zip(cells, twins, strict=True)
-    ]
+    meant = [twin if (twin := cell.translate(_TYPED)) in known else cell for cell in cells]
     # The last one is for code -1, a missing cell.
-    text = pd.Series([*meant, None], dtype=pd.Series(["text"]).dtype)
+    text = pd.Series([cell or None for cell in (*meant, "")], dtype=pd.Series(["text"]).dtype)
     return pd.Series(text.array.take(codes), column.index, copy=False)
 
 
@@ -150,27 +134,13 @@ def meaning(cell: str) -> str | float:
     [1.0, 1, 'true', 'Bern']
     """
     number = _value(cell, ".")
-    if number is None:
-        return cell.lower() if is_truth(cell) else _with_plain_spaces(cell).translate(_TYPED)
-    return number
+    text = cell.lower() if is_truth(cell) else clean_text(cell).translate(_TYPED)
+    return text if number is None else number
 
 
 def clean_text(value: Any) -> str:
-    """Return a cell as text in NFC, without outer spaces."""
-    return _with_plain_spaces(unicodedata.normalize("NFC", str(value)).strip(_BLANK))
-
-
-def _with_plain_spaces(text: str) -> str:
-    r"""Return a text with common spaces in place of others, which look like them.
-
-    >>> _with_plain_spaces("typical \xa0angina")
-    'typical angina'
-    """
-    return " ".join(part.strip(" ") for part in _SPACES.split(text))
-
-
-def _present(cells: list[str]) -> list[str]:
-    return [cell for cell in cells if cell and cell.lower() not in MISSING_NUMBERS]
+    """Return a cell as text in NFC, without outer spaces, and with common ones for all others."""
+    return _SPACES.sub(" ", unicodedata.normalize("NFC", str(value)).strip(_BLANK))
 
 
 def _without_unit(cells: list[str]) -> tuple[list[str], str]:
@@ -179,9 +149,8 @@ def _without_unit(cells: list[str]) -> tuple[list[str], str]:
     >>> _without_unit(["20 %", "7%", ""]), _without_unit(["12 kg", "12 lb"])
     ((['20', '7', ''], '%'), (['12 kg', '12 lb'], ''))
     """
-    present = _present(cells)
-    match = _WITH_UNIT.fullmatch(present[0]) if present else None
-    if match is None:
+    present = [*filterfalse(is_missing, cells)]
+    if not present or not (match := _WITH_UNIT.fullmatch(present[0])):
         return cells, ""
     before, after = match["before"], match["after"].strip()
     month = _MONTHS.fullmatch(after.rstrip(".").lower())
@@ -194,16 +163,14 @@ def _without_unit(cells: list[str]) -> tuple[list[str], str]:
 def _as_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
     """Return the values of cells that are all numbers, or all truth values, None for missing."""
     plain = [cell.translate(_TYPED) for cell in cells]
-    present = _present(plain)
-    if not present:
-        return None
-    if all(map(is_truth, present)):
+    present = [*filterfalse(is_missing, plain)]
+    if present and all(map(is_truth, present)):
         return [_TRUTH.get(cell.lower()) for cell in plain]
     signs = [sign for sign in _OTHER if all(map(_NUMBERS[sign].fullmatch, present))]
-    if not signs:
+    if not present or not signs:
         return None
-    if len(signs) > 1 and decimal is None and any(re.search("[.,]", cell) for cell in present):
-        cell = next(cell for cell in present if re.search("[.,]", cell))
+    cell = next((cell for cell in present if "." in cell or "," in cell), "")
+    if len(signs) > 1 and decimal is None and cell:
         raise ValueError(
             f"cannot tell how much {cell} is; say decimal='.' or decimal=',' (on the command line"
             """ dataset.decimal=. or 'dataset.decimal=","')"""
@@ -216,8 +183,7 @@ def _as_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
 
 
 def _value(cell: str, decimal: str) -> float | int | None:
-    match = _NUMBERS[decimal].fullmatch(cell)
-    if match is None:
+    if not (match := _NUMBERS[decimal].fullmatch(cell)):
         return None
     rest = match["rest"]
     whole = re.sub(r"[^\d+-]", "", cell[: len(cell) - len(rest)])

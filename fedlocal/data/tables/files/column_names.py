@@ -1,37 +1,40 @@
-"""What the columns are called, and which of them a user means."""
+"""Which columns a table has, what they are called, and which of them a user means."""
 
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Any
 
-from fedlocal.data.tables.files.damage import check_rows
+from fedlocal.data.tables.files.damage import are_regular, check_end, check_rows
+from fedlocal.data.tables.files.examples import counted
 from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
 
 
-def given_names(source: Source, layout: Layout, frame: Any) -> list[str]:
-    """Return a name for each parsed column up to the last with cells; empty where the file has none.
+def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, str], str]:
+    """Return the parsed columns with a name or a value, names by their places, and a note on gaps.
 
     Raises:
-        ValueError: A row has more cells than there are names.
+        ValueError: A row is damaged.
     """
-    width = next((place + 1 for place in frame.columns[::-1] if frame[place].notna().any()), 1)
-    if layout.names is None:
-        if width > layout.usual:
-            check_rows(source, layout, layout.usual)
-        return [f"column {place}" for place in range(1, width + 1)]
-    names = layout.names
-    if len(names) < width:
-        full = width == len(names) + 1 and names[-1] and not frame[width - 1].hasnans
-        if full and _names_rows(frame[0]):
-            # R names all columns but this one.
-            return ["", *names]
+    width = next((place + 1 for place in frame.columns[::-1] if frame[place].count()), 1)
+    names = layout.names or [f"column {k + 1}" for k in range(min(width, layout.usual))]
+    beyond = layout.names and width == len(names) + 1 and names[-1]
+    if beyond and not frame[width - 1].hasnans and _names_rows(frame[0]):
+        # R names all columns but this one.
+        names = ["", *names]
+    elif width > len(names):
         check_rows(source, layout, len(names))
-    width = max([width, *(place for place, name in enumerate(names, start=1) if name)])
-    return (names + [""] * width)[:width]
+    called = {place: name for place, name in enumerate(names) if name}
+    width = max(width, max(called, default=0) + 1)
+    if frame[width - 1].hasnans and not are_regular(source, layout, width):
+        check_rows(source, layout, width)
+    check_end(source, layout, frame[width - 1])
+    gaps = [place for place in range(width) if place not in called and not frame[place].count()]
+    note = counted(len(gaps), "empty column", "left out")
+    return frame.drop(columns=[*gaps, *frame.columns[width:]]), called, note
 
 
 def _names_rows(first: Any) -> bool:
@@ -45,11 +48,7 @@ def _names_rows(first: Any) -> bool:
 
 
 def unique(given: Iterable[str]) -> list[str]:
-    """Return unique names in NFC on one line each.
-
-    >>> unique(["x", "x", "", "x.1"])
-    ['x', 'x.2', 'column 3', 'x.1']
-    """
+    """Return unique names in NFC on one line each."""
     plain = (" ".join(unicodedata.normalize("NFC", name).split()) for name in given)
     names = [name or f"column {place}" for place, name in enumerate(plain, start=1)]
     taken, seen, counts = set(names), set[str](), Counter[str]()
@@ -62,19 +61,11 @@ def unique(given: Iterable[str]) -> list[str]:
     return names
 
 
-def places_of(
-    names: Sequence[str], wanted: Iterable[str | int | None], patterns: bool = False
-) -> set[int]:
-    """Return the places of columns by name or number from 1; in any letter case if none is exact.
-
-    >>> places_of(["Age", "age", "Sex", "Town", "x"], ["age", "SEX", "t*", 5, None], patterns=True)
-    {1, 2, 3, 4}
-    """
-    if not (asked := [each for each in wanted if each is not None]):
-        return set()
+def places_of(names: list[str], *wanted: str | int | None, patterns: bool = False) -> set[int]:
+    """Return places of columns by name or number from 1; in any letter case if none is exact."""
     exact = {name: place for place, name in enumerate(names)}
     folded: dict[str, list[int]] = {}
-    for name, place in exact.items():
+    for name, place in exact.items() if any(wanted) else ():
         folded.setdefault(name.casefold(), []).append(place)
 
     def find(each: str | int) -> list[int]:
@@ -87,4 +78,4 @@ def places_of(
             return same or alike or [place for its in lower for place in its]
         return same or alike * (len(alike) == 1)
 
-    return {place for each in asked for place in find(each)}
+    return {place for each in wanted if each is not None for place in find(each)}

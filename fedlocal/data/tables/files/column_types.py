@@ -1,13 +1,14 @@
 """Which of four types a column has, and which cells keep one from being numbers."""
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from fedlocal.data.tables.files.cells import LARGEST, as_text, clean, is_number
 from fedlocal.utils.reading import FileRefused
 
+Units = dict[str, str]
 # Cells that stand for numbers, and what to write in their place.
 _FORMS = {
     r"[<>\u2264\u2265]=? ?[\d.,]+": "write a number, such as half of a lower limit",
@@ -16,18 +17,13 @@ _FORMS = {
 }
 
 
-def typed(
-    path: Path, frame: Any, decimal: str | None, texts: Collection[str]
-) -> tuple[Any, dict[str, str]]:
-    """Return columns of float64, int64, bool or text, and the units in their cells.
-
-    The columns among `texts` stay text.
-    """
+def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple[Any, Units]:
+    """Return columns of float64, int64, bool or text, as `texts` are, and the units in cells."""
     import numpy as np
     import pandas as pd
 
     plain, changed, units = {*map(np.dtype, ("float64", "int64", "bool"))}, {}, {}
-    for name, kind in zip(frame.columns.tolist(), frame.dtypes, strict=True):
+    for name, kind in frame.dtypes.to_dict().items():
         if name in texts:
             changed[name] = as_text(frame[name])
         elif kind in plain:
@@ -78,28 +74,20 @@ def _replaced(frame: Any, parts: list[Any]) -> Any:
     return pd.concat([others, *parts], axis=1)[frame.columns]
 
 
-def odd_cells(
-    frame: Any, decimal: str, texts: Collection[str], lines: Callable[[list[int]], list[int]]
-) -> dict[str, str]:
-    """Return a line on the cells that make text of a column of numbers, by its name.
-
-    `lines` returns the lines of rows, by the frame's index.
-    """
-    columns = frame.select_dtypes(exclude=["number", "bool"]).items()
-    found = {name: _odd(column, decimal) for name, column in columns if name not in texts}
-    found = {name: odd for name, odd in found.items() if len(odd)}
-    first = lines([odd.index[0] for odd in found.values()]) if found else []
+def odd_cells(frame: Any, decimal: str, lines: Callable[[list[int]], list[int]]) -> dict[str, str]:
+    """Name the cells that make text of each column of numbers; `lines` are those of the index."""
+    found = {name: odd for name, column in frame.items() if len(odd := _odd(column, decimal))}
+    first = lines([odd.index[0] for odd in found.values()])
     return {name: _told(found[name], line) for name, line in zip(found, first, strict=True)}
 
 
 def _odd(column: Any, decimal: str) -> Any:
     """Return the cells that are no numbers, if most are, or if all stand for some."""
-    head = column.head(1000)
     # A look at the first ones spares columns of text the time.
-    for some in (column.dropna().head(1000) if head.hasnans else head, column):
-        others = [cell for cell in some.dropna().unique() if not is_number(cell, decimal)]
+    for some in ((present := column.dropna()).head(1000), present):
+        others = [cell for cell in some.unique() if not is_number(cell, decimal)]
         odd = some[some.isin(others)]
-        if 2 * len(odd) > some.count() and not all(map(_advice, others)):
+        if 2 * len(odd) > len(some) and not all(map(_advice, others)):
             return odd.head(0)
     return odd
 
@@ -110,9 +98,8 @@ def _advice(cell: str) -> str:
 
 def _told(odd: Any, line: int) -> str:
     cell, advice = odd.iloc[0], "correct it or leave it empty"
-    if cell.isalpha():
-        advice = f"if it means a missing value, say 'dataset.missing=[{cell}]'"
-    elif re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
-        advice = f"""if it means a missing value, say 'dataset.missing=["{cell}"]'"""
+    if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
+        word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
+        advice = f"if it means a missing value, say 'dataset.missing=[{word}]'"
     more = f" and {len(odd) - 1} more" * (len(odd) > 1)
     return f"{cell[:40]!r} in line {line}{more} ({_advice(cell) or advice})"

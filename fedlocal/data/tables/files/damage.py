@@ -1,4 +1,4 @@
-"""Whether rows are damaged, which pandas reads in silence: cells too few or too many, a lost end."""
+"""Where rows are, and whether they are damaged: too few cells, too many, a lost end or quote."""
 
 import csv
 import io
@@ -81,7 +81,7 @@ def check_rows(source: Source, layout: Layout, width: int) -> None:
         for row in rows:
             if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
                 raise refused(row, width, "quote cells that hold the separator")
-            if not short and len(row.cells) < usual and row.filled:
+            if not short and len(row.cells) < usual and "".join(row.cells).strip():
                 short = row
             if short and row.filled > 1:
                 is_last = short is row and next(rows, None) is None
@@ -101,10 +101,9 @@ def check_end(source: Source, layout: Layout, column: Any) -> None:
     alike = others[others.str.startswith(last, na=False)]
     source.file.seek(-2, io.SEEK_END)
     if len(alike) and not re.search(rb"[\r\n]", source.file.read()):
-        raise FileRefused(
-            f"{source.path}, line {lines_of(source, layout, [len(others)])[0]}: ends in {last!r},"
-            f" and others in {alike.iloc[0]!r}; {_CUT_OFF}end the line"
-        )
+        line = lines_of(source, layout, [len(others)])[0]
+        cause = f"ends in {last!r}, and others in {alike.iloc[0]!r}"
+        raise FileRefused(f"{source.path}, line {line}: {cause}; {_CUT_OFF}end the line")
 
 
 def check_quotes(source: Source, layout: Layout) -> None:

@@ -1,18 +1,13 @@
-"""The encoding of a text file that does not name it."""
+"""Whether a file is text, and in which encoding."""
 
-import codecs
 import re
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from fedlocal.utils.reading import FileRefused
 
-_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
+_MARKS = {"\ufeff".encode(name): name for name in ("utf-8", "utf-32-le", "utf-16-le", "utf-16-be")}
 # Of files in neither UTF-8 nor UTF-16: western Windows, Excel on a Mac, eastern Windows.
 _LIKELY = ("cp1252", "mac_roman", "cp1250", "cp1251")
 # What no western language writes: letters of other encodings as they look in cp1252.
@@ -28,50 +23,45 @@ _OTHER = re.compile(
 )
 
 # Files of other programs by their first bytes.
-_BINARY = {
-    b"$FL2@": "an SPSS file; save it as CSV there",
-    b"$FL3@": "an SPSS file; save it as CSV there",
-    b"<stata_dta>": "a Stata file; save it as CSV there",
-    b"%PDF-": "a PDF",
-    b"\x93NUMPY": "an array of numpy; dataset=npz reads a .npz",
-    b"SQLite format 3": "a database of SQLite; export the table as CSV",
+_KINDS = {
+    r"\$FL[23]@": "an SPSS file; save it as CSV there",
+    "<stata_dta>": "a Stata file; save it as CSV there",
+    "%PDF-": "a PDF",
+    "\x93NUMPY": "an array of numpy; dataset=npz reads a .npz",
+    "SQLite format 3": "a database of SQLite; export the table as CSV",
+    r"(?i)\s*<(!doctype|html|head|body|\?xml|!--)": (
+        "a web page or XML; download the file itself, not the page that shows it"
+    ),
+    r'\s*(\{\s*"|\[\s*[\[{])': "JSON; pandas.read_json(FILE).to_csv(...) may make a table of it",
 }
 # What text has none of, beside the zeros and the end of file that old programs write.
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x19\x1b-\x1f]")
-_TEXTS = {
-    r"\s*<(!doctype|html|head|body|\?xml|!--)": (
-        "a web page or XML; download the file itself, not the page that shows it"
-    ),
-    r'\s*(\{\s*"|\[\s*[\[{])': ("JSON; pandas.read_json(FILE).to_csv(...) may make a table of it"),
-}
 
 
-def marked_encoding(sample: bytes) -> tuple[int, str]:
-    """Return the length of the byte order mark, and the encoding, UTF-8 if nothing shows it."""
-    for mark, name in _MARKS:
-        if sample.startswith(mark):
-            return len(mark), name
+def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str, str]:
+    """Return the length of the byte order mark, the encoding, and the beginning, however odd.
+
+    Raises:
+        ValueError: The file is of a kind that cannot be a table of text.
+    """
+    file.seek(0)
+    sample = file.read(1 << 18)
     # Every second byte of Latin text in UTF-16 is zero.
     even, odd = sample[::2].count(0), sample[1::2].count(0)
-    if max(even, odd) > len(sample) / 8:
-        return 0, "utf-16-le" if odd > even else "utf-16-be"
-    return 0, "utf-8"
-
-
-def other_kind(sample: bytes, encoding: str) -> str:
-    """Return what a file is that cannot be a table of text, by its beginning; empty if it may be.
-
-    >>> other_kind(b'{"age": 5}', "utf-8"), other_kind(b"age,dose", "utf-8")
-    ('JSON; pandas.read_json(FILE).to_csv(...) may make a table of it', '')
-    """
-    for begins, kind in _BINARY.items():
-        if sample.startswith(begins):
-            return kind
+    shown = (
+        "utf-8" if max(even, odd) <= len(sample) / 8 else f"utf-16-{'le' if odd > even else 'be'}"
+    )
+    mark = next(filter(sample.startswith, _MARKS), b"")
+    encoding = _MARKS.get(mark) or given or shown
     # Any byte is a character there.
-    text = sample.decode("latin-1" if encoding == "utf-8" else encoding, "replace")
+    text = sample[len(mark) :].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
+    raw = sample.decode("latin-1")
+    kinds = [kind for form, kind in _KINDS.items() if re.match(form, text) or re.match(form, raw)]
     if 100 * len(_CONTROLS.findall(text)) > len(text):
-        return "binary data; save it as CSV in the program that wrote it"
-    return next((kind for pattern, kind in _TEXTS.items() if re.match(pattern, text, re.I)), "")
+        kinds.append("binary data; save it as CSV in the program that wrote it")
+    if kinds:
+        raise FileRefused(f"{path}: no table but {kinds[0]}")
+    return len(mark), encoding, text
 
 
 def check_western(path: Path, file: BinaryIO, encoding: str) -> None:
@@ -114,9 +104,8 @@ def _readings(line: bytes) -> str:
     first = max(0, next(place for place, byte in enumerate(word) if byte > 127) - 15)
     word = word[first : first + 30]
     shown: dict[str, str] = {}
-    for encoding in _LIKELY:
-        if _decodes(word, encoding):
-            shown.setdefault(word.decode(encoding), encoding)
+    for encoding in filter(partial(_decodes, word), _LIKELY):
+        shown.setdefault(word.decode(encoding), encoding)
     return ", ".join(f"{text} with encoding={name!r}" for text, name in shown.items())
 
 

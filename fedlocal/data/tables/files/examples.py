@@ -5,6 +5,7 @@ from typing import Any
 
 from fedlocal.data.tables.files.cells import as_text, clean_text, is_number
 
+Choices = Mapping[str, Any]
 # Names of a last row with totals, without a colon.
 TOTALS = {
     *("total", "totals", "grand total", "sum", "average", "mean"),
@@ -18,47 +19,52 @@ def is_total(cell: str) -> bool:
     return cell.rstrip(" :").lower() in TOTALS
 
 
+def counted(count: int, noun: str, rest: str) -> str:
+    """Return a note such as `2 lines left out`; empty for none."""
+    return f"{count} {noun}{'s' * (count > 1)} {rest}" * (count > 0)
+
+
 def without_empty_rows(frame: Any) -> Any:
     """Return the rows that have a value."""
-    empty = frame.iloc[:, 0].isna().to_numpy(copy=True)
+    import numpy as np
+
+    empty = np.ones(len(frame), bool)
     # Few columns leave few rows to look at.
-    for _, column in frame.iloc[:, 1 : 20 if empty.any() else 1].items():
-        empty &= column.isna().to_numpy()
+    for _, column in frame.iloc[:, :20].items():
+        empty &= empty.any() and column.isna().to_numpy()
     if empty.any():
         empty[empty] = frame[empty].isna().all(axis=1).to_numpy()
     return frame[~empty] if empty.any() else frame
 
 
-def without_names(frame: Any, names: Mapping[int, str]) -> tuple[Any, list[str]]:
-    """Return the rows that do not repeat the names of the columns at these places, and a note."""
-    if not names or any(kind.kind != "O" for kind in frame.dtypes[[*names]]):
-        return frame, []
-    rows = frame.index
+def _without_names(frame: Any, names: Mapping[int, str]) -> Any:
+    """Return the rows that do not repeat the names of the columns at these places."""
+    rows = frame.index if names and all(kind.kind == "O" for kind in frame.dtypes[[*names]]) else []
     for place, name in names.items():
-        rows = rows[as_text(frame.loc[rows, place]) == clean_text(name)]
-        if rows.empty:
-            return frame, []
-    return frame.drop(index=rows), [f"repeated names left out ({len(rows)} lines)"]
+        if len(rows):
+            rows = rows[as_text(frame.loc[rows, place]) == clean_text(name)]
+    return frame.drop(index=rows) if len(rows) else frame
 
 
-def without_end(frame: Any, given: Mapping[str, Any]) -> tuple[Any, dict[str, int], list[str]]:
-    """Return the rows above notes and totals, how many there are of `below` and `totals`, and notes.
-
-    Numbers that are among the `given` choices are not guessed.
-    """
-    decimal, left = given["decimal"] or ".", dict[str, list[str]]()
-    for kind, guess in (("below", _is_note), ("totals", _is_totals)):
-        found = left[kind] = []
-        while len(frame) > 1 and (
-            len(found) < given[kind] if kind in given else guess(frame, decimal)
-        ):
-            found.append(clean_text(frame.iloc[-1].dropna().iloc[0])[:40])
-            frame = frame.iloc[:-1]
-    below, totals = left.values()
-    lines = f"{len(below)} line{'s' * (len(below) > 1)}"
-    notes = [f"{lines} below the table left out ({last})" for last in below[:1]]
-    notes += [f"the last row left out ({name})" for name in totals]
-    return frame, {"below": len(below), "totals": len(totals)}, notes
+def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Choices, list[str]]:
+    """Return the examples, how many rows are `below` and `totals`, as given or guessed; notes."""
+    others = _without_names(frame, names)
+    rows, ends = without_empty_rows(others), {"below": list[str](), "totals": list[str]()}
+    repeated, empty = len(frame) - len(others), len(others) - len(rows)
+    for (kind, found), guess in zip(ends.items(), (_is_note, _is_totals), strict=True):
+        while len(rows) > 1 and len(found) != given.get(kind):
+            if kind not in given and not guess(rows, given["decimal"] or "."):
+                break
+            found.append(clean_text(rows.iloc[-1].dropna().iloc[0])[:40])
+            rows = rows.iloc[:-1]
+    below, totals = ends.values()
+    notes = [
+        f"repeated names left out ({repeated} lines)" * (repeated > 0),
+        counted(empty, "row", "without values left out"),
+        counted(len(below), "line", f"below the table left out ({''.join(below[:1])})"),
+        *(f"the last row left out ({name})" for name in totals),
+    ]
+    return rows, {"below": len(below), "totals": len(totals)}, notes
 
 
 def _is_note(frame: Any, decimal: str) -> bool:

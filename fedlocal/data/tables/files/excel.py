@@ -1,4 +1,4 @@
-"""Which sheet of a workbook holds the table, and its cells as CSV."""
+"""Which sheet of a workbook holds the table, by default the first with one; its cells as CSV."""
 
 from importlib import import_module
 from itertools import accumulate
@@ -19,10 +19,7 @@ def require(path: Path, package: str) -> None:
 
 
 def sheet_as_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, str]:
-    """Return the text, the line at which each row begins, the sheet's name and a note on others.
-
-    Without a name it is the first sheet that holds a table.
-    """
+    """Return the text, the first line of each row, the sheet's name, and a note on other sheets."""
     import pandas as pd
 
     require(path, "openpyxl")
@@ -35,11 +32,9 @@ def sheet_as_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, s
         if name is None or name not in filled:
             raise FileRefused(f"{path}: holds no table" + f" in a sheet {name}" * bool(name))
         text = filled[name].to_csv(None, index=False, header=False).encode()
-    heights = (
-        len(f"{' '.join(map(str, row))} ".encode().splitlines()) for row in filled[name].values
-    )
-    note = f"sheet {name} of {len(filled)}" * (len(filled) > 1)
-    return text, [*accumulate(heights, initial=1)], name, note
+    rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[name].to_numpy())
+    starts = [*accumulate((len(row.splitlines()) for row in rows), initial=1)]
+    return text, starts, name, f"sheet {name} of {len(filled)}" * (len(filled) > 1)
 
 
 def _has_merged_cells(path: Path) -> bool:

@@ -8,15 +8,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.data.tables.files.cells import as_text
-from fedlocal.data.tables.files.column_names import given_names, places_of, unique
+from fedlocal.data.tables.files.column_names import columns, places_of, unique
 from fedlocal.data.tables.files.column_types import odd_cells, typed, with_whole_numbers
-from fedlocal.data.tables.files.damage import are_regular, check_end, check_rows, lines_of
-from fedlocal.data.tables.files.encoding import check_western
-from fedlocal.data.tables.files.examples import without_empty_rows, without_end, without_names
-from fedlocal.data.tables.files.layout import Layout, check_prose, find_layout
+from fedlocal.data.tables.files.damage import lines_of
+from fedlocal.data.tables.files.encoding import check_western, first_text
+from fedlocal.data.tables.files.examples import Choices, counted, examples, without_empty_rows
+from fedlocal.data.tables.files.layout import Layout, find_layout
 from fedlocal.data.tables.files.naming import are_codes, as_parsed, names_in
 from fedlocal.data.tables.files.packing import Source, first_bytes, read_parquet, unpacked
 from fedlocal.data.tables.files.parsing import parse
+from fedlocal.data.tables.files.separator import is_prose
 from fedlocal.utils.reading import FileRefused, in_memory
 
 log = logging.getLogger(__name__)
@@ -32,11 +33,10 @@ class Sheet(NamedTuple):
         notes: What is unlike an ordinary CSV file, in a line.
         units: Unit of each column of numbers whose cells, or a line below the names, state one.
         odd: Cells that make text of a column of numbers, with line and remedy, by its name.
-        layout: Choices by which the file was read, as JSON holds them: `decimal`; but for Parquet
-            `encoding`, `separator`, the number of lines `above` the table, whether it has a `header`
-            and a line of `units`, its rows of `totals`, the notes `below`; a workbook's `sheet`.
-        line: Returns the line at which a row of the frame begins, for which it reads the file; the
-            row of a sheet, or of Parquet from 1.
+        layout: Choices by which the file was read, as JSON holds them. Parquet has `decimal`;
+            others also `encoding`, `separator`, lines `above` the table, whether it has a `header`
+            and `units`, its rows of `totals` and of notes `below`; a workbook its `sheet`.
+        line: Returns the line, or the sheet's row, at which a row of the frame begins; reads again.
     """
 
     path: Path
@@ -46,15 +46,6 @@ class Sheet(NamedTuple):
     odd: Mapping[str, str]
     layout: Mapping[str, Any]
     line: Callable[[int], int]
-
-
-class _Uses(NamedTuple):
-    """Columns that a user names; see `read_sheet`."""
-
-    texts: Collection[str]
-    target: str | int | None
-    client: str | int | None
-    keep: Collection[str | int]
 
 
 def read_sheet(
@@ -99,12 +90,12 @@ def read_sheet(
         codecs.lookup(given.get("encoding", "utf-8"))
     except LookupError:
         raise ValueError(f"there is no encoding {given['encoding']!r}; try 'cp1252'") from None
-    path, uses = Path(path), _Uses(texts, target, client, keep)
+    path, given = Path(path), given | {"texts": texts, "target": target, "client": client}
     with in_memory(path):
         if first_bytes(path) == b"PAR1":
-            return _parquet(path, uses)
+            return _parquet(path, given)
         with unpacked(path, given.get("sheet")) as source:
-            return _decoded(source, {**given, **source.fixed}, uses)
+            return _text(source, {**given, **source.fixed, "keep": keep})
 
 
 def say_odd(path: Path, odd: Mapping[str, str]) -> None:
@@ -123,88 +114,74 @@ def read_frame(path: Path, *given: Any, **named: Any) -> Any:
     return sheet.frame
 
 
-def _parquet(path: Path, uses: _Uses) -> Sheet:
+def _parquet(path: Path, given: Choices) -> Sheet:
     frame = read_parquet(path)
     frame.columns = names = unique(map(str, frame.columns))
-    codes = {k for k in places_of(names, [uses.client]) if are_codes(as_text(frame[names[k]]))}
-    texts = {names[place] for place in places_of(names, uses.texts, patterns=True) | codes}
-    frame, units = typed(path, frame, ".", texts)
-    odd = odd_cells(frame, ".", texts, lambda rows: [row + 1 for row in rows])
-    notes = ", ".join(f"{name} in {unit}" for name, unit in units.items())
+    clients = [names[place] for place in places_of(names, given["client"])]
+    codes = {name for name in clients if are_codes(as_text(frame[name]))}
     line = range(1, len(frame) + 1).__getitem__
-    return Sheet(path, with_whole_numbers(frame), notes, units, odd, {"decimal": "."}, line)
+    sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
+    sheet = _typed(sheet, given, codes, partial(map, line))
+    return sheet._replace(frame=with_whole_numbers(sheet.frame))
 
 
-def _decoded(source: Source, given: Mapping[str, Any], uses: _Uses) -> Sheet:
+def _text(source: Source, given: Choices) -> Sheet:
+    mark, encoding, text = first_text(source.path, source.file, given.get("encoding"))
     try:
         try:
-            return _sheet(source, given, uses)
-        except UnicodeDecodeError as error:
-            check_western(source.path, source.file, given.get("encoding") or error.encoding)
-            return _sheet(source, {**given, "encoding": "cp1252"}, uses)
+            return _sheet(source, find_layout(source, mark, encoding, given), given)
+        except UnicodeDecodeError:
+            check_western(source.path, source.file, encoding)
+            return _sheet(source, find_layout(source, mark, "cp1252", given), given)
     except FileRefused:
-        check_prose(source)
+        if is_prose(text):
+            raise FileRefused(f"{source.path}: no table but running text") from None
         raise
 
 
-def _sheet(source: Source, given: Mapping[str, Any], uses: _Uses) -> Sheet:
-    layout, chosen, notes = find_layout(source, given)
-    frame, codes = _parsed(source, layout, uses)
-    frame, called, gaps = _columns(source, layout, frame)
-    frame, repeated = without_names(frame, called if layout.names else {})
-    filled = without_empty_rows(frame)
-    empty = len(frame) - len(filled)
-    frame, end, below = without_end(filled, {**given, **chosen})
-    names = {place: called.get(place, "") for place in frame.columns.tolist()}
-    names = dict(zip(names, unique(names.values()), strict=True))
-    frame.columns = listed = [*names.values()]
-    texts = {listed[place] for place in places_of(listed, uses.texts, patterns=True)}
-    texts |= {names[place] for place in codes}
-    filled, units = typed(source.path, frame, layout.decimal, texts)
-    # Signs for missing numbers are known only now.
-    frame = without_empty_rows(filled)
-    if empty := empty + len(filled) - len(frame):
-        below.append(f"{empty} row{'s' * (empty > 1)} without values left out")
-    notes += [*gaps, *repeated, *below, *(f"{name} in {unit}" for name, unit in units.items())]
-    kinds = zip(names.items(), frame.dtypes, strict=True) if layout.units else ()
-    stated = dict(enumerate(layout.units))
-    units = {
-        name: stated[k] for (k, name), its in kinds if its.kind in "if" and stated.get(k)
-    } | units
-    odd = odd_cells(frame, layout.decimal or ".", texts, partial(lines_of, source, layout))
+def _sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
+    frame, codes = _parsed(source, layout, given)
+    frame, called, gaps = columns(source, layout, frame)
+    frame, ends, rows = examples(frame, called if layout.names else {}, {**given, **layout.chosen})
+    places = frame.columns.tolist()
+    frame.columns = names = unique(called.get(place, "") for place in places)
+    name_of = dict(zip(places, names, strict=True))
+    units = {name_of[k]: unit for k, unit in enumerate(layout.units) if unit and k in name_of}
+    sheet = Sheet(source.path, frame, "", units, {}, {**source.fixed, **layout.chosen, **ends}, int)
+    sheet = _typed(sheet, given, {name_of[k] for k in codes}, partial(lines_of, source, layout))
+    # Signs for missing numbers, such as a dash, are known only now.
+    frame = without_empty_rows(sheet.frame)
+    dashes = counted(len(sheet.frame) - len(frame), "row", "of missing values left out")
+    notes = ", ".join(filter(None, [source.note, *layout.notes, gaps, *rows, dashes, sheet.notes]))
     line = partial(_line, source.path, given.get("sheet"), layout, frame.index)
     frame = with_whole_numbers(frame.reset_index(drop=True))
-    told = ", ".join(filter(None, [source.note, *notes]))
-    return Sheet(source.path, frame, told, units, odd, {**source.fixed, **chosen, **end}, line)
+    return sheet._replace(frame=frame, notes=notes, line=line)
 
 
-def _parsed(source: Source, layout: Layout, uses: _Uses) -> tuple[Any, list[int]]:
+def _parsed(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[int]]:
     """Return all rows, and the places of classes or clients whose names are codes."""
     names = unique([""] * layout.shifted + (layout.names or [""] * layout.width))
+    find = partial(places_of, names)
     # A target of numbers is left to pandas.
-    named = places_of(names, [uses.client]) | (places_of(names, [uses.target]) & {*layout.texts})
-    frame, kept, codes = parse(source, layout, named), places_of(names, uses.keep), []
+    named = find(given["client"]) | (find(given["target"]) & {*layout.texts})
+    frame, codes = parse(source, layout, named), []
     for place in sorted(named):
-        cells = names_in(source.path, names[place], frame[place], place in kept)
+        cells = names_in(source.path, names[place], frame[place], place in find(*given["keep"]))
         codes += [place] if are_codes(cells) else []
-        is_text = place in codes or place in places_of(names, uses.texts)
-        frame[place] = cells if is_text else as_parsed(cells)
+        frame[place] = cells if place in {*codes, *find(*given["texts"])} else as_parsed(cells)
     return frame, codes
 
 
-def _columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, str], list[str]]:
-    """Return the columns with a name or a value, the names by their places, and notes on others."""
-    names = given_names(source, layout, frame)
-    last = frame[len(names) - 1]
-    if last.hasnans and not are_regular(source, layout, len(names)):
-        check_rows(source, layout, len(names))
-    check_end(source, layout, last)
-    gaps = [place for place, name in enumerate(names) if not name and not frame[place].count()]
-    if len(gaps) == len(names):
-        raise FileRefused(f"{source.path}: holds no table")
-    notes = [f"{len(gaps)} empty column{'s' * (len(gaps) > 1)} left out"] if gaps else []
-    frame = frame.drop(columns=[*gaps, *frame.columns[len(names) :]])
-    return frame, {place: name for place, name in enumerate(names) if name}, notes
+def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
+    """Return the sheet with its columns' types; `lines` returns those of rows, by their index."""
+    names, decimal = sheet.frame.columns.tolist(), sheet.layout["decimal"]
+    kept = codes | {names[place] for place in places_of(names, *given["texts"], patterns=True)}
+    frame, units = typed(sheet.path, sheet.frame, decimal, kept)
+    words = frame.select_dtypes(exclude=["number", "bool"])
+    notes = ", ".join(f"{name} in {unit}" for name, unit in units.items())
+    units = {name: unit for name, unit in sheet.units.items() if name not in words} | units
+    odd = odd_cells(words.drop(columns=[*kept]), decimal or ".", lines)
+    return sheet._replace(frame=frame, notes=notes, units=units, odd=odd)
 
 
 def _line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:

@@ -3,7 +3,8 @@
 import re
 
 from fedlocal.data.tables.files.cells import is_missing, is_numeric
-from fedlocal.data.tables.files.examples import is_total
+from fedlocal.data.tables.files.examples import Choices, is_total
+from fedlocal.data.tables.files.packing import Source
 from fedlocal.data.tables.files.separator import Row, usual
 
 # A column with this share of numbers is one of numbers, whose other cells may be missing values.
@@ -13,7 +14,31 @@ VALUE = re.compile(r"\d([-./])\d+\1\d|\d:\d\d|^[<>\u2264\u2265]|^\([\d.,]{2,}\)$
 BRACKETS = re.compile(r"\[([^][]*)\]|\(([^()]*)\)")
 
 
-def count_titles(rows: list[Row]) -> int:
+def find_head(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row, bool, bool]:
+    """Return the number of titles, the next row, whether it has names, and if units follow."""
+    header = given.get("header")
+    titles = sum(row.line <= given.get("above", 0) for row in rows[:-1])
+    if "above" not in given and header is not False:
+        titles = _count_titles(rows)
+    first, *below = rows[titles:]
+    if first.cells[0].startswith("#"):
+        # numpy.savetxt writes the names as a comment.
+        name = first.cells[0].lstrip("# ")
+        first = first._replace(cells=[name] * bool(name) + first.cells[1:])
+    below = _likely_examples(first, below)
+    if header is None and (header := _has_header(first, below)) is None:
+        doubt = f"cannot tell whether it names the columns or is an example ({first})"
+        on_line = "on the command line dataset.header=true or dataset.header=false"
+        raise source.refused(first.line, f"{doubt}; say header=True or header=False ({on_line})")
+    if titles and not header:
+        cause = f"no row of the table ({rows[0]}), and no names of columns follow"
+        raise source.refused(rows[0].line, f"{cause}; delete it, or write the names below")
+    if (units := header and given.get("units")) is None:
+        units = _has_units(below) and below[0].cells != first.cells
+    return titles, first, bool(header), bool(units)
+
+
+def _count_titles(rows: list[Row]) -> int:
     """Return how many rows stand above the table: they fill half of its columns at most."""
     width = usual(rows)
     for place, row in enumerate(rows):
@@ -32,17 +57,23 @@ def _are_names(rows: list[Row], width: int) -> bool:
     return not any(map(is_numeric, rows[0].some)) and any(map(is_numeric, rows[1].some))
 
 
-def has_header(rows: list[Row]) -> bool | None:
-    """Whether the first row names the columns, by what stands below its cells; None if in doubt."""
-    first = rows[0].some
-    below = [row.some for row in rows[1 + has_units(rows[1:]) :]]
-    if len(below) > 1 and is_total(next(filter(None, below[-1]), "")):
-        below = below[:-1]
-    if texts := not any(map(is_numeric, first)):
-        # Files that were put together repeat the names.
-        below = [cells for cells in below if cells != first]
+def _likely_examples(first: Row, rows: list[Row]) -> list[Row]:
+    """Return the rows without repeated names, and without totals or notes at the end."""
+    if not any(map(is_numeric, first.some)):
+        rows = rows[:1] + [row for row in rows[1:] if row.cells != first.cells]
+    while len(rows) > 1:
+        cell, *others = filter(None, rows[-1].cells)
+        if not is_total(cell) and (others or is_numeric(cell) or len(first.cells) < 3):
+            break
+        rows = rows[:-1]
+    return rows
+
+
+def _has_header(row: Row, rows: list[Row]) -> bool | None:
+    """Whether a row names the columns, by what stands below its cells; None if in doubt."""
+    first, count, texts = row.some, _count(row.cells), not any(map(is_numeric, row.some))
+    below = [each.some for each in rows[_has_units(rows) :] if each.some != first or not texts]
     names = examples = certain = 0
-    count = _count(rows[0].cells)
     for place, cell in enumerate(first):
         column = _present(below, place)
         if is_numeric(cell) or cell == "?":
@@ -56,13 +87,13 @@ def has_header(rows: list[Row]) -> bool | None:
             few = len(set(column)) <= len(column) / 2
             names += numbers >= MOSTLY or (cell not in column and few)
     # As pandas writes an array with a named column beside it. A name may also be a value.
-    if (certain and (count > 1 or (texts and certain >= examples))) or not (below or examples):
+    if (certain and (count > 1 or (texts and certain >= examples))) or not (rows or examples):
         return True
     # Few numbers may be those of an example all the same.
     return None if 1 < count <= 4 or bool(names) == bool(examples) else names > 0
 
 
-def has_units(rows: list[Row]) -> bool:
+def _has_units(rows: list[Row]) -> bool:
     """Whether the first row has no number, and stands above two columns of them or in brackets.
 
     A date, a time of day, `<5` or a value of its column is no unit: that row is an example.
@@ -81,11 +112,7 @@ def has_units(rows: list[Row]) -> bool:
 
 
 def unit_in(cell: str) -> str:
-    """Return the unit that a cell of the line of units states.
-
-    >>> [unit_in(cell) for cell in ("[kg]", "(mg/dl)", "ml/(kg min)", "-", "[-]")]
-    ['kg', 'mg/dl', 'ml/(kg min)', '', '']
-    """
+    """Return the unit that a cell of the line of units states: kg for `[kg]`, none for `-`."""
     bare = cell[1:-1].strip() if BRACKETS.fullmatch(cell) else cell
     return "" if is_missing(bare) else bare
 

@@ -3,21 +3,13 @@
 import codecs
 import io
 import re
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from fedlocal.data.tables.files.cells import decimal_sign, is_missing, is_numeric, is_truth
-from fedlocal.data.tables.files.encoding import marked_encoding, other_kind
-from fedlocal.data.tables.files.header import count_titles, has_header, has_units, unit_in
+from fedlocal.data.tables.files.examples import Choices, counted
+from fedlocal.data.tables.files.header import find_head, unit_in
 from fedlocal.data.tables.files.packing import Source
-from fedlocal.data.tables.files.separator import (
-    SEPARATORS,
-    Row,
-    find_separator,
-    is_prose,
-    rows_of,
-    usual,
-)
+from fedlocal.data.tables.files.separator import SEPARATORS, Row, find_separator, rows_of, usual
 from fedlocal.utils.reading import FileRefused
 
 # Bytes of a sample, the lines that it has at least, as those of wide tables are long, and the lines
@@ -26,144 +18,76 @@ SAMPLE, LINES, MOST_LINES = 1 << 18, 20, 500
 
 
 class Layout(NamedTuple):
-    """How to read the examples.
-
-    Attributes:
-        encoding: Python's name.
-        separator: One of `SEPARATORS`.
-        decimal: The decimal sign, or None if no number shows it.
-        start: Bytes before the first example.
-        lines: Lines before the first example.
-        names: Of the columns; None without a header.
-        shifted: Whether examples have a cell more than there are names, as R writes them.
-        units: Of the columns, from a line below the names.
-        width: Most cells of a row in the sample.
-        usual: Cells of most examples in the sample.
-        texts: Places of columns that have only text in the sample.
-    """
+    """How to read the examples."""
 
     encoding: str
     separator: str
-    decimal: str | None
-    start: int
-    lines: int
-    names: list[str] | None
-    shifted: bool
-    units: list[str]
-    width: int
-    usual: int
-    texts: list[int]
+    decimal: str | None  # None if no number shows it
+    start: int  # bytes before the first example
+    lines: int  # lines before it
+    names: list[str] | None  # None without a header
+    shifted: bool  # whether examples have a cell more than there are names, as R writes them
+    units: list[str]  # from a line below the names
+    width: int  # most cells of a row in the sample
+    usual: int  # cells of most examples in the sample
+    texts: list[int]  # places of columns that have only text in the sample
+    chosen: dict[str, Any]  # see `Sheet.layout`
+    notes: list[str]  # what is unlike an ordinary file
 
 
-def find_layout(
-    source: Source, given: Mapping[str, Any]
-) -> tuple[Layout, dict[str, Any], list[str]]:
-    """Return the layout by the first lines, all choices, and notes on what is unlike ordinary CSV.
-
-    Args:
-        source: The text.
-        given: Choices that are made; see `Sheet.layout`.
+def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Layout:
+    """Decide what is not `given` by the first lines, which follow `mark` bytes.
 
     Raises:
         ValueError: Nothing in it, or a choice that its user must make.
     """
-    mark, encoding, lines, whole = _first_lines(source, given.get("encoding"))
+    lines, whole = _first_lines(source.file, mark, encoding)
     # Excel understands such a first line.
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
     shown = ["\n", *lines[1:]] if declared else lines
     separator = given.get("separator") or (declared[1] if declared else find_separator(shown))
     rows = [row for row in rows_of(shown, separator)[: None if whole else -1] if any(row.cells)]
-    if not rows or rows[-1].line <= given.get("above", 0):
+    if not rows:
         raise FileRefused(f"{source.path}: holds no table")
-    titles, header, units = _head(source, rows, given)
-    first, examples = _uncommented(rows[titles]), rows[titles + header + units :]
-    if not examples:
+    titles, first, header, units = find_head(source, rows, given)
+    if not (examples := rows[titles + header + units :]):
         raise FileRefused(f"{source.path}: no examples below the header {first}")
     decimal = given["decimal"] if "decimal" in given else _decimal(examples, separator)
-    before = rows[titles + units].last if header else first.line - 1
-    layout = Layout(
-        *(
-            encoding,
-            separator,
-            decimal,
-            mark + len("".join(lines[:before]).encode(encoding)),
-            before,
-        ),
+    last = rows[titles + units]
+    before = last.last if header else first.line - 1
+    signs: dict[str, Any] = {"encoding": encoding, "separator": separator, "decimal": decimal}
+    return Layout(
+        **signs,
+        start=mark + len("".join(lines[:before]).encode(encoding)),
+        lines=before,
         names=first.cells if header else None,
         shifted=header and any(examples[0].cells[len(first.cells) :]),
-        units=[*map(unit_in, rows[titles + 1].cells)] if units else [],
+        units=[*map(unit_in, last.cells)] if units else [],
         width=max(len(row.cells) for row in (first, *rows[titles + header :])),
         usual=usual(examples),
         texts=_texts(examples),
+        chosen=signs | {"above": first.line - 1, "header": header, "units": units},
+        notes=[
+            f"encoding {encoding}" * (encoding != "utf-8"),
+            f"separated by {SEPARATORS.get(separator, separator)}" * (separator != ","),
+            "decimal commas" * (decimal == ","),
+            counted(titles, "line", "above the header left out"),
+            f"line {source.line(last.line)} ({last}) left out" * units,
+            "no header" * (not header),
+        ],
     )
-    chosen = {"encoding": encoding, "separator": separator, "decimal": decimal}
-    chosen |= {"above": first.line - 1, "header": header, "units": units}
-    notes = [
-        f"encoding {encoding}" if encoding != "utf-8" else "",
-        f"separated by {SEPARATORS.get(separator, separator)}" if separator != "," else "",
-        "decimal commas" if decimal == "," else "",
-        f"{titles} line{'s' * (titles > 1)} above the header left out" if titles else "",
-        f"line {source.line(rows[titles + 1].line)} ({rows[titles + 1]}) left out" if units else "",
-        "" if header else "no header",
-    ]
-    return layout, chosen, notes
 
 
-def check_prose(source: Source) -> None:
-    """Refuse running text."""
-    source.file.seek(0)
-    sample = source.file.read(SAMPLE)
-    mark, encoding = marked_encoding(sample)
-    text = sample[mark:].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
-    if not other_kind(sample[mark:], encoding) and is_prose(text):
-        raise FileRefused(f"{source.path}: no table but running text") from None
-
-
-def _first_lines(source: Source, encoding: str | None) -> tuple[int, str, list[str], bool]:
-    """Return the length of the byte order mark, the encoding, lines, and whether these are all."""
-    source.file.seek(0)
+def _first_lines(file: BinaryIO, mark: int, encoding: str) -> tuple[list[str], bool]:
+    """Return the lines of the sample, and whether these are all."""
+    file.seek(mark)
     sample, whole = b"", False
     while not whole and (len(sample) < SAMPLE or max(map(sample.count, b"\r\n")) < LINES):
-        part = source.file.read(max(SAMPLE, len(sample)))
+        part = file.read(max(SAMPLE, len(sample)))
         sample, whole = sample + part, not part
-    mark, marked = marked_encoding(sample[:SAMPLE])
-    encoding = marked if mark or encoding is None else encoding
-    if kind := other_kind(sample[mark:SAMPLE], encoding):
-        raise FileRefused(f"{source.path}: no table but {kind}")
-    text = codecs.getincrementaldecoder(encoding)().decode(sample[mark:], final=whole)
+    text = codecs.getincrementaldecoder(encoding)().decode(sample, final=whole)
     lines = io.StringIO(text, newline="").readlines()
-    return mark, encoding, lines[:MOST_LINES], whole and len(lines) <= MOST_LINES
-
-
-def _head(source: Source, rows: list[Row], given: Mapping[str, Any]) -> tuple[int, bool, bool]:
-    """Return the number of titles, and whether names and units follow."""
-    header = given.get("header")
-    if "above" in given:
-        titles = sum(row.line <= given["above"] for row in rows)
-    else:
-        titles = 0 if header is False else count_titles(rows)
-    table = [_uncommented(rows[titles]), *rows[titles + 1 :]]
-    if header is None and (header := has_header(table)) is None:
-        raise source.refused(
-            table[0].line,
-            f"cannot tell whether it names the columns or is an example ({table[0]}); say header="
-            "True or header=False (on the command line dataset.header=true or dataset.header=false)",
-        )
-    if titles and not header:
-        raise source.refused(
-            rows[0].line,
-            f"no row of the table ({rows[0]}), and no names of columns follow; delete it, or write"
-            " the names below",
-        )
-    units = header and (given["units"] if "units" in given else has_units(table[1:]))
-    return titles, bool(header), bool(units)
-
-
-def _uncommented(row: Row) -> Row:
-    """Return names without the `#` that numpy.savetxt writes before them."""
-    if not row.cells[0].startswith("#"):
-        return row
-    return row._replace(cells=[*filter(None, [row.cells[0].lstrip("# ")]), *row.cells[1:]])
+    return lines[:MOST_LINES], whole and len(lines) <= MOST_LINES
 
 
 def _decimal(rows: list[Row], separator: str) -> str | None:

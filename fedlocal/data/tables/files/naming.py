@@ -31,7 +31,8 @@ def as_parsed(column: Any) -> Any:
     import pandas as pd
 
     try:
-        numbers: Any = pd.to_numeric(column)
+        # A look at the first ones spares columns of text the time.
+        numbers: Any = [pd.to_numeric(some) for some in (column.head(100), column)][-1]
     except ValueError:
         return column
     # Rounding would merge longer ones.
@@ -43,5 +44,5 @@ def are_codes(column: Any) -> bool:
 
     Programs write 1.0 for 1 where a cell was missing once.
     """
-    different = column.dropna().drop_duplicates().str.replace(r"\.0*$", "", regex=True)
+    different = column.drop_duplicates().dropna().str.replace(r"\.0*$", "", regex=True)
     return bool(as_parsed(different.drop_duplicates()).duplicated().any())

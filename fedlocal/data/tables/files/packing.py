@@ -16,17 +16,13 @@ from fedlocal.utils.reading import FileRefused, check_size, parsing, regular_fil
 
 
 class Source(NamedTuple):
-    """Text of a table.
-
-    note: What it is packed in. fixed: Choices of the layout that the packing settles. line: Returns
-    the line of the file, or the row of the sheet, for a line of the text.
-    """
+    """Text of a table."""
 
     path: Path
     file: BinaryIO
-    note: str = ""
-    fixed: Mapping[str, Any] = {}
-    line: Callable[[int], int] = int
+    note: str = ""  # what it is packed in
+    fixed: Mapping[str, Any] = {}  # choices of the layout that the packing settles
+    line: Callable[[int], int] = int  # gives the file's line, or sheet's row, for one of the text
 
     def refused(self, line: int, cause: str) -> FileRefused:
         """Return the error about a line of the text."""

@@ -34,7 +34,8 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     # Skipping spaces takes a third more time.
     options: dict[str, Any] = {"skipinitialspace": spaces, "na_values": MISSING}
     if wide:
-        options["converters"] = dict.fromkeys(named, lambda cell: cell or None)
+        # A mark before each cell hides the words for missing values.
+        options["converters"] = dict.fromkeys(named, "'{}".format)
     elif named:
         words = {place: ("", *MISSING) for place in range(layout.width + 1)}
         options |= {"na_values": words | dict.fromkeys(named, ("",)), "keep_default_na": False}
@@ -44,28 +45,21 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
         frame = _read(source, layout, texts, low_memory=False, **options)
-    if rounded := _rounded(frame):
+    large = (places[(abs(values) >= LARGEST).any(axis=0)] for places, values in floats_of(frame))
+    if rounded := [place for places in large for place in places if _is_rounded(frame[place])]:
         frame = _read(source, layout, [*texts, *rounded], low_memory=False, **options)
+    for place in named if wide else ():
+        frame[place] = frame[place].str[1:].mask(frame[place] == "'")
     cells = (column for _, column in frame.select_dtypes(exclude=["number", "bool"]).items())
     if quotes and any(each.astype(str).str.contains("\n", regex=False).any() for each in cells):
         check_quotes(source, layout)
     return frame
 
 
-def _rounded(frame: Any) -> list[int]:
-    """Return columns of long whole numbers, of which missing cells or parts have made floats."""
-    import numpy as np
-
-    found = []
-    for places, values in floats_of(frame):
-        large = (np.fmax.reduce(values) >= LARGEST) | (np.fmin.reduce(values) <= -LARGEST)
-        for place, column in zip(places[large], values.T[large], strict=True):
-            finite = column[np.isfinite(column)]
-            whole = np.isnan(column).any() or (
-                len(finite) == len(column) and not (finite % 1).any()
-            )
-            found += [place] if whole and (abs(finite) >= LARGEST).any() else []
-    return found
+def _is_rounded(column: Any) -> bool:
+    """Whether missing cells, or parts of the file, have made floats of long whole numbers."""
+    long = column.abs().between(LARGEST, float("inf"), "left").any()
+    return long and (column.hasnans or (column % 1 == 0).all())
 
 
 def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any) -> Any:
@@ -93,8 +87,7 @@ def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any
         reason = " ".join(str(error).split())
         if "inside string" in reason:
             check_quotes(source, layout)
-        else:
-            check_rows(source, layout, layout.usual)
+        check_rows(source, layout, layout.usual)
         raise FileRefused(f"{source.path}: {reason}; is a quote missing?") from None
     # A copy holds all columns of a type in one array, so that no later step takes them one by one.
     return frame.copy() if layout.width > WIDE else frame

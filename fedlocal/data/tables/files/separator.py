@@ -35,7 +35,7 @@ class Row(NamedTuple):
 
 
 def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterator[Row]:
-    """Split lines into rows, as pandas does; a quoted cell may span several, and be of any length."""
+    """Split lines into rows, as pandas does; a quoted cell may span several, of any length."""
     blank = " \t\r\n".replace(separator, "")
     if separator == " ":
         lines = (line.replace("\t", " ").strip(" \r\n") + "\n" for line in lines)
