@@ -97,7 +97,8 @@ class JobLoader:
             return None
         stay = all(OmegaConf.select(config, key) == mark for mark, (key, _) in numbers.items())
         # What a path leads to decides on the partition.
-        stay = stay and not OmegaConf.is_interpolation(config.get("dataset") or config, "path")
+        data = config.get("dataset") or {}
+        stay = stay and not ("path" in data.keys() and OmegaConf.is_interpolation(data, "path"))
         return pickle.dumps(config) if stay and _task(config)[: len(marked)] == [*marked] else None
 
 

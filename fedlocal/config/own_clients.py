@@ -29,7 +29,7 @@ def with_own_clients(
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     if "partition" in typed or target not in (TABLE, HUGGING_FACE):
         return cfg
-    client, path = _resolved(cfg, "dataset.client"), _resolved(cfg, "dataset.path")
+    client, path = _resolved(cfg, "client"), _resolved(cfg, "path")
     named = "dataset.client" in typed and client not in ("", None)
     folder = target == TABLE and bool(path) and Path(str(path)).expanduser().is_dir()
     # The command line goes before files.
@@ -50,13 +50,13 @@ def overrides_of(cfg: DictConfig) -> list[str]:
 
 
 def _resolved(cfg: DictConfig, key: str) -> object:
-    """Return a setting, which may refer to those of Hydra; None where it is not known yet."""
+    """Return a setting of the data set, which may refer to Hydra's; None if it is not known yet."""
     hydra = HydraConfig.instance()
     before = hydra.cfg
-    if OmegaConf.is_interpolation(cfg.dataset, key.partition(".")[2]):
+    if key in cfg.dataset.keys() and OmegaConf.is_interpolation(cfg.dataset, key):
         hydra.cfg = OmegaConf.masked_copy(cfg, ["hydra"])  # pyright: ignore[reportAttributeAccessIssue]
     try:
-        return OmegaConf.select(cfg, key)
+        return OmegaConf.select(cfg.dataset, key)
     except OmegaConfBaseException:
         return None
     finally:

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.data.tables.files.encoding import check_western, marked_encoding, other_kind
+from fedlocal.data.tables.files.encoding import check_western, first_text
 from fedlocal.data.tables.files.excel import sheet_as_csv
 from fedlocal.data.text_classes import Row, is_missing, is_whole, tell, whole
 from fedlocal.utils.reading import parsing, read_bytes, read_text
@@ -68,12 +68,10 @@ def _content(path: Path, encoding: str | None) -> str:
         (data, _, _, note), encoding = sheet_as_csv(path, None), "utf-8"
         if note:
             log.warning("%s: %s", path, note)
-    mark, marked = marked_encoding(data[:4096])
-    encoding = marked if mark or encoding is None else encoding
-    kind = next((kind for begins, kind in _OTHER.items() if data.startswith(begins)), "")
-    if kind := kind or other_kind(data[mark:4096], marked):
+    for kind in [kind for begins, kind in _OTHER.items() if data.startswith(begins)]:
         raise ValueError(f"{path}: no table of texts but {kind}")
-    with parsing(path, f"text in {encoding}", "set dataset.encoding, for example to cp1252"):
+    with parsing(path, f"text in {encoding or 'UTF-8'}", "set dataset.encoding, such as cp1252"):
+        mark, encoding, _ = first_text(path, io.BytesIO(data), encoding)
         try:
             text = data[mark:].decode(encoding)
         except UnicodeDecodeError:

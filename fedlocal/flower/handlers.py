@@ -57,6 +57,11 @@ def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
         return write_refusal(
             DIFFERENT, f"this machine cannot build the run: {error}"
         ), node_request.kept
+    if node_request.kind == "query" and node_request.data:
+        files = node_request.data, node_request.classes, node_request.columns
+        overview = _job(overrides, node_request.partition, *files).overview
+        for line in () if overview is None else overview.lines():
+            print(visible(line), flush=True)
     return answer_as(node, digest, node_request)
 
 
@@ -119,10 +124,7 @@ def _job(overrides: str, partition: int, data: str, classes: str, columns: str) 
         with open_dict(cfg.goal):
             # A server-side warning, for example about its test set.
             cfg.goal.update(target=None, patience=None)
-    job = build(cfg)
-    for line in () if job.overview is None or not held_here else job.overview.lines():
-        print(visible(line), flush=True)
-    return job
+    return build(cfg)
 
 
 @lru_cache(maxsize=64)

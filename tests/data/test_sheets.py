@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.columns import Category
+from fedlocal.data.tables.inputs import Category
 from fedlocal.data.tables.files import examples, header, layout, parsing
 from fedlocal.data.tables.files.frames import read_sheet, say_odd
 from tests.data.test_frames import written

@@ -197,9 +197,8 @@ def test_machines_keep_their_patients_together_and_print_their_table_1(tmp_path,
     clients = pd.read_csv(folder / "clients.csv")
     assert clients[["train_examples", "test_examples"]].values.tolist() == [[21, 7], [22, 6]]
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert ["groups", "by", "patient", "4"] in lines and lines.count(
-        ["dose", "missing", "25%"]
-    ) == 2
+    assert ["groups", "by", "patient", "4"] in lines
+    assert lines.count(["dose", "missing", "25%"]) == 2
     assert not (folder / "table1.csv").exists()
 
 
