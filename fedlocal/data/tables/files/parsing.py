@@ -30,7 +30,7 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     size, spaces, quotes = 0, False, False
     for part in parts_of(source, layout):
         size, spaces, quotes = size + len(part), spaces or b" " in part, quotes or b'"' in part
-    wide = layout.width > WIDE
+    wide, in_parts = layout.width > WIDE, layout.width <= WIDE or size > AT_ONCE
     # Skipping spaces takes a third more time.
     options: dict[str, Any] = {"skipinitialspace": spaces, "na_values": MISSING}
     if wide:
@@ -39,9 +39,9 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     elif named:
         words = {place: ("", *MISSING) for place in range(layout.width + 1)}
         options |= {"na_values": words | dict.fromkeys(named, ("",)), "keep_default_na": False}
-    texts = [] if wide else [*layout.texts, *named]
+    texts = [k for k in (*layout.texts, *named) if in_parts and not (wide and k in named)]
     try:
-        frame = _read(source, layout, texts, low_memory=not wide or size > AT_ONCE, **options)
+        frame = _read(source, layout, texts, low_memory=in_parts, **options)
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
         frame = _read(source, layout, texts, low_memory=False, **options)
