@@ -12,8 +12,6 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from fedlocal.utils.reading import parsing, read_text
 
 log = logging.getLogger(__name__)
@@ -77,6 +75,8 @@ def _first_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
 
 def _declared(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
     """Return the splits that the head of README.md declares, as far as their files are there."""
+    import yaml
+
     card = path / "README.md"
     if not card.is_file():
         return {}

@@ -10,7 +10,7 @@ import fedlocal
 from fedlocal.cli import run as run_module
 from fedlocal.config import first_line
 from fedlocal.data.tables import rows as rows_module
-from fedlocal.data.tables.files import layout
+from fedlocal.data.tables.files import header
 from fedlocal.flower.deploy.command import main as deploy
 
 QUICK = ("model=logistic", "rounds=1", "H=1")
@@ -188,7 +188,7 @@ def test_a_run_stores_its_reading_when_it_begins_and_goes_on_by_it(
     # Later guesses are others.
     monkeypatch.setattr(rows_module, "record_names", lambda *_: {"weight": "names records"})
     monkeypatch.setattr(rows_module, "find_target", lambda _: "chol")
-    monkeypatch.setattr(layout, "has_header", lambda *_: False)
+    monkeypatch.setattr(header, "_has_header", lambda *_: False)
     assert cli("resume=run", "rounds=4").code == 0
     assert (
         json.loads((here / "run/summary.json").read_text())["params_sha256"]

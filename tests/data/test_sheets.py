@@ -8,9 +8,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.inputs import Category
 from fedlocal.data.tables.files import examples, header, layout, parsing
 from fedlocal.data.tables.files.frames import read_sheet, say_odd
+from fedlocal.data.tables.inputs import Category
 from tests.data.test_frames import written
 
 REPORT = """Report of the ward
@@ -221,3 +221,9 @@ def test_a_wide_table(tmp_path, monkeypatch, separator, decimal, at_once):
     pd.testing.assert_frame_equal(
         read_sheet(written(tmp_path, text)).frame, right, check_exact=True
     )
+
+
+def test_numbers_of_a_workbook_beside_texts_with_decimal_commas(tmp_path):
+    columns = {"a": ["5,8", "7,25"] * 4, "b": [1.234, -2.345] * 4, "c": [7, None] * 4}
+    pd.DataFrame(columns).to_excel(tmp_path / "t.xlsx", index=False)
+    assert read_sheet(tmp_path / "t.xlsx").frame.iloc[0].tolist() == [5.8, 1.234, 7]

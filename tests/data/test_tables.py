@@ -87,6 +87,22 @@ def test_columns_without_a_use_are_named(written, column, reason):
     assert table.preparation.left_out == {"what": reason}
 
 
+@pytest.mark.parametrize("rows", [7, 30_000, 30_001])
+def test_scales_are_those_of_numpy(written, rows):
+    """Also where every third row, of which a sample consists, is unlike the others."""
+    rng, row = np.random.default_rng(0), np.arange(rows)
+    columns = {"a": rng.normal(size=rows), "b": row % 3 * rng.random(rows), "c": row * row % 5}
+    path = written(pd.DataFrame(columns).round(6).assign(y=row % 2).to_csv(index=False))
+    frame = pd.read_csv(path)
+    for found in read_table(path).preparation.columns:
+        values = frame[found.name].to_numpy(float)
+        assert (found.fill, found.mean, found.scale) == (
+            np.median(values),
+            values.mean(),
+            values.std(),
+        )
+
+
 def test_large_numbers_stay_apart(written):
     times = 1_700_000_000 + np.array([0, 3, 1, 7, 2, 9])
     frame = pd.DataFrame({"time": times, "label": [0, 1] * 3})

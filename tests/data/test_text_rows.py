@@ -105,7 +105,7 @@ def test_doubts_are_named(read, caplog, content, said):
     [
         (b"\xd0\xcf\x11\xe0", "no table of texts but an old Excel file"),
         (b"PAR1", "no table of texts but Parquet; dataset=huggingface"),
-        ('{"text": "a", "label": 1}\n', "no table of texts but JSON"),
+        ('{"text": "a", "label": 1}\n', "no table but JSON"),
         ("Details,Values\n" + PLAIN, "line 2: if this line names the columns, delete the lines"),
         (r'1,"a \"b\" c"', 'line 1: .* and has "" for each of its own'),
         ("text,label\na,\n", "no examples in the file"),

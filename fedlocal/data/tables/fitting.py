@@ -91,7 +91,7 @@ def _numbers(
     rounded = ((some - mean[:, None]) / scale[:, None]).astype(np.float32)
     # Random numbers of float64 lose a few.
     merged = _different(rounded) < 0.99 * different
-    found = np.column_stack([_medians(values), mean, scale, usual(some)]).tolist()
+    found = np.column_stack([_medians(values, some), mean, scale, usual(some)]).tolist()
     for k, (name, (fill, centre, spread, *most)) in enumerate(zip(names, found, strict=True)):
         unique = name in whole and different[k] == some.shape[1]
         unique = bool(unique and _different(np.sort(values[k])) == values.shape[1])
@@ -103,16 +103,26 @@ def _different(ordered: NDArray[np.floating]) -> FloatArray:
     return 1 + (ordered[..., 1:] != ordered[..., :-1]).sum(axis=-1)
 
 
-def _medians(values: FloatArray) -> FloatArray:
-    """Return the median of each line, as numpy does in four times the time.
+def _medians(values: FloatArray, some: FloatArray) -> FloatArray:
+    """Return the median of each line, for which its sorted sample tells where to look.
 
-    >>> _medians(np.array([[4.0, 1, 3, 2]])), _medians(np.array([[3.0, 1, 2]]))
-    (array([2.5]), array([2.]))
+    >>> _medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
+    array([2.5])
     """
-    middle = values.shape[1] // 2
-    parted = np.partition(values, middle)
-    high = parted[:, middle]
-    return high if values.shape[1] % 2 else (parted[:, :middle].max(axis=1) + high) / 2
+    count, size = values.shape[1], some.shape[1]
+    middle = np.array([(count - 1) // 2, count // 2])
+    if size == count:
+        return some[:, middle].mean(axis=1)
+    found = []
+    for line, (low, high) in zip(
+        values, some[:, [size * 48 // 100, size * 52 // 100]], strict=True
+    ):
+        below = line < low
+        near, places = line[~below & (line <= high)], middle - np.count_nonzero(below)
+        if places[0] < 0 or places[1] >= len(near):
+            near, places = line, middle
+        found.append(np.partition(near, places)[places].mean())
+    return np.array(found)
 
 
 def _of_text(column: Column, kept: bool) -> Fitted:

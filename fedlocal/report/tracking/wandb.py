@@ -74,6 +74,8 @@ class WandbTracker:
         given = os.environ.get("WANDB_RUN_ID")
         known = given or (load_run_id(folder, "wandb") if resumed else None)
         self._folder = folder
+        # What a private run prints of its rows stays here.
+        console: dict[str, Any] = {"console": "off"} if config.get("privacy") else {}
         self._run = wandb.init(
             project=self.project,
             entity=self.entity,
@@ -87,7 +89,7 @@ class WandbTracker:
             resume="allow" if resumed and known else None,
             # Several jobs of a sweep follow one another in one process.
             reinit="finish_previous",
-            settings=wandb.Settings(init_timeout=SECONDS_TO_CONNECT, silent=True),
+            settings=wandb.Settings(init_timeout=SECONDS_TO_CONNECT, silent=True, **console),
         )
         # W&B counts steps on its own where runs are resumed offline.
         self._run.define_metric("*", step_metric="round")

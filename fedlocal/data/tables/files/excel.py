@@ -1,5 +1,6 @@
 """Which sheet of a workbook holds the table, by default the first with one; its cells as CSV."""
 
+import re
 from importlib import import_module
 from itertools import accumulate
 from pathlib import Path
@@ -31,10 +32,17 @@ def sheet_as_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, s
         name = name or max(filled, key=lambda each: _is_table(filled[each]), default=None)
         if name is None or name not in filled:
             raise FileRefused(f"{path}: holds no table" + f" in a sheet {name}" * bool(name))
-        text = filled[name].to_csv(None, index=False, header=False).encode()
+        text = filled[name].map(_plain).to_csv(None, index=False, header=False).encode()
     rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[name].to_numpy())
     starts = [*accumulate((len(row.splitlines()) for row in rows), initial=1)]
     return text, starts, name, f"sheet {name} of {len(filled)}" * (len(filled) > 1)
+
+
+def _plain(cell: Any) -> Any:
+    """Return a number so that it is not taken for thousands beside texts with decimal commas."""
+    return (
+        f"{cell}0" if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)) else cell
+    )
 
 
 def _has_merged_cells(path: Path) -> bool:
