@@ -227,3 +227,8 @@ def test_numbers_of_a_workbook_beside_texts_with_decimal_commas(tmp_path):
     columns = {"a": ["5,8", "7,25"] * 4, "b": [1.234, -2.345] * 4, "c": [7, None] * 4}
     pd.DataFrame(columns).to_excel(tmp_path / "t.xlsx", index=False)
     assert read_sheet(tmp_path / "t.xlsx").frame.iloc[0].tolist() == [5.8, 1.234, 7]
+
+
+def test_one_name_beside_an_index(tmp_path):
+    (tmp_path / "t.csv").write_text('"","speed"\n"1",850\n"2",740\n"3",900\n')
+    assert read_sheet(tmp_path / "t.csv").frame["speed"].tolist() == [850, 740, 900]

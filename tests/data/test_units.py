@@ -177,3 +177,21 @@ def test_a_conversion_that_cannot_be_read(saved, given):
 def test_a_conversion_of_no_column(saved):
     with pytest.raises(ValueError, match=r"units=sise: no such column \(did you mean size"):
         read_table(saved(people(VALUES, "kg")), units=["sise: 1 lb = 2 kg"])
+
+
+@pytest.mark.parametrize(
+    "cells", [["1", "1a", "2", "2b", "3", "3a"], ["2020Q1", "2020Q2", "2021Q1", "2021Q2"]]
+)
+def test_names_with_digits_have_no_units(saved, caplog, cells):
+    read_table(
+        saved(
+            pd.DataFrame(
+                {
+                    "level": cells * 6,
+                    "age": [1, 5, 2] * 2 * len(cells),
+                    "y": [0, 1] * 3 * len(cells),
+                }
+            )
+        )
+    )
+    assert "units" not in caplog.text

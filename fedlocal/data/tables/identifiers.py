@@ -60,11 +60,12 @@ def say_groups(frame: Frame, columns: Collection[str], owners: IntArray | None) 
     import pandas as pd
 
     named = [name for name in columns if _may_name(name) and _records(frame[name])]
-    # Namesakes are not one person.
     for name in sorted(named, key=lambda name: "name" in name.lower()):
         # Clients may number their persons alike.
         pairs = pd.DataFrame({"name": frame[name], "owner": 0 if owners is None else owners})
-        if count := int(pairs.dropna().duplicated(keep=False).sum()):
+        count = int(pairs.dropna().duplicated(keep=False).sum())
+        # A few namesakes are not one person.
+        if count > len(frame) / 2 * ("name" in name.lower()):
             return [
                 f"{count} rows share their {name} with others; if these are of one person,"
                 f" dataset.group={name} keeps them from being both trained and tested on"

@@ -109,7 +109,11 @@ def say_mixed(sheet: Sheet, columns: Collection[str]) -> list[str]:
         some = sheet.frame[name].iloc[:: 1 + len(sheet.frame) // 1000].dropna().unique()
         cells = [_CELL.fullmatch(str(cell)) for cell in some]
         units = sorted({cell["before"] + cell["after"] for cell in cells if cell})
-        named = all(re.fullmatch(r"([^\W\d]|[%\xb0$\u20ac\xa3\xa5])\S*|", unit) for unit in units)
+        # 1a and 2020Q1 are names.
+        named = not any(re.search(r"\d[^\W\d](\d|$)", str(cell)) for cell in some)
+        named = named and all(
+            re.fullmatch(r"([^\W\d]|[%\xb0$\u20ac\xa3\xa5])\S*|", u) for u in units
+        )
         if all(cells) and named and 1 < len(units) <= len(cells) / 2:
             shown = listed([unit or "none" for unit in units])
             lines.append(

@@ -44,6 +44,13 @@ def _count_titles(rows: list[Row]) -> int:
     for place, row in enumerate(rows):
         if not row.cells[-1] and _are_names(rows[place + 1 :], width):
             return place + 1
+        if (
+            not row.cells[0]
+            and row.filled == width - 1
+            and not _are_names(rows[place + 1 :], width)
+        ):
+            # R and pandas leave the first name out.
+            return place
         text = any(cell and not is_numeric(cell) for cell in row.some)
         if not text or 2 * row.filled > width or width == 1:
             return place
