@@ -50,6 +50,7 @@ def predict(
 
     Returns:
         The predicted target of each row, by name; for classes also `probability of CLASS` for each.
+        A row of a file without any value has no answer, and the index leaves its number out.
 
     Raises:
         FileNotFoundError: There is no such file, or the run was of other data.
@@ -80,7 +81,7 @@ def predict(
         outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
     if not np.isfinite(outputs).all():
         raise ValueError(f"{folder}: the model's answers are not finite; did the run diverge?")
-    return preparation.answers(outputs, sheet.frame.index)
+    return preparation.answers(outputs, sheet.frame.index if sheet.places is None else sheet.places)
 
 
 def _frame_of(rows: Any) -> Frame:

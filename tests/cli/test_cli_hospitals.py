@@ -201,3 +201,24 @@ def test_a_table_that_has_changed_does_not_go_on(cli, here, hospitals):
     cli(*given, "hydra.run.dir=run")
     hospitals["south"].assign(chol=250).to_csv(here / "h_0/south.csv", index=False)
     assert "the data differ" in cli("resume=run", "rounds=2").err
+
+
+def test_answers_have_the_numbers_of_the_rows_of_their_file(summary, here, hospitals, capsys):
+    summary("dataset=csv", "dataset.path=h_0", *SAID, *QUICK)
+    (here / "new.csv").write_text("weight,chol\n80,200\nNA,NA\n" + "70,240\n" * 9 + "70,999\n")
+    assert fedlocal.predict("run", "new.csv").index.tolist() == [0, *range(2, 12)]
+    out = capsys.readouterr().out
+    assert "1 row without values left out" in out and "999 to 999 in new.csv" in out
+    fedlocal.predict("run", {"weight": 70, "chol": "240 mmol"})
+    assert "chol is in mmol, and has no unit in the training examples" in capsys.readouterr().out
+
+
+def test_table_1_has_no_shares_of_a_client_without_rows(cli, here, hospitals):
+    hospitals["north"].assign(chol=-999).to_csv(here / "h_0/north.csv", index=False)
+    given = ("dataset.target=chol", "dataset.missing=[-999]", "rounds=1", "hydra.run.dir=run")
+    assert (
+        "clients without a training example: north"
+        in cli("dataset=csv", "dataset.path=h_0", *given).out
+    )
+    north = pd.read_csv(here / "run/table1.csv", index_col=0).loc["north"]
+    assert north["rows"] == 0 and np.isnan(north["mean of chol"])

@@ -128,3 +128,13 @@ def test_a_bad_cell_is_named_with_file_and_line(saved):
     saved(BASE.assign(age=BASE.age.astype(object).mask(BASE.index == 9, "old")), "h/b.csv")
     with pytest.raises(ValueError, match=r"b\.csv, line 11: the column age has 'old', no number"):
         csv(other.with_name("a.csv"), test=str(other))
+
+
+def test_doubled_clients_and_files_are_named(saved, caplog):
+    read_table(saved(BASE.assign(site=["Ost", "ost", "West"] * 20)), "outcome", "site")
+    assert "whose names seem to be one: Ost, ost" in caplog.text
+    first, _ = saved(BASE, "h/a.csv"), saved(BASE, "h/b.csv")
+    for read in (lambda: read_table(first.parent), lambda: csv(first, test=str(first))):
+        caplog.clear()
+        read()
+        assert f"has the same rows as {first}" in caplog.text

@@ -142,7 +142,8 @@ def test_a_machine_sets_whole_groups_aside_and_the_server_as_many_rows(saved, tm
 
 
 @pytest.mark.parametrize(
-    "form", ["%Y-%m-%d", "%d.%m.%Y", "%m/%d/%Y", "%d/%m/%Y", "%Y/%m/%d", "%Y%m%d", "%d %b %Y"]
+    "form",
+    ["%Y-%m-%d", "%d.%m.%Y", "%m/%d/%Y", "%d/%m/%Y", "%Y/%m/%d", "%Y%m%d", "%d %b %Y", "%d.%m.%y"],
 )
 def test_the_latest_rows_are_tested_on(saved, form):
     frame = visits()
@@ -188,13 +189,20 @@ def test_what_a_date_takes_away_is_named(saved, caplog):
         (
             ["01/01/2020", "01/02/2020"],
             {},
-            "line 3: the column seen has '01/02/2020', in which day",
+            "line 3: the column seen has '01/02/2020', in which no cell tells day",
         ),
         (["2020-01-01", "soon"], {}, "line 3: the column seen has 'soon', no date"),
+        (["2020-01-01", "9999-12-31"], {}, r"line 3: .*, no date; .*missing=\[seen:"),
+        (
+            [7.2021, 10.202],
+            {},
+            "line 2: the column seen has 7.2021, which seems to end in its year",
+        ),
+        ([1072021, 31012021], {}, "seems to end in its year"),
         (["2020-01-01"] * 2, {}, "leaves no rows on one side"),
         (["2020-01-01", "2020-01-02"], {"test_from": "2021-01-01"}, "2020-01-01 to 2020-01-02"),
         (["2020-01-01", "2020-01-02"], {"test_from": "May"}, "write dates as"),
-        ([2019, 2020], {"test_from": "2020-01-01"}, "seen has numbers"),
+        ([2019, 2020], {"test_from": "2020-01-01"}, "it has numbers"),
         ([2019, 2020], {"test": "t.csv"}, "leave one out"),
         ([2019, 2020], {"preparation": KNOWN}, "give test_from"),
     ],
@@ -203,3 +211,44 @@ def test_dates_that_cannot_be_used(saved, dates, given, reason):
     path = saved(pd.DataFrame({"seen": dates * 2, "x": [1, 5, 2, 7], "y": [0, 1, 1, 0]}))
     with pytest.raises(ValueError, match=reason):
         csv(path, split_by="seen", **given)
+
+
+def test_each_file_has_its_own_form_of_dates(saved):
+    frame = visits()
+    for site, form in zip("abc", ("%m/%d/%Y", "%d/%m/%Y", "%Y%m%d"), strict=True):
+        own = frame[frame.site == site]
+        folder = saved(own.assign(seen=own.seen.dt.strftime(form)), f"h/{site}.csv").parent
+    data = csv(folder, split_by="seen", test_from="2021-07-01")
+    assert len(data.x_test) == (frame.seen >= "2021-07-01").sum()
+    saved(frame.assign(seen=frame.seen.dt.strftime("01/%m/%Y")), "h/b.csv")
+    with pytest.raises(ValueError, match=r"b\.csv, line \d+: .* no cell tells day from month"):
+        csv(folder, split_by="seen")
+    saved(frame.assign(seen=frame.seen.dt.year), "h/b.csv")
+    with pytest.raises(ValueError, match=r"seen has numbers in .*b\.csv, and dates in"):
+        csv(folder, split_by="seen")
+
+
+def test_codes_in_the_columns_of_dates_groups_and_clients(saved):
+    frame = pd.DataFrame(
+        {
+            "year": [2020, 2020, 2021, 2021, 9999] * 2,
+            "person": [9999, 9999, 0, 0, 1] * 2,
+            "site": [1, 1, 1, 1, 1, 9999, 9999, 0, 0, 1],
+            "x": np.arange(10) % 3,
+            "y": [0, 1] * 5,
+        }
+    )
+    path, codes = saved(frame), [9999, "person:0", "site:0"]
+    assert csv(path, split_by="year", missing=codes).preparation.left_out["2 rows"] == "no year"
+    table = read_table(path, client="site", group="person", missing=codes)
+    assert table.groups.tolist() == [0, 0, 1, 2, 3, 0, 0, 4, 5, 3]
+    assert table.client_names == ("1", "9999", "without a name")
+
+
+def test_a_patient_in_other_letter_case_is_the_same(saved):
+    frame = visits()
+    path = saved(frame, "h/a.csv")
+    other = saved(frame.assign(patient_id=frame.patient_id.str.lower()), "h/b.csv")
+    assert read_table(path.parent, group="patient_id").groups.max() == 119
+    with pytest.raises(ValueError, match="120 values of patient_id are in the training"):
+        csv(path, test=str(other), group="patient_id")

@@ -134,7 +134,7 @@ def test_numbers_without_a_unit_that_fit_are_taken(saved, caplog):
     saved(people(VALUES, "Kg."), "h/b.csv")
     table = read_table(saved(people(VALUES, ""), "h/c.csv").parent)
     assert table.x[:40].tolist() == table.x[80:].tolist()
-    assert caplog.messages[0].endswith("c.csv: size has no unit, and counts as in kg")
+    assert caplog.messages[-1].endswith("c.csv: size has no unit, and counts as in kg")
 
 
 def test_a_column_that_is_left_out_may_have_any_unit(saved):
@@ -195,3 +195,45 @@ def test_names_with_digits_have_no_units(saved, caplog, cells):
         )
     )
     assert "units" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "unit", ["kg/m2", "/min", "1/min", "mm Hg", "10^9/l", "ml/min/1.73m2", "°C", "µmol/l"]
+)
+def test_units_of_clinics(saved, unit):
+    made = read_table(saved(people(VALUES, unit))).preparation
+    assert made.notation.units == {"size": unit} and made.columns[0].mean == VALUES.mean()
+
+
+@pytest.mark.parametrize("units", [("G/l", "g/l"), ("MU/l", "mU/l")])
+def test_capitals_that_make_another_unit(saved, units):
+    for k, unit in enumerate(units):
+        folder = saved(people(VALUES, unit), f"h/{k}.csv").parent
+    with pytest.raises(ValueError, match=f"size is in {units[1]}"):
+        read_table(folder)
+
+
+def test_a_line_with_a_single_unit(tmp_path):
+    for unit in ("kg", "lb"):
+        (tmp_path / f"{unit}.csv").write_text(f"age,size,y\n,{unit},\n" + "3,70,a\n5,80,b\n" * 4)
+    with pytest.raises(ValueError, match="size is in lb"):
+        read_table(tmp_path)
+
+
+def test_one_conversion_leads_to_the_next(saved, caplog):
+    path = saved(
+        pd.DataFrame({"size": ["2 lb", "4", "3 kg"] * 4, "x": [1, 5] * 6, "y": [0, 1] * 6})
+    )
+    made = read_table(path, units=["size: 1 lb = 0.5 kg", "size: 1 = 1 lb"]).preparation
+    assert (made.columns[0].mean, caplog.messages) == (2, [])
+
+
+def test_a_limit_is_no_number_to_convert(saved):
+    made = read_table(saved(people(VALUES, "kg")), units="size: 1 lb = 0.5 kg").preparation
+    with pytest.raises(ValueError, match="'<100', no number"):
+        made.inputs(pd.DataFrame({"size": ["<100"]}))
+
+
+def test_settings_that_find_no_cell_are_named(saved, caplog):
+    read_table(saved(people(VALUES, "")), units="size: 1 lb = 0.5 kg", missing=[-99, 70])
+    assert caplog.messages[0].endswith("changes nothing: -99, size: 1 lb = 0.5 kg")

@@ -141,6 +141,11 @@ def texts_of(column: Column) -> Column:
     return column.map(str, na_action="ignore")
 
 
+def in_one_case(column: Column) -> Column:
+    """Return a column in which texts that differ in letter case alone are equal."""
+    return column if column.dtype.kind in "bif" else texts_of(column).str.upper()
+
+
 def codes_of(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
     """Return the place of each value among these, -1 where it is none of them or missing.
 

@@ -2,61 +2,110 @@
 
 import re
 import warnings
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import BadCell, Column, numbers_of
+from fedlocal.data.tables.columns import BadCell, Column, numbers_of, texts_of
+from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.data.tables.sheets import located
 from fedlocal.utils.arrays import FloatArray
 
 _ISO = "write dates as 2024-01-31"
+# Forms that pandas does not guess.
+_SHORT = ("%d.%m.%y", "%d/%m/%y", "%m/%d/%y", "%y/%m/%d", "%m/%Y", "%b %Y", "%B %Y")
+# Other years stand for a missing date.
+YEARS = 1700, 2200
 
 
-def times_of(column: Column) -> FloatArray:
-    """Return dates as seconds, [n]; numbers, such as years, stay as they are.
+def times_of(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
+    """Return the time of each row of all files, [n], and whether these are dates, in seconds.
+
+    Each file has a form of its own. Other numbers than 20240131, such as years, stay as they are.
 
     Raises:
-        BadCell: No date, or one whose day and month no cell of the column tells apart.
+        ValueError: No date, one whose day and month no cell of its file tells apart, or dates
+            beside other numbers.
+    """
+    times, kinds = [], dict[bool, str]()
+    for sheet in sheets:
+        column = sheet.frame[name]
+        values = np.full(len(column), np.nan)
+        if len(cells := column.dropna()):
+            with located([sheet]):
+                dates = _as_text(cells)
+                values[cells.index] = numbers_of(cells) if dates is None else _seconds(dates)
+            kinds[dates is not None] = str(sheet.path)
+        times.append(values)
+    if len(kinds) > 1:
+        raise ValueError(
+            f"{name} has numbers in {kinds[False]}, and dates in {kinds[True]}; {_ISO}"
+        )
+    return np.concatenate(times), True in kinds
+
+
+def _as_text(cells: Column) -> Column | None:
+    """Return cells that are dates as text; None for numbers whose order is that of time."""
+    if cells.dtype.kind not in "bif":
+        return cells
+    texts = texts_of(cells.drop_duplicates())
+    if texts.str.fullmatch(r"(19|20)\d\d(0[1-9]|1[0-2])([0-2]\d|3[01])").all():
+        return texts_of(cells)
+    if texts.str.fullmatch(r"\d{3,4}(19|20)\d\d|\d\d?\.(19|20)\d?\d?").all():
+        raise BadCell(cells, f"which seems to end in its year; {_ISO}")
+    return None
+
+
+def _seconds(cells: Column) -> FloatArray:
+    """Return dates of one form as seconds since 1970.
 
     >>> import pandas as pd
-    >>> times_of(pd.Series(["02/01/1970", "13/01/1970"])) / 86400
+    >>> _seconds(pd.Series(["02/01/1970", "13/01/1970"])) / 86400
     array([ 1., 12.])
     """
     import pandas as pd
+
+    different = cells.drop_duplicates()
+    tries: list[Any] = [
+        pd.to_datetime(different, format=form, errors="coerce", utc=True)
+        for form in _forms(different.head(20).tolist())
+    ]
+    times = max(tries, key=lambda each: each.count())
+    missing = f"if it stands for a missing one, say 'dataset.missing=[{cells.name}:VALUE]'"
+    if (lost := ~times.dt.year.between(*YEARS)).any():
+        raise BadCell(different[lost], f"no date; {missing if times.count() else _ISO}")
+    for other in [each for each in tries if not each.hasnans and (each != times).any()]:
+        raise BadCell(different[times != other], f"in which no cell tells day from month; {_ISO}")
+    seconds = times.dt.tz_localize(None).to_numpy("datetime64[ms]").astype(np.int64) / 1000
+    return seconds[pd.factorize(cells)[0]]
+
+
+def _forms(some: list[str]) -> list[str]:
+    """Return the forms that these cells may have."""
     from pandas.tseries.api import guess_datetime_format
 
-    if column.dtype.kind in "bif":
-        return numbers_of(column)
-    some = column.dropna().drop_duplicates().head(20).tolist()
-    formats = ["ISO8601"]
-    if not re.match(r"\d{4}-", some[0]):
-        # Points stand after the day, and a year in front has the month after it.
-        days = [True] if re.match(r"\d\d?\.", some[0]) else [False, not re.match(r"\d{4}", some[0])]
-        with warnings.catch_warnings(action="ignore"):
-            found = {guess_datetime_format(cell, dayfirst=day) for cell in some for day in days}
-        formats = sorted(filter(None, found))
-    tries = [pd.to_datetime(column, format=each, errors="coerce", utc=True) for each in formats]
-    lost = min((each.isna() for each in tries), key=np.sum, default=column.notna()) & column.notna()
-    if lost.any():
-        raise BadCell(column[lost], f"no date like the others; {_ISO}")
-    times, *others = [each for each in tries if each.count() == column.count()]
-    for unsure in filter(np.any, ((times != other) & column.notna() for other in others)):
-        raise BadCell(column[unsure], f"in which day and month may be either way round; {_ISO}")
-    return (times - pd.Timestamp(0, tz="UTC")).dt.total_seconds().to_numpy(np.float64)
+    if re.match(r"\d{4}(-|\d{4}$)", some[0]):
+        return ["ISO8601"]
+    # Points stand after the day, and a year in front has the month after it.
+    days = [True] if re.match(r"\d\d?\.", some[0]) else [False, not re.match(r"\d{4}", some[0])]
+    with warnings.catch_warnings(action="ignore"):
+        found = {guess_datetime_format(cell, dayfirst=day) for cell in some for day in days}
+    return [*sorted(filter(None, found)), *_SHORT]
 
 
-def time_given(given: str | float, column: Column) -> float:
-    """Return the time of `test_from`, on the scale that `times_of` has for this column.
+def time_given(given: str | float, are_dates: bool) -> float:
+    """Return the time of `test_from`, on the scale of `times_of`.
 
     Raises:
         ValueError: A date for a column of numbers, or none for one of dates.
     """
     import pandas as pd
 
-    numbers = column.dtype.kind in "bif"
     try:
-        if numbers:
+        if not are_dates:
             return float(given)
         return pd.to_datetime(str(given), format="ISO8601", utc=True).timestamp()
     except ValueError:
-        fix = f"{column.name} has numbers" if numbers else _ISO
+        fix = _ISO if are_dates else "it has numbers"
         raise ValueError(f"test_from={given} cannot be compared with the column; {fix}") from None

@@ -1,14 +1,14 @@
 """How the owner of a table writes its values, which holds for all other rows of it as well."""
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from fedlocal.data.tables.columns import find_columns, listed, other_case
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.missing import codes_given, without_codes
-from fedlocal.data.tables.units import conversion, converted
+from fedlocal.data.tables.units import conversion, converted, has_unit, same
 
 log = logging.getLogger(__name__)
 
@@ -62,21 +62,51 @@ class Notation:
         conversions = tuple(named("units", *text.rsplit(":", 1)) for text in self.conversions)
         return replace(self, missing=missing, conversions=conversions)
 
-    def applied(self, sheet: Sheet, columns: Collection[str], texts: Collection[str] = ()) -> Sheet:
+    def applied(
+        self,
+        sheet: Sheet,
+        columns: Collection[str],
+        texts: Collection[str] = (),
+        names: Collection[Any] = (),
+    ) -> Sheet:
         """Return a table without codes and with converted units in these columns.
 
         Args:
             sheet: The table; it may lack some of the columns.
-            columns: Inputs and target.
+            columns: Inputs, target and date.
             texts: Those that stay text.
+            names: Columns of clients and groups, in which only codes count that name them.
         """
         present = [name for name in columns if name in sheet.frame] if self != Notation() else []
         if self.missing:
             sheet = without_codes(sheet, self.missing, present, texts)
+            own = [name for name in names if name in sheet.frame and name not in present]
+            sheet = without_codes(sheet, [c for c in self.missing if c[:2] != "*:"], own, own)
         if self.conversions:
             numbers = [name for name in present if name not in texts]
             sheet = converted(sheet, self.conversions, numbers)
         return sheet
+
+    def unused(self, sheets: Sequence[Sheet], columns: Collection[str]) -> list[str]:
+        """Return a line on the codes and conversions that find no cell in these tables, if any."""
+        parts = {code.removeprefix("*:"): Notation((code,)) for code in self.missing}
+        parts |= {text: Notation((), (text,)) for text in self.conversions}
+        # One conversion may lead to the next.
+        reached = [conversion(text).unit for text in self.conversions]
+        idle = [
+            said
+            for said, part in parts.items()
+            if not any(
+                same(conversion(text).source, u) for text in part.conversions for u in reached
+            )
+            and not any(part._finds(sheet, columns) for sheet in sheets)
+        ]
+        return [f"no cell has what this names, so it changes nothing: {listed(idle)}"] * bool(idle)
+
+    def _finds(self, sheet: Sheet, columns: Collection[str]) -> bool:
+        if self.missing:
+            return self.applied(sheet, columns).frame is not sheet.frame
+        return has_unit(sheet, conversion(self.conversions[0]), columns)
 
     def lines(self) -> dict[str, list[str]]:
         """Return what was said, by a heading for each kind."""

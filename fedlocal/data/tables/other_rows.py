@@ -4,12 +4,14 @@ import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from fedlocal.data.tables.columns import Frame, listed, numbers_of, with_columns
 from fedlocal.data.tables.differences import COLUMNS, apart, said, span_of
 from fedlocal.data.tables.files.cells import clean
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
-from fedlocal.data.tables.missing import say_codes
+from fedlocal.data.tables.missing import CODES, say_codes
 from fedlocal.data.tables.notation import with_names
 from fedlocal.data.tables.sheets import check_columns, located
 from fedlocal.data.tables.units import common_unit
@@ -51,7 +53,7 @@ def adopted(sheet: Sheet, made: "Preparation", *others: str) -> Sheet:
     names = [*(column.name for column in made.columns), *others]
     sheet = with_names(sheet, names)
     check_columns([sheet], names, f"{TRAINED} have")
-    sheet = made.notation.applied(sheet, [name for name in names if name != made.group], made.texts)
+    sheet = made.notation.applied(sheet, names, made.texts, [made.group])
     units = {name: sheet.units[name] for name in names if name in sheet.units}
     for name, unit in units.items():
         common_unit(name, {TRAINED: made.notation.units.get(name, ""), str(sheet.path): unit})
@@ -74,6 +76,8 @@ def losses(sheet: Sheet, made: "Preparation") -> list[str]:
             bounds = f"{column.low:g} to {column.high:g}"
             lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")
         if isinstance(column, Number) and place < COLUMNS:
+            if column.usual and name in sheet.units and name not in made.notation.units:
+                lines.append(f"{name} is in {sheet.units[name]}, and has no unit in {TRAINED}")
             ranges[name] = _apart(sheet, column, made.notation.units.get(name, ""))
     return [*lines, *said(ranges, {})]
 
@@ -82,16 +86,19 @@ def _apart(sheet: Sheet, column: Number, unit: str) -> str:
     """Return the ranges of a table's numbers and of the training examples if a gap parts them."""
     values, here = numbers_of(sheet.frame[column.name]), str(sheet.path)
     spans = {TRAINED: column.usual, here: span_of(values)}
+    far = values[abs(values - column.mean) > FAR * column.scale]
     if spans[here] is not None:
         common_unit(column.name, {TRAINED: unit, here: sheet.units.get(column.name, "")}, spans.get)
-    elif (far := values[abs(values - column.mean) > FAR * column.scale]).size:
-        spans[here] = [far.min(), far.max()]
+        far = far[:0] if apart(spans) else far[np.isin(far, CODES)]
+    if far.size:
+        spans[here] = [far.max()] * 2 if far.max() > column.mean else [far.min()] * 2
     return apart(spans)
 
 
 def say_losses(sheet: Sheet, made: "Preparation") -> None:
-    """Name the `losses` of a table, and its values that may stand for missing ones."""
+    """Name the `losses` of a table, rows that are left out, and values that may be codes."""
     with located([sheet]):
         lines = losses(sheet, made)
+    lines += [note for note in sheet.notes.split(", ") if "left out" in note]
     for line in (*lines, *say_codes(sheet.frame, [column.name for column in made.columns])):
         log.warning("%s: %s", sheet.path, line)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Frame, codes_of, numbers_of
+from fedlocal.data.tables.columns import Frame, codes_of, in_one_case, numbers_of
 from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.utils.arrays import FloatArray, IntArray
@@ -41,9 +41,14 @@ class Overview(NamedTuple):
     target: Target
     natural: bool = True
 
+    @property
+    def _rows(self) -> FloatArray:
+        """Number of rows; shares of none are undefined."""
+        return np.where(self.counts[ROWS], self.counts[ROWS], np.nan)
+
     def _values(self) -> dict[tuple[str, str], FloatArray]:
         """Return the lines in their order, with means for sums and shares for missing cells."""
-        rows, order = np.maximum(self.counts[ROWS], 1), (COUNT, CLASS, SUM, MISSING)
+        rows, order = self._rows, (COUNT, CLASS, SUM, MISSING)
         keys = sorted(self.counts, key=lambda key: (order.index(key[0]), key[1].startswith(GROUPS)))
         return {key: self.counts[key] / (rows if key[0] in (SUM, MISSING) else 1) for key in keys}
 
@@ -83,13 +88,13 @@ class Overview(NamedTuple):
         return shown
 
     def _cells(self, kind: str, values: FloatArray, clients: int) -> list[str]:
-        shares = values / np.maximum(self.counts[ROWS], 1) if kind == CLASS else values
+        shares = values / self._rows if kind == CLASS else values
         places: Iterable[int] = range(1 + clients)
         if clients > EACH:
-            places = [0, 1 + int(shares[1:].argmin()), 1 + int(shares[1:].argmax())]
+            places = [0, 1 + int(np.argsort(shares[1:])[0]), 1 + int(np.argsort(-shares[1:])[0])]
         forms = {COUNT: "{0:,.0f}", CLASS: "{0:,.0f} ({1})", SUM: "{0:.4g}", MISSING: "{1}"}
         return [
-            "" if isnan(values[k]) else forms[kind].format(values[k], _percent(shares[k]))
+            "" if isnan(shares[k]) else forms[kind].format(values[k], _percent(shares[k]))
             for k in places
         ]
 
@@ -120,7 +125,7 @@ def counted(
 
     counts: Counts = {ROWS: sums(np.ones(len(frame)))}
     if group in frame:
-        codes = pd.factorize(frame[group])[0]
+        codes = pd.factorize(in_one_case(frame[group]))[0]
         codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
         pairs = np.unique(codes[rows] * len(parts) + ids)
         counts[COUNT, f"{GROUPS}{group}"] = np.bincount(pairs % len(parts), None, len(parts))
@@ -150,7 +155,7 @@ def shown_classes(target: Target) -> Mapping[int, str]:
 def overview_of(data: Unprepared, partition: Sequence[IntArray]) -> Overview:
     """Return the overview of the examples that a run has.
 
-    Clients that the table names have all their rows; those of a partition their training examples.
+    Clients that the table names have all their rows; those of a partition what it gives them.
     """
     rows, target = data.draft.rows, data.draft.known.target
     natural = rows.owners is not None

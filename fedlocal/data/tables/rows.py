@@ -1,6 +1,7 @@
 """Rows of a table with the use of each column: target, client, group, date, input or none."""
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -15,7 +16,7 @@ from fedlocal.data.tables.files.frames import Sheet, say_odd
 from fedlocal.data.tables.identifiers import record_names, say_groups
 from fedlocal.data.tables.missing import say_codes
 from fedlocal.data.tables.notation import Notation, with_names
-from fedlocal.data.tables.sheets import check_columns, common_units, joined, name_of
+from fedlocal.data.tables.sheets import check_columns, common_units, joined, name_of, say_twins
 from fedlocal.data.tables.target import find_target
 from fedlocal.data.tables.units import say_mixed
 from fedlocal.utils.arrays import IntArray
@@ -119,8 +120,11 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     left_out |= {str(name): why for name, why in others.items() if name not in {None, *kept}}
     free = [name for name in present if name not in left_out]
     inputs = [name for name in free if name not in (named.target, named.client)]
-    used = [*inputs, str(named.target)]
-    sheets = [named.notation.applied(sheet, used, roles.texts) for sheet in sheets]
+    used = [*inputs, *(str(name) for name in (named.target, named.split_by) if name is not None)]
+    for line in (*named.notation.unused(sheets, present), *say_twins(sheets)):
+        log.warning("%s: %s", path, line)
+    naming = named.client, named.group
+    sheets = [named.notation.applied(sheet, used, roles.texts, naming) for sheet in sheets]
     if roles.inputs is None:
         unsure = [name for name in inputs if name not in kept]
         left_out |= record_names([sheet.frame for sheet in sheets], unsure)
@@ -192,6 +196,9 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
             log.warning("%s: %s", sheet.path, line)
     lines = say_codes(rows.frame, used)
     if rows.owners is not None:
+        lower = Counter(name.casefold() for name in rows.names)
+        if alike := [name for name in rows.names if lower[name.casefold()] > 1]:
+            lines.append(f"different clients, whose names seem to be one: {listed(alike)}")
         lines += between(rows.frame, [rows.target, *inputs], rows.owners, rows.names)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]

@@ -86,6 +86,16 @@ def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str,
     return {name: unit for name, unit in units.items() if unit}
 
 
+def say_twins(sheets: Sequence[Sheet]) -> list[str]:
+    """Return a line for each file that has the same table as one before it."""
+    seen, lines = dict[str, Sheet](), []
+    for sheet in sheets if len(sheets) > 1 else ():
+        first = seen.setdefault(repr([len(sheet.frame), sheet.frame.iloc[:1, :20].values]), sheet)
+        if first is not sheet and first.frame.equals(sheet.frame):
+            lines.append(f"{sheet.path} has the same rows as {first.path}")
+    return lines
+
+
 def joined(sheets: Sequence[Sheet]) -> Frame:
     """Return the rows of all files, in the columns that all of them have."""
     import pandas as pd

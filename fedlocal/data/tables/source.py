@@ -13,7 +13,14 @@ from fedlocal.data.tables.other_rows import adopted
 from fedlocal.data.tables.preparation import PREPARATION, Preparation, say_left_out
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.rows import Roles, Rows, checked, read_rows
-from fedlocal.data.tables.sheets import check_columns, common_units, files_of, joined, located
+from fedlocal.data.tables.sheets import (
+    check_columns,
+    common_units,
+    files_of,
+    joined,
+    located,
+    say_twins,
+)
 from fedlocal.data.tables.splits import check_apart, owners_of_tests
 from fedlocal.data.tables.target import Target, fit_target
 from fedlocal.data.tables.units import common_unit
@@ -119,6 +126,8 @@ class Source:
         bare = replace(known, columns=())
         sheets = [adopted(sheet, bare, *needed) for sheet in sheets]
         common_units(sheets, needed)
+        for line in say_twins([*rows.sheets, *sheets])[len(say_twins(rows.sheets)) :]:
+            log.warning("%s", line)
         tests = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
         tests = tests.only(tests.frame[rows.target].notna().to_numpy(), f"no {rows.target}")
         tests = replace(tests, owners=owners_of_tests(path, sheets, tests.frame, rows))

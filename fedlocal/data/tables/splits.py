@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.data.stratified_split import check_test_fraction, split_by_place, stratified_split
-from fedlocal.data.tables.columns import Column, Frame, codes_of, listed, texts_of
+from fedlocal.data.tables.columns import Column, Frame, codes_of, in_one_case, listed, texts_of
 from fedlocal.data.tables.dates import time_given, times_of
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.rows import Rows
@@ -22,7 +22,9 @@ def groups_of(column: Column) -> IntArray:
     """Return the group of each row, in the order of the rows; one without a value is alone."""
     import pandas as pd
 
-    groups, values = pd.factorize(column)
+    groups, values = pd.factorize(in_one_case(column))
+    if merged := column.nunique() - len(values):
+        log.warning("%d values of %s are others in another letter case", merged, column.name)
     if alone := int((groups < 0).sum()):
         log.warning("%d rows have no %s, and each is a group of its own", alone, column.name)
         groups[groups < 0] = len(values) + np.arange(alone)
@@ -39,7 +41,7 @@ def ties_of(rows: Rows) -> Ties | None:
         pairs = np.unique(groups * len(rows.names) + rows.owners)
         if shared := int((np.bincount(pairs // len(rows.names)) > 1).sum()):
             log.warning("%d values of %s are at several clients; each is one group", shared, group)
-    return Ties(groups, None if date is None else times_of(frame[date]))
+    return Ties(groups, None if date is None else times_of(rows.sheets, str(date))[0][frame.index])
 
 
 def at_random(
@@ -82,7 +84,9 @@ def by_date(
     assert ties.times is not None
     check_test_fraction(fraction)
     column = rows.frame[rows.roles.split_by]
-    cut = ties.cut(fraction) if start is None else time_given(start, column)
+    cut = ties.cut(fraction)
+    if start is not None:
+        cut = time_given(start, times_of(rows.sheets, column.name)[1])
     train, test = (
         np.flatnonzero(ties.times < cut),
         np.flatnonzero(ties.begins()[ties.groups] >= cut),
@@ -133,8 +137,8 @@ def owners_of_tests(
 
 def check_apart(path: Path, tested: Column, trained: Column) -> None:
     """Raise ValueError if a group has rows in a test file and among the training examples."""
-    values = texts_of(tested.dropna().drop_duplicates())
-    both = values[codes_of(values, [*texts_of(trained.dropna().drop_duplicates()).unique()]) >= 0]
+    values, known = (texts_of(in_one_case(c.dropna().drop_duplicates())) for c in (tested, trained))
+    both = values[codes_of(values, [*known.unique()]) >= 0]
     if len(both):
         raise ValueError(
             f"{path}: {len(both)} values of {tested.name} are in the training examples, too"

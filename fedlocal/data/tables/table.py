@@ -208,8 +208,7 @@ def csv(
     draft = source.with_target(draft, pd.concat(columns))
     goal = draft.known.target
     y = _targets(goal, rows)
-    with located(rows.sheets):
-        ties = ties_of(rows)
+    ties = ties_of(rows)
     if tests is not None:
         train, tested = np.arange(len(y)), np.arange(len(tests.frame))
     elif ties is not None and ties.times is not None:

@@ -60,7 +60,9 @@ def same(one: str, other: str) -> bool:
     >>> same("mg/dL", "mg/dl"), same("°C", "C"), same("lbs", "lb"), same("ms", "m")
     (True, True, True, False)
     """
-    one, other = (re.sub(r"[\s.\xb0]|(?<=\w\w)s$", "", unit.casefold()) for unit in (one, other))
+    # Capitals count in mega units and giga per litre.
+    marked = (re.sub(r"^(M(?=I?U)|G(?=/[lL]))", r"\1!", unit).casefold() for unit in (one, other))
+    one, other = (re.sub(r"[\s.\xb0]|(?<=\w\w)s$", "", unit) for unit in marked)
     return one == other
 
 
@@ -71,16 +73,19 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
     """
     rules, changed, units = dict[str, list[Conversion]](), {}, {**sheet.units}
     for rule in map(conversion, conversions):
-        for name in [rule.columns] if rule.columns in columns else matching(columns, rule.columns):
+        for name in _meant(rule, columns):
             rules.setdefault(name, []).append(rule)
     for name, own in rules.items():
         column = sheet.frame[name]
         parts = _by_unit(column, units.get(name, ""), sheet.layout.get("decimal"))
         values, reached = np.full(len(column), np.nan), list[str]()
         for unit, (rows, numbers) in parts.items():
-            rule = next((rule for rule in own if same(rule.source, unit)), None)
-            values[rows] = numbers if rule is None else rule.factor * numbers + rule.shift
-            reached.append(unit if rule is None else rule.unit)
+            left = [*own]
+            while rule := next((rule for rule in left if same(rule.source, unit)), None):
+                left.remove(rule)
+                numbers, unit = rule.factor * numbers + rule.shift, rule.unit
+            values[rows] = numbers
+            reached.append(unit)
         if reached and all(same(unit, reached[0]) for unit in reached):
             changed[name], units[name] = values, reached[0]
     odd = {name: cells for name, cells in sheet.odd.items() if name not in changed}
@@ -88,11 +93,27 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
     return sheet._replace(frame=with_columns(sheet.frame, changed), units=units, odd=odd)
 
 
+def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
+    """Return whether a conversion finds numbers in one of these columns."""
+    names = [name for name in _meant(rule, columns) if name in sheet.frame]
+    decimal = sheet.layout.get("decimal")
+    units = (_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names)
+    return any(same(rule.source, unit) for own in units for unit in own)
+
+
+def _meant(rule: Conversion, columns: Collection[str]) -> list[str]:
+    return [rule.columns] if rule.columns in columns else matching(columns, rule.columns)
+
+
 def _by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
     """Return the rows and numbers of each unit in a column; nothing if a cell is no number."""
     if column.dtype.kind in "bif":
         return {unit: (slice(None), numbers_of(column))}
-    cells = texts_of(column.reset_index(drop=True).dropna()).astype(object).str.extract(_CELL)
+    cells = (
+        texts_of(column.reset_index(drop=True).dropna())
+        .astype(object)
+        .str.extract(f"^{_CELL.pattern}$")
+    )
     if cells.empty or cells["number"].hasnans:
         return {}
     numbers, _ = clean(cells["number"], decimal)

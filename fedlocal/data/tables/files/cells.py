@@ -34,7 +34,8 @@ _TYPED = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {0x2212: "-"}
 # A number in money or percent, or with a unit after a space.
 _MONEY = "$\u20ac\xa3\xa5"
 _WITH_UNIT = re.compile(
-    rf"(?P<before>[{_MONEY}]?)[^{_MONEY}]*\d(?P<after>\s?[%{_MONEY}]|\s[^\W\d]\S{{0,9}}|)"
+    rf"(?P<before>[{_MONEY}]?)[^{_MONEY}]*?\d"
+    rf"(?P<after>\s?[%{_MONEY}]|\s?°[CF]|\s(?:[^\W\d]|/|1/|10[*^])\S{{0,15}}(?: Hg)?|)"
 )
 # 12 May is no number with a unit.
 _MONTHS = re.compile(

@@ -37,6 +37,7 @@ class Sheet(NamedTuple):
             others also `encoding`, `separator`, lines `above` the table, whether it has a `header`
             and `units`, its rows of `totals` and of notes `below`; a workbook its `sheet`.
         line: Returns the line, or the sheet's row, at which a row of the frame begins; reads again.
+        places: Of the frame's rows among those below the names, which count empty ones; or None.
     """
 
     path: Path
@@ -46,6 +47,7 @@ class Sheet(NamedTuple):
     odd: Mapping[str, str]
     layout: Mapping[str, Any]
     line: Callable[[int], int]
+    places: Any = None
 
 
 def read_sheet(
@@ -154,8 +156,12 @@ def _sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
     dashes = counted(len(sheet.frame) - len(frame), "row", "of missing values left out")
     notes = ", ".join(filter(None, [source.note, *layout.notes, gaps, *rows, dashes, sheet.notes]))
     line = partial(_line, source.path, given.get("sheet"), layout, frame.index)
-    frame = with_whole_numbers(frame.reset_index(drop=True))
-    return sheet._replace(frame=frame, notes=notes, line=line)
+    return sheet._replace(
+        frame=with_whole_numbers(frame.reset_index(drop=True)),
+        notes=notes,
+        line=line,
+        places=frame.index,
+    )
 
 
 def _parsed(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[int]]:

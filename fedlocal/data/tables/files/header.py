@@ -114,8 +114,9 @@ def _has_units(rows: list[Row]) -> bool:
     if not known or any(map(VALUE.search, known)) or any(cell in its for cell, its in columns):
         return False
     bracketed = all(is_missing(cell) or BRACKETS.fullmatch(cell) for cell in first)
-    # Where a cell is empty, a value may be missing.
-    return bracketed or (len(units) > 1 and len(known) > ("" in units))
+    # Where a cell is empty, a value may be missing; but not all others of an example.
+    alone = len(first) > 2 and sum(map(bool, first)) == len(known)
+    return bracketed or alone or (len(units) > 1 and len(known) > ("" in units))
 
 
 def unit_in(cell: str) -> str:
