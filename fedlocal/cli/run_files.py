@@ -25,7 +25,8 @@ PARTITION = "partition.npz"
 def write_data(job: Job, folder: Path) -> None:
     """Write what a run knows of its examples when it begins."""
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
-    if job.simulation.client_test is not None:
+    # Machines with data of their own do not tell which examples they set aside.
+    if job.simulation.client_test is not None and job.simulation.clients.here is None:
         write_atomically(folder / "client_test.npz", job.simulation.client_test.save)
     if job.preparation is not None:
         write_atomically(folder / PREPARATION, job.preparation.to_json())

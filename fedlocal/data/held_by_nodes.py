@@ -1,5 +1,6 @@
 """Data that never leave their machines: each client is a machine with its own file or folder."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -11,12 +12,26 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.node_data import read_local
 from fedlocal.data.node_tables import shared_columns
+from fedlocal.data.tables.columns import BadCell
 from fedlocal.data.tables.inputs import Category
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import COLUMNS, Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.data.ties import Ties
+
+
+class OwnTableError(ValueError):
+    """A machine's table cannot be used. The message may quote its cells, and `where` does not."""
+
+    @property
+    def where(self) -> str:
+        """Line and column, as far as they are known."""
+        line, cell = re.search(r", line \d+", str(self)), self.__cause__
+        while cell is not None and not isinstance(cell, BadCell):
+            cell = cell.__cause__
+        return (line[0] if line else "") + ("" if cell is None else f", column {cell.column}")
 
 
 def on_nodes(
@@ -89,7 +104,12 @@ def on_nodes(
         num_classes = None if shared.target.classes is None else len(shared.target.classes)
     shape = tuple(input_shape)
     numbers = num_classes is None
-    mine = None if own is None else read_local(own, own_classes, num_classes, common, numbers)
+    try:
+        mine = None if own is None else read_local(own, own_classes, num_classes, common, numbers)
+    except ValueError as error:
+        if str(own).lower().endswith(SUFFIXES):
+            raise OwnTableError(str(error)) from error
+        raise
     held_out = None if test is None else read_local(test, None, num_classes, common, numbers)
     counts = list(sizes) if sizes is not None else [1] * num_clients
     if own is not None and mine is not None:

@@ -4,7 +4,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedlocal.flower.node_request import node_request, worker_folder
-from fedlocal.flower.worker import call
+from fedlocal.flower.worker import call, log_shown
 
 app = ClientApp()
 
@@ -32,6 +32,9 @@ def evaluate(message: Message, context: Context) -> Message:
 
 def _reply(kind: str, message: Message, context: Context) -> Message:
     asked = node_request(kind, message, context)
-    content, kept = call(worker_folder(context), ANSWER, asked)
+    folder = worker_folder(context)
+    # A run begins with a query, at which the worker says what it makes of the node's data.
+    with log_shown(folder if kind == "query" else None):
+        content, kept = call(folder, ANSWER, asked)
     context.state = RecordDict(dict(kept))
     return Message(content, reply_to=message)

@@ -10,6 +10,7 @@ from torch import Tensor
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
+from fedlocal.data.held_by_nodes import OwnTableError
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.flower.node import LostError, Node, NodeState, StaleError, clients_of
 from fedlocal.flower.node_file import load_records, save_records
@@ -54,15 +55,26 @@ def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
             node_request.columns,
         )
     except (KeyError, ValueError, ConfigError) as error:
-        return write_refusal(
-            DIFFERENT, f"this machine cannot build the run: {error}"
-        ), node_request.kept
+        reason = _for_the_server(error, node_request.data)
+        refusal = write_refusal(DIFFERENT, f"this machine cannot build the run: {reason}")
+        return refusal, node_request.kept
     if node_request.kind == "query" and node_request.data:
         files = node_request.data, node_request.classes, node_request.columns
         overview = _job(overrides, node_request.partition, *files).overview
         for line in () if overview is None else overview.lines():
             print(visible(line), flush=True)
     return answer_as(node, digest, node_request)
+
+
+def _for_the_server(error: Exception, data: str) -> str:
+    """Return why a run cannot be built; what may quote a cell of the node's table stays here."""
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, OwnTableError):
+        cause = cause.__cause__
+    if cause is None:
+        return str(error)
+    print(visible(str(cause)), flush=True)
+    return f"{data}{cause.where} cannot be used; the output of this machine says why"
 
 
 def answer_as(node: Node, digest: str, node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:

@@ -88,6 +88,18 @@ def call(
     return value
 
 
+@contextmanager
+def log_shown(folder: Path | None) -> Iterator[None]:
+    """Print here what the worker of this folder writes inside the context."""
+    log = None if folder is None else folder / LOG
+    before = log.stat().st_size if log is not None and log.is_file() else 0
+    yield
+    if log is not None and log.is_file():
+        with log.open("rb") as file:
+            file.seek(before)
+            print(file.read().decode(errors="replace"), end="", flush=True)
+
+
 def _private(folder: Path) -> Path:
     if len(os.fsencode(folder / SOCKET)) > LONGEST:
         raise ValueError(

@@ -230,3 +230,32 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
     # Programs of earlier versions ran with names of their own.
     check_alike({"a": plain, "b": read_as(here, "Alter,Gewicht,y\n1,2,0\n2,3,1\n")})
     assert "they are taken for the same by their places" in caplog.text
+
+
+def test_with_groups_few_patients_are_not_named_by_their_many_rows(saved):
+    table = pd.DataFrame({"who": np.arange(72) // 6, "age": np.arange(72) % 7, "y": [0, 1] * 36})
+    table["diagnosis"] = np.where(table.who == 0, "Fabry", "common")
+    table["load"] = np.where(table.who == 1, 48213.5, np.nan)
+    assert "Fabry" in json.dumps(describe(saved(table)))
+    text = json.dumps(describe(saved(table), group="who"))
+    assert "common" in text and "Fabry" not in text and "48213" not in text
+
+
+def test_what_one_machine_says_holds_in_any_letter_case(saved, tmp_path):
+    a = pd.DataFrame({"chol": [200, 240] * 5, "size": ["2 kg", "4 kg"] * 5, "y": [0, 1] * 5})
+    b = pd.DataFrame({"CHOL": [200, 240] * 4 + [0, 0], "SIZE": ["4 lb", "8 lb"] * 5, "Y": a.y})
+    first, other = saved(a, "a.csv"), saved(b, "b.csv")
+    told = describe(other, missing=["chol:0"], units=["size: 1 lb = 0.5 kg"])
+    (tmp_path / "columns.json").write_text(join({"a": describe(first), "b": told}).to_json())
+    assert read_local(other).x_train[-3:].tolist() == [[1, 1], [0, -1], [0, 1]]
+    saved(b.assign(SIZE=[*b.SIZE[:-1], "lost"]), "b.csv")
+    with pytest.raises(ValueError, match="line 11: the column size has 'lost', no number"):
+        read_local(other)
+
+
+def test_a_rare_class_and_a_doubled_description_are_named(saved, caplog):
+    table = pd.DataFrame({"x": np.arange(22) % 7, "y": ["a", "b"] * 10 + ["c"] * 2})
+    told = describe(saved(table))
+    join({"one": told, "two": told})
+    assert "one has a class of too few rows" in caplog.text
+    assert "one and two are the same" in caplog.text

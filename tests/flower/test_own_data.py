@@ -199,7 +199,21 @@ def test_machines_keep_their_patients_together_and_print_their_table_1(tmp_path,
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert ["groups", "by", "patient", "4"] in lines
     assert lines.count(["dose", "missing", "25%"]) == 2
-    assert not (folder / "table1.csv").exists()
+    assert not (folder / "table1.csv").exists() and not (folder / "client_test.npz").exists()
+
+
+def test_a_cell_that_cannot_be_used_stays_on_its_machine(tmp_path, caplog, capsys):
+    (tmp_path / "p.json").write_text('{"columns": {"age": [0, 9]}, "target": {"ill": [0, 1]}}')
+    (tmp_path / "t.csv").write_text("age,ill\n" + "1,0\n5,1\n" * 6 + "Meier,1\n")
+    overrides = f"dataset=on_nodes dataset.preparation={tmp_path}/p.json K=1 rounds=1"
+    with pytest.raises(Exception, match="no node has answered"):
+        run(
+            tmp_path,
+            f"{overrides} runtime=flower runtime.patience_seconds=1",
+            [{"data": str(tmp_path / "t.csv")}],
+        )
+    assert "t.csv, line 14, column age cannot be used" in caplog.text
+    assert "Meier" not in caplog.text and "'Meier', no number" in capsys.readouterr().out
 
 
 def test_public_knowledge_reaches_machines_that_have_no_file(tmp_path):

@@ -17,7 +17,7 @@ from time import monotonic, sleep
 
 import pytest
 
-from fedlocal.flower.worker import WorkerError, call
+from fedlocal.flower.worker import WorkerError, call, log_shown
 from fedlocal.flower.worker_node import PROC, PROGRAMS, Process, alive, process
 
 pytestmark = pytest.mark.skipif(not PROC.is_dir(), reason="without /proc there are no workers")
@@ -304,3 +304,10 @@ def test_process_is_told_from_its_successor():
     own = process(os.getpid())
     assert own is not None and alive(own)
     assert not alive(own._replace(started=own.started - 1))
+
+
+def test_what_a_worker_writes_meanwhile_is_shown(tmp_path, capsys):
+    (tmp_path / "log").write_text("earlier\n")
+    with log_shown(tmp_path), (tmp_path / "log").open("a") as log:
+        log.write("rows 28\n")
+    assert capsys.readouterr().out == "rows 28\n"

@@ -27,7 +27,7 @@ class BadCell(ValueError):
 
     def __init__(self, cells: Column, why: str) -> None:
         super().__init__(f"the column {cells.name} has {cells.iloc[:1].tolist()[0]!r}, {why}")
-        self.row = cells.index[0]
+        self.row, self.column = cells.index[0], cells.name
 
 
 def listed(names: Collection[str], most: int = SHOWN) -> str:
@@ -67,6 +67,13 @@ def find_columns(
     for each in [given] if isinstance(given, str | int) else given:
         found += matching(columns, str(each)) or [find_column(columns, each, setting)]
     return [*dict.fromkeys(found)]
+
+
+def meant(columns: Collection[str], given: str) -> list[str]:
+    """Return the columns that a stored name or pattern means in a table; there may be none."""
+    return (
+        [given] if given in columns else matching(columns, given) or [*other_case(columns, [given])]
+    )
 
 
 def other_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
@@ -122,7 +129,10 @@ def numbers_of(column: Column) -> FloatArray:
         values: Column = pd.to_numeric(truth, errors="coerce")
         lost = values.isna() & column.notna()
         if lost.any():
-            raise BadCell(column[lost], "no number")
+            # One word makes text of all numbers with a unit.
+            words = lost & ~column.astype(str).str.fullmatch(r"[-+]?[\d.,]+ \S+")
+            why = "no number" if words.any() else "and not all cells have this unit"
+            raise BadCell(column[words if words.any() else lost], why)
         column = values
     values = column.to_numpy(dtype=np.float64, na_value=np.nan)
     if np.isinf(values).any():

@@ -1,12 +1,11 @@
 """Values that stand for a missing one, such as -999: those that a user names, and likely ones."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from fnmatch import filter as matching
 from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, Frame, blocks, listed, of_kind, with_columns
+from fedlocal.data.tables.columns import Column, Frame, blocks, listed, meant, of_kind, with_columns
 from fedlocal.data.tables.differences import sample
 from fedlocal.data.tables.files.cells import clean, meaning
 from fedlocal.data.tables.files.frames import Sheet
@@ -49,11 +48,11 @@ def without_codes(
         columns: Those that they count in.
         texts: Columns that stay text; others become numbers if only these are left.
     """
-    meant, changed, units = dict[str, set[Any]](), {}, {**sheet.units}
+    coded_by, changed, units = dict[str, set[Any]](), {}, {**sheet.units}
     for pattern, value in (code.split(":", 1) for code in codes):
-        for name in [pattern] if pattern in columns else matching(columns, pattern):
-            meant.setdefault(name, set()).add(meaning(value))
-    for name, values in meant.items():
+        for name in meant(columns, pattern):
+            coded_by.setdefault(name, set()).add(meaning(value))
+    for name, values in coded_by.items():
         column = sheet.frame[name]
         if column.dtype.kind != "b" and (coded := _are(column, values)).any():
             changed[name] = column.mask(coded)

@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from fnmatch import filter as matching
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, listed, numbers_of, texts_of, with_columns
+from fedlocal.data.tables.columns import Column, listed, meant, numbers_of, texts_of, with_columns
 from fedlocal.data.tables.differences import Span, apart
 from fedlocal.data.tables.files.cells import clean
 from fedlocal.data.tables.files.frames import Sheet
@@ -73,7 +72,7 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
     """
     rules, changed, units = dict[str, list[Conversion]](), {}, {**sheet.units}
     for rule in map(conversion, conversions):
-        for name in _meant(rule, columns):
+        for name in meant(columns, rule.columns):
             rules.setdefault(name, []).append(rule)
     for name, own in rules.items():
         column = sheet.frame[name]
@@ -95,14 +94,10 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
 
 def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
     """Return whether a conversion finds numbers in one of these columns."""
-    names = [name for name in _meant(rule, columns) if name in sheet.frame]
+    names = [name for name in meant(columns, rule.columns) if name in sheet.frame]
     decimal = sheet.layout.get("decimal")
     units = (_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names)
     return any(same(rule.source, unit) for own in units for unit in own)
-
-
-def _meant(rule: Conversion, columns: Collection[str]) -> list[str]:
-    return [rule.columns] if rule.columns in columns else matching(columns, rule.columns)
 
 
 def _by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.differences import apart, said
+from fedlocal.data.tables.machines.description import CLASSES
 from fedlocal.data.tables.overview import (
     CLASS,
     COUNT,
@@ -29,7 +30,7 @@ def texts_in(parts: Parts) -> set[str]:
 
 
 def differences(columns: Mapping[str, Parts]) -> list[str]:
-    """Return lines on ranges that do not overlap, and on texts that some machines lack."""
+    """Return lines on ranges that do not overlap, texts that some machines lack, rare classes."""
     ranges, lone = dict[str, str](), dict[str, list[str]]()
     for name, parts in columns.items():
         ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
@@ -42,7 +43,14 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
             holders = [file for file in named if text in named[file]]
             if lacks or len(holders) == 1 < len(named):
                 lone[f"{name} = {text}"] = holders
-    return said(ranges, lone)
+    rare = [
+        f"{file} has a class of too few rows to name, and its machine refuses it unless another"
+        " names it; describe that table with --least 1, or take these rows out"
+        for parts in columns.values()
+        for file, part in parts.items()
+        if part["kind"] == CLASSES and part["unnamed"]
+    ]
+    return [*rare, *said(ranges, lone)]
 
 
 def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, listed, numbers_of, texts_of
+from fedlocal.data.tables.columns import Column, numbers_of, texts_of
 from fedlocal.data.tables.differences import span_of
 from fedlocal.data.tables.fitting import MOST_CATEGORIES
 from fedlocal.data.tables.identifiers import ID, MANY
@@ -62,12 +62,14 @@ def described(
 ) -> tuple[dict[str, Any], Overview]:
     """Return the description of a table, and its overview, which stays where the rows are.
 
-    `least` rows must share a text or class before it is named. For others see `fedlocal.data.csv`.
+    `least` rows, or groups, must share a text or class before it is named. See `fedlocal.data.csv`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
         ValueError: No such column, or what the reader refuses.
     """
+    import pandas as pd
+
     path, expected = Path(path).expanduser(), [] if target is None else [target.lower()]
     roles = Roles(target, None, drop, keep, group, None, Notation.of(missing, units))
     rows = read_rows(
@@ -77,6 +79,8 @@ def described(
     unsure = [name for name in rows.inputs if name not in rows.roles.keep]
     left_out = rows.left_out | {name: why for name in unsure if (why := _names_rows(frame[name]))}
     inputs = [name for name in rows.inputs if name not in left_out]
+    # Where a person has several rows, `least` counts persons.
+    who = pd.Series(np.arange(len(frame)) if ties is None else ties.groups, frame.index)
     notation = checked(path, rows, inputs)
     with located(rows.sheets):
         # A machine may hold one class only.
@@ -86,11 +90,11 @@ def described(
         found = {
             "format": FORMAT,
             "about": "statistics of a table, for `fedlocal-deploy describe`; it holds no rows, and"
-            f" no text that fewer than {least} rows have",
+            f" no text that fewer than {least} {'rows' if ties is None else 'groups'} have",
             "source": path.name,
             "rows": len(frame),
-            "target": _described(goal, least, here.classes is not None),
-            "columns": [_described(frame[name], least) for name in inputs],
+            "target": _described(goal, who, least, here.classes is not None),
+            "columns": [_described(frame[name], who, least) for name in inputs],
             "left_out": {**rows.lost, **left_out},
             "notation": vars(notation),
             "group": rows.roles.group,
@@ -115,16 +119,17 @@ def _names_rows(column: Column) -> str:
     return "may name persons" if PERSONS.fullmatch(name) or ID.fullmatch(name) else ""
 
 
-def _described(column: Column, least: int, classes: bool = False) -> dict[str, Any]:
+def _described(column: Column, who: Column, least: int, classes: bool = False) -> dict[str, Any]:
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
-    known = column.dropna()
+    known, who = column.dropna(), who[column.notna()]
     about: dict[str, Any] = {"name": str(column.name), "known": len(known)}
-    if not classes and len(known) < max(least, 1):
+    if not classes and who.nunique() < max(least, 1):
         return {**about, "kind": FEW}
     if classes or not is_numeric_dtype(column):
         counts = texts_of(known).value_counts()
-        values = sorted(map(str, counts.index[counts >= least]))
+        holders = who.groupby(texts_of(known)).nunique()
+        values = sorted(map(str, holders.index[holders >= least]))
         others = len(counts) - len(values)
         about |= {"kind": CLASSES if classes else TEXTS, "values": values, "unnamed": others}
         # The rows of a class that is not named would be the rest.
@@ -142,21 +147,23 @@ def _described(column: Column, least: int, classes: bool = False) -> dict[str, A
         "truth": is_bool_dtype(column),
         "unique": bool(whole and column.is_unique),
         # Its ends are no extremes from ten rows on.
-        "usual": span_of(values) if len(values) >= 2 * max(least, LEAST) else None,
+        "usual": span_of(values) if who.nunique() >= 2 * max(least, LEAST) else None,
     }
 
 
 def lines(description: Mapping[str, Any]) -> list[str]:
     """Return in few words what a description tells, and what it leaves out."""
     parts = [description["target"], *description["columns"]]
-    texts = [f"{part['name']} ({listed(part['values'])})" for part in parts if part.get("values")]
+    texts = [
+        f"{part['name']} ({', '.join(part['values'])})" for part in parts if part.get("values")
+    ]
     rare = [f"{part['name']} ({part['unnamed']})" for part in parts if part.get("unnamed")]
     said = {
         "it names these texts; look at them before you send it": texts,
         "texts and classes of too few rows, which it does not name": rare,
     } | Notation.of(**description["notation"]).lines()
     about = f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
-    told = [f"{what}: {listed(names)}" for what, names in said.items() if names]
+    told = [f"{what}: {', '.join(names)}" for what, names in said.items() if names]
     return [about, *told, *say_left_out(description["left_out"])]
 
 

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
+from itertools import combinations
 from operator import or_
 from typing import Any
 
@@ -33,7 +34,7 @@ def join(
     """Return the preparation of all machines, and name how their columns differ.
 
     Mean and standard deviation are those of all rows together. Missing numbers become the mean of
-    the machines' medians, weighted by their rows. What one machine leaves out is no input, and what
+    the machines' medians, weighted by their values. What one machine leaves out is no input. What
     one says of missing values, units and groups holds for all.
 
     Args:
@@ -47,6 +48,9 @@ def join(
     """
     told = descriptions.values()
     goal, columns = _columns(descriptions)
+    for (one, first), (other, second) in combinations(descriptions.items(), 2):
+        if first == second:
+            log.warning("%s and %s are the same; its rows count twice", one, other)
     left_out = {name: why for each in told for name, why in each["left_out"].items()}
     left_out |= dict.fromkeys(find_columns([*columns], drop, "drop"), "as you say")
     gone = {name.casefold() for name in left_out} - {goal.casefold()}
