@@ -118,7 +118,7 @@ def _medians(values: FloatArray, some: FloatArray) -> FloatArray:
         values, some[:, [size * 48 // 100, size * 52 // 100]], strict=True
     ):
         below = line < low
-        near, places = line[~below & (line <= high)], middle - np.count_nonzero(below)
+        near, places = line.compress(below != (line <= high)), middle - np.count_nonzero(below)
         if places[0] < 0 or places[1] >= len(near):
             near, places = line, middle
         found.append(np.partition(near, places)[places].mean())

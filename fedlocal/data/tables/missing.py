@@ -97,11 +97,8 @@ def _may_be_far(block: FloatArray, ends: FloatArray) -> FloatArray:
     inner = np.where((some > low) & (some < high), some, np.nan)
     first, last = np.fmin.reduce(inner, axis=1), np.fmax.reduce(inner, axis=1)
     gaps = np.maximum(first - ends[:, 0], ends[:, 1] - last)
-    return np.isin(ends, CODES).any(axis=1) | ((gaps > (last - first) / 20) & _repeat(block, ends))
-
-
-def _repeat(block: FloatArray, ends: FloatArray) -> FloatArray:
-    return np.any([np.count_nonzero(block == end[:, None], axis=1) > 1 for end in ends.T], axis=0)
+    repeated = ((some == low).sum(axis=1) > 1) | ((some == high).sum(axis=1) > 1)
+    return np.isin(ends, CODES).any(axis=1) | (repeated & (gaps > (last - first) / 20))
 
 
 def _far(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:

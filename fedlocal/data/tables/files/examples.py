@@ -31,9 +31,10 @@ def without_empty_rows(frame: Any) -> Any:
     empty = np.ones(len(frame), bool)
     # Few columns leave few rows to look at.
     for _, column in frame.iloc[:, :20].items():
-        empty &= empty.any() and column.isna().to_numpy()
-    if empty.any():
-        empty[empty] = frame[empty].isna().all(axis=1).to_numpy()
+        empty &= column.isna().to_numpy()
+        if not empty.any():
+            return frame
+    empty[empty] = frame[empty].isna().all(axis=1).to_numpy()
     return frame[~empty] if empty.any() else frame
 
 

@@ -5,6 +5,8 @@ from collections.abc import Collection
 from contextlib import nullcontext
 from typing import Any
 
+import numpy as np
+
 from fedlocal.data.tables.files.cells import LARGEST, MISSING
 from fedlocal.data.tables.files.column_types import floats_of
 from fedlocal.data.tables.files.damage import check_quotes, check_rows, parts_of, text_of
@@ -45,7 +47,7 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
         frame = _read(source, layout, texts, low_memory=False, **options)
-    large = (places[(abs(values) >= LARGEST).any(axis=0)] for places, values in floats_of(frame))
+    large = (places[_largest(values) >= LARGEST] for places, values in floats_of(frame))
     if rounded := [place for places in large for place in places if _is_rounded(frame[place])]:
         frame = _read(source, layout, [*texts, *rounded], low_memory=False, **options)
     for place in named if wide else ():
@@ -54,6 +56,10 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     if quotes and any(each.astype(str).str.contains("\n", regex=False).any() for each in cells):
         check_quotes(source, layout)
     return frame
+
+
+def _largest(values: Any) -> Any:
+    return np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
 
 
 def _is_rounded(column: Any) -> bool:
