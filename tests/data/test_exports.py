@@ -138,3 +138,11 @@ def test_doubled_clients_and_files_are_named(saved, caplog):
         caplog.clear()
         read()
         assert f"has the same rows as {first}" in caplog.text
+
+
+def test_a_stored_reading_gives_the_same_where_files_differ_in_a_type(saved, tmp_path):
+    saved(BASE.assign(dose=["5 mg", "10 mg"] * 30), "h/a.csv")
+    folder = saved(BASE[::-1].assign(dose=["5 mg", "much"] * 30), "h/b.csv").parent
+    first = csv(folder, "outcome")
+    (tmp_path / "p.json").write_text(first.preparation.to_json())
+    assert csv(folder, "outcome", stored=str(tmp_path / "p.json")).x_train.equal(first.x_train)

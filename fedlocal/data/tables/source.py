@@ -66,7 +66,8 @@ class Source:
                 notation=notation,
                 inputs=names,
                 chosen_by=PREPARATION if self.public is None else self.public.name,
-                texts=known.texts,
+                # A run that goes on types its cells as it did.
+                texts=() if self.public is None else self.public.texts,
             )
         return read_rows(self.path, roles, lambda said: self._sheets(self.path, said))
 
