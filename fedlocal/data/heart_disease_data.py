@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
 from fedlocal.data.stratified_split import stratified_split
-from fedlocal.data.tables.other_rows import losses, sheet_of
+from fedlocal.data.tables.other_rows import losses
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.target import Target
@@ -137,7 +137,7 @@ def _by_public(tables: list[FloatArray], known: Preparation, indicators: bool) -
 
     table = np.concatenate(tables)
     frame = pd.DataFrame(table, columns=[*COLUMNS])
-    for line in losses(sheet_of(frame, known), known):
+    for line in losses(known.sheet_of(frame), known):
         log.warning("heart_disease: %s", line)
     parts = [known.encoded(frame), *([_missing(table)] if indicators else [])]
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))

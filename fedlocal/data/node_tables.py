@@ -18,7 +18,7 @@ from fedlocal.data.tables.inputs import Number
 from fedlocal.data.tables.machines.first_line import read_named
 from fedlocal.data.tables.missing import say_codes
 from fedlocal.data.tables.notation import Notation, with_names
-from fedlocal.data.tables.other_rows import adopted, say_losses
+from fedlocal.data.tables.other_rows import say_losses
 from fedlocal.data.tables.overview import overview_here
 from fedlocal.data.tables.preparation import COLUMNS, Preparation, read_preparation
 from fedlocal.data.tables.public import Public
@@ -61,7 +61,7 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
         made = given.prepares(path, names, [name for name in names if name not in (goal, group)])
         if made.left_out:
             log.warning("%s: no inputs are %s", path, listed(made.left_out))
-    sheet = adopted(sheet, made, goal)
+    sheet = made.adopted(sheet, goal)
     if not (known := sheet.frame[goal].notna()).all():
         log.warning("%s: %d rows without %s are left out", path, (~known).sum(), goal)
     frame = sheet.frame[known]

@@ -17,7 +17,7 @@ from fedlocal.config.components import loss_function
 from fedlocal.config.model import load_weights, model_maker
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import read_sheet
-from fedlocal.data.tables.other_rows import adopted, say_losses, sheet_of
+from fedlocal.data.tables.other_rows import say_losses
 from fedlocal.data.tables.preparation import PREPARATION, Preparation, read_preparation
 from fedlocal.data.tables.sheets import located
 from fedlocal.objective.losses import BinaryCrossEntropy
@@ -68,8 +68,8 @@ def predict(
         sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
     else:
         frame = _as_read(rows if hasattr(rows, "columns") else _frame_of(rows), preparation)
-        sheet = sheet_of(frame, preparation)
-    sheet = adopted(sheet, preparation)
+        sheet = preparation.sheet_of(frame)
+    sheet = preparation.adopted(sheet)
     with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preparation.encoded(sheet.frame))
     say_losses(sheet, preparation)

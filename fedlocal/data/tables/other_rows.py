@@ -1,67 +1,26 @@
 """Whether other rows fit a preparation: those of a test file, of a machine, or to predict."""
 
 import logging
-from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Frame, listed, numbers_of, with_columns
+from fedlocal.data.tables.columns import listed, numbers_of
 from fedlocal.data.tables.differences import COLUMNS, apart, said, span_of
-from fedlocal.data.tables.files.cells import clean
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
 from fedlocal.data.tables.missing import CODES, say_codes
-from fedlocal.data.tables.notation import with_names
-from fedlocal.data.tables.sheets import check_columns, located
+from fedlocal.data.tables.preparation import TRAINED, Preparation
+from fedlocal.data.tables.sheets import located
 from fedlocal.data.tables.units import common_unit
-
-if TYPE_CHECKING:
-    from fedlocal.data.tables.preparation import Preparation
 
 log = logging.getLogger(__name__)
 
-TRAINED = "the training examples"
 # Standard deviations from which a few values are far from the training examples.
 FAR = 4
 
 
-def sheet_of(frame: Frame, made: "Preparation") -> Sheet:
-    """Return a user's frame as the table of a file; numbers may be texts with a unit."""
-    frame = frame.rename(columns=str)
-    numbers = {column.name.casefold() for column in made.columns} - {*map(str.casefold, made.texts)}
-    texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]
-    read = {name: clean(frame[name], ".") for name in texts if name.casefold() in numbers}
-    units = {name: unit for name, (_, unit) in read.items() if unit}
-    frame = with_columns(frame, {name: read[name][0] for name in units})
-    return Sheet(
-        Path("the given rows"), frame, "", units, {}, {"decimal": "."}, lambda row: row + 1
-    )
-
-
-def adopted(sheet: Sheet, made: "Preparation", *others: str) -> Sheet:
-    """Return a table with the names and in the notation of a preparation.
-
-    Args:
-        sheet: The table.
-        made: The preparation.
-        others: Columns that are needed beside the inputs, such as the target.
-
-    Raises:
-        ValueError: A column is missing, or has another unit.
-    """
-    names = [*(column.name for column in made.columns), *others]
-    sheet = with_names(sheet, names)
-    check_columns([sheet], names, f"{TRAINED} have")
-    sheet = made.notation.applied(sheet, names, made.texts, [made.group])
-    units = {name: sheet.units[name] for name in names if name in sheet.units}
-    for name, unit in units.items():
-        common_unit(name, {TRAINED: made.notation.units.get(name, ""), str(sheet.path): unit})
-    return sheet._replace(units=units)
-
-
-def losses(sheet: Sheet, made: "Preparation") -> list[str]:
-    """Return what the inputs do not tell of an `adopted` table, or may tell wrongly.
+def losses(sheet: Sheet, made: Preparation) -> list[str]:
+    """Return what the inputs do not tell of an adopted table, or may tell wrongly.
 
     Raises:
         ValueError: Only one of both states the unit of a column, and their numbers are far apart.
@@ -95,7 +54,7 @@ def _apart(sheet: Sheet, column: Number, unit: str) -> str:
     return apart(spans)
 
 
-def say_losses(sheet: Sheet, made: "Preparation") -> None:
+def say_losses(sheet: Sheet, made: Preparation) -> None:
     """Name the `losses` of a table, rows that are left out, and values that may be codes."""
     with located([sheet]):
         lines = losses(sheet, made)

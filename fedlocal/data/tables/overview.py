@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Frame, codes_of, in_one_case, numbers_of
 from fedlocal.data.tables.target import Target
-from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.escaping import csv_cell
 
@@ -150,32 +149,3 @@ def shown_classes(target: Target) -> Mapping[int, str]:
     """Return the name of a line for each class; of two classes for the positive one."""
     lines = {place: f"{target.name} = {name}" for place, name in enumerate(target.classes or ())}
     return {1: lines[1]} if len(lines) == 2 else lines
-
-
-def overview_of(data: Unprepared, partition: Sequence[IntArray]) -> Overview:
-    """Return the overview of the examples that a run has.
-
-    Clients that the table names have all their rows; those of a partition what it gives them.
-    """
-    rows, target = data.draft.rows, data.draft.known.target
-    natural = rows.owners is not None
-    names = rows.names if natural else [f"client {k}" for k in range(len(partition))]
-    inputs = [column.name for column in data.draft.known.columns] or rows.inputs
-    counts: Counts = {}
-    for name, line in (("train", ""), ("val", "of them to validate"), ("test", "of them to test")):
-        table, places = data.part(name)
-        if not len(places):
-            continue
-        parts = [places[held] if name == "train" else places[:0] for held in partition]
-        if natural:
-            owners = np.full(len(places), -1) if table.owners is None else table.owners[places]
-            order = np.argsort(owners, kind="stable")
-            ends = np.searchsorted(owners[order], np.arange(len(names) + 1))
-            parts = np.split(places[order], ends)[1:-1]
-        found = counted(table.frame, target, inputs, rows.roles.group, [places, *parts])
-        if line:
-            # They are nobody's where a partition makes the clients.
-            found[COUNT, line] = np.r_[len(places), found[ROWS][1:] * (1 if natural else np.nan)]
-        for key, values in found.items():
-            counts[key] = counts.get(key, 0) + values
-    return Overview(names, counts, target, natural)

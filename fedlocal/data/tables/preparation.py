@@ -16,10 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Frame, listed
+from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Kind, Number, Range, encoded, kind_of
-from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.other_rows import adopted, sheet_of
+from fedlocal.data.tables.notation import Notation, with_names
+from fedlocal.data.tables.sheets import check_columns, given_sheet
 from fedlocal.data.tables.target import Target
+from fedlocal.data.tables.units import common_unit
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, parsing, read_json
@@ -28,6 +30,7 @@ from fedlocal.utils.reading import FileRefused, parsing, read_json
 PREPARATION, COLUMNS = "preparation.json", "columns.json"
 # What is left out is named in full up to this number.
 REASONS = 40
+TRAINED = "the training examples"
 
 
 @dataclass(frozen=True)
@@ -76,7 +79,30 @@ class Preparation:
         Raises:
             ValueError: A column is missing, has another unit, or text in place of numbers.
         """
-        return self.encoded(adopted(sheet_of(frame, self), self).frame)
+        return self.encoded(self.adopted(self.sheet_of(frame)).frame)
+
+    def sheet_of(self, frame: Frame) -> Sheet:
+        """Return a user's frame as the table of a file."""
+        return given_sheet(frame, {column.name for column in self.columns} - {*self.texts})
+
+    def adopted(self, sheet: Sheet, *others: str) -> Sheet:
+        """Return a table with these names and in this notation.
+
+        Args:
+            sheet: The table.
+            others: Columns that are needed beside the inputs, such as the target.
+
+        Raises:
+            ValueError: A column is missing, or has another unit.
+        """
+        names = [*(column.name for column in self.columns), *others]
+        sheet = with_names(sheet, names)
+        check_columns([sheet], names, f"{TRAINED} have")
+        sheet = self.notation.applied(sheet, names, self.texts, [self.group])
+        units = {name: sheet.units[name] for name in names if name in sheet.units}
+        for name, unit in units.items():
+            common_unit(name, {TRAINED: self.notation.units.get(name, ""), str(sheet.path): unit})
+        return sheet._replace(units=units)
 
     def encoded(self, frame: Frame) -> NDArray[np.float32]:
         """Return the inputs for rows to which the notation has been applied, [n, d]."""

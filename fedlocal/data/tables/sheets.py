@@ -15,6 +15,7 @@ from fedlocal.data.tables.columns import (
     with_columns,
 )
 from fedlocal.data.tables.differences import span_of
+from fedlocal.data.tables.files.cells import clean
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.units import common_unit
 from fedlocal.utils.suggest import did_you_mean
@@ -126,3 +127,15 @@ def located(sheets: Sequence[Sheet]) -> Iterator[None]:
                 raise ValueError(f"{sheet.path}, line {sheet.line(row)}: {error}") from error
             row -= len(sheet.frame)
         raise
+
+
+def given_sheet(frame: Frame, numbers: Collection[str]) -> Sheet:
+    """Return a user's frame as the table of a file; its `numbers` may be texts with a unit."""
+    frame, wanted = frame.rename(columns=str), {name.casefold() for name in numbers}
+    texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]
+    read = {name: clean(frame[name], ".") for name in texts if name.casefold() in wanted}
+    units = {name: unit for name, (_, unit) in read.items() if unit}
+    frame = with_columns(frame, {name: read[name][0] for name in units})
+    return Sheet(
+        Path("the given rows"), frame, "", units, {}, {"decimal": "."}, lambda row: row + 1
+    )

@@ -9,7 +9,6 @@ from typing import Any
 from fedlocal.data.tables.columns import Column
 from fedlocal.data.tables.files.frames import Sheet, read_sheet
 from fedlocal.data.tables.notation import with_names
-from fedlocal.data.tables.other_rows import adopted
 from fedlocal.data.tables.preparation import PREPARATION, Preparation, say_left_out
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.rows import Roles, Rows, checked, read_rows
@@ -125,7 +124,7 @@ class Source:
         sheets = [with_names(sheet, [*needed, *others]) for sheet in sheets]
         check_columns(sheets, needed, "the examples have")
         bare = replace(known, columns=())
-        sheets = [adopted(sheet, bare, *needed) for sheet in sheets]
+        sheets = [bare.adopted(sheet, *needed) for sheet in sheets]
         common_units(sheets, needed)
         for line in say_twins([*rows.sheets, *sheets])[len(say_twins(rows.sheets)) :]:
             log.warning("%s", line)
