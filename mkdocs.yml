@@ -81,6 +81,7 @@ nav:
   - Some clients lie: robust.md
   - Not everyone is there: availability.md
   - The server must not learn: privacy.md
+  - One round: one-round.md
   - Add a method: extending.md
   - Run on Flower: flower.md
   - A method in Flower's quickstart: flower-quickstart.md

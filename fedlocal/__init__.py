@@ -16,10 +16,11 @@ if TYPE_CHECKING:
     from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
     from fedlocal.rounds.clock import Clock
     from fedlocal.rounds.evaluations.scoring import Evaluate
-    from fedlocal.rounds.options.deadline import Deadline
-    from fedlocal.rounds.options.faults import DropOut
+    from fedlocal.rounds.extensions.base import Extension
+    from fedlocal.rounds.extensions.deadline import Deadline
+    from fedlocal.rounds.extensions.faults import DropOut
+    from fedlocal.rounds.extensions.guard import Guard
     from fedlocal.rounds.options.goal import Goal
-    from fedlocal.rounds.options.guard import Guard
     from fedlocal.rounds.results.result import Result
     from fedlocal.slots.strategy import Strategy
     from fedlocal.utils.version import __version__
@@ -32,6 +33,7 @@ __all__ = [
     "Deadline",
     "DropOut",
     "Evaluate",
+    "Extension",
     "Goal",
     "Guard",
     "Result",
@@ -46,11 +48,12 @@ HOMES = {
     "Checkpointing": "rounds.checkpoints.checkpoint",
     "Clients": "data.clients",
     "Clock": "rounds.clock",
-    "Deadline": "rounds.options.deadline",
-    "DropOut": "rounds.options.faults",
+    "Deadline": "rounds.extensions.deadline",
+    "DropOut": "rounds.extensions.faults",
     "Evaluate": "rounds.evaluations.scoring",
+    "Extension": "rounds.extensions.base",
     "Goal": "rounds.options.goal",
-    "Guard": "rounds.options.guard",
+    "Guard": "rounds.extensions.guard",
     "Result": "rounds.results.result",
     "Strategy": "slots.strategy",
     "__version__": "utils.version",

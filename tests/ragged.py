@@ -1,5 +1,7 @@
 """A small ragged problem, as a Simulation of any strategy."""
 
+from dataclasses import replace
+
 import torch
 from torch import nn
 
@@ -8,7 +10,9 @@ from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.objective import Loss
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.options.faults import DropOut
+from fedlocal.rounds.extensions.diagnostics import Diagnostics
+from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.order import extended
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Loop
 from fedlocal.slots.strategy import Strategy
@@ -53,3 +57,11 @@ def simulation(
         Environment(runtime or Loop(), device, dtype, faults=faults),
         Observation(Evaluate(every=every)),
     )
+
+
+def with_options(sim: Simulation, clock=None, diagnostics=(), **options) -> Simulation:
+    """The run with these options of an `Environment` in place of its own."""
+    kept = {type(each.options): each.options for each in sim.extensions if hasattr(each, "options")}
+    names = {kind.__name__.lower().replace("dropout", "faults"): one for kind, one in kept.items()}
+    given = [*Environment(**names | options).extended, Diagnostics(diagnostics)]
+    return extended(replace(sim, clock=clock or sim.clock), given)

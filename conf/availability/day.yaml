@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.options.availability.Day
+_target_: fedlocal.rounds.extensions.availability.Day
 day_seconds: 86400  # simulated seconds of a day
 zones: 1            # time zones, equally spaced; each client is in a random one
 spread: 0.5         # how much some clients are available more often than others; 0: not at all

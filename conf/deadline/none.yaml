@@ -1,3 +1,3 @@
-_target_: fedlocal.rounds.options.deadline.Deadline
+_target_: fedlocal.rounds.extensions.deadline.Deadline
 seconds: null   # a round waits for all members
 late: partial

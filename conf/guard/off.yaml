@@ -1,3 +1,3 @@
-_target_: fedlocal.rounds.options.guard.Guard
+_target_: fedlocal.rounds.extensions.guard.Guard
 mode: 'off'     # go on with whatever arrives, also with a model that is not finite
 loss: 100.0     # warn of a loss above this multiple of that of the first round

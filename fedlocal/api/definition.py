@@ -17,12 +17,13 @@ from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.rounds.extensions.availability import Availability, ComeAndGo
+from fedlocal.rounds.extensions.base import Extension
+from fedlocal.rounds.extensions.deadline import Deadline, WithinDeadline
+from fedlocal.rounds.extensions.faults import DropOut, Failures, check_participation
+from fedlocal.rounds.extensions.guard import Guard, guarded
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
-from fedlocal.rounds.options.availability import Availability
-from fedlocal.rounds.options.deadline import Deadline
-from fedlocal.rounds.options.faults import DropOut, check_participation
 from fedlocal.rounds.options.goal import Goal
-from fedlocal.rounds.options.guard import Guard
 from fedlocal.rounds.privacy import Privacy
 from fedlocal.rounds.privacy.accounting import Learnt
 from fedlocal.rounds.runtime_interface import Runtime
@@ -130,6 +131,7 @@ class Environment:
     guard: Guard | None = None
     attack: Attack | None = None
     availability: Availability | None = None
+    extensions: Sequence[Extension] = ()
 
     def __post_init__(self) -> None:
         """Raise ValueError for a part of another type."""
@@ -141,6 +143,23 @@ class Environment:
             attack=(self.attack, Attack),
             availability=(self.availability, Availability),
         )
+        if not isinstance(self.extensions, Sequence) or not all(
+            isinstance(each, Extension) for each in self.extensions
+        ):
+            raise ValueError(
+                f"extensions must be a list of fedlocal.Extension, got {self.extensions!r}"
+            )
+
+    @property
+    def extended(self) -> list[Extension]:
+        """The extensions that these options are for, and those of the user."""
+        return [
+            Failures(self.faults or DropOut()),
+            WithinDeadline(self.deadline or Deadline()),
+            guarded(self.guard or Guard()),
+            ComeAndGo(self.availability or Availability()),
+            *self.extensions,
+        ]
 
 
 @dataclass(frozen=True, eq=False)

@@ -13,6 +13,7 @@ from fedlocal.rounds.callbacks.duration import Duration
 from fedlocal.rounds.callbacks.progress_checks import progress_checks
 from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
+from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.privacy.refusals import why_not_resumed
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.results.result_files import check_python_folder
@@ -45,7 +46,7 @@ def run_to_result(
     """
     with _alone_in(resume), defer_signals([signal.SIGINT]) as held:
         progress = initial_progress(sim) if resume is None else resumed(sim, Path(resume))
-        checks = progress_checks(sim.guard.loss)
+        checks = progress_checks(guard_of(sim).loss)
         followers = [*callbacks, *checks, *_display(progress_bar, sim)]
         if resume is not None:
             schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))

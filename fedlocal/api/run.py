@@ -23,12 +23,13 @@ from fedlocal.rounds.checkpoints.changed_values import Changes
 from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.rounds.extensions.availability import Availability
+from fedlocal.rounds.extensions.base import Extension
+from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.options.availability import Availability
-from fedlocal.rounds.options.deadline import Deadline
-from fedlocal.rounds.options.faults import DropOut
 from fedlocal.rounds.options.goal import Goal
-from fedlocal.rounds.options.guard import Guard
 from fedlocal.rounds.privacy import Privacy
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.runtime_interface import Runtime
@@ -79,6 +80,7 @@ def simulate(
     privacy: Privacy | None = None,
     availability: Availability | None = None,
     companion: Companion | None = None,
+    extensions: Sequence[Extension] = (),
 ) -> Result:
     """Train `model` over `clients` with `strategy`.
 
@@ -107,7 +109,7 @@ def simulate(
         on_round: Function called with each row of metrics.
         deadline: Maximum length of a round, and treatment of late members.
         diagnostics: Names of further columns, or True for all
-            (`fedlocal.rounds.evaluations.diagnostics`).
+            (`fedlocal.rounds.extensions.diagnostics`).
         goal: Target value of a metric, and early stopping.
         augment: Augmentation of the pictures of local steps (`fedlocal.objective.augment`).
         precision: Precision of forward and backward passes: "full", "tf32" for matrix products on a
@@ -143,9 +145,10 @@ def simulate(
         sampling: Rule that chooses the clients of each round (`fedlocal.slots.sampling`).
         attack: What dishonest clients do (`fedlocal.rounds.attacks`).
         privacy: Mechanism of differential privacy (`fedlocal.rounds.privacy`).
-        availability: Which clients can be invited (`fedlocal.rounds.options.availability`).
+        availability: Which clients can be invited (`fedlocal.rounds.extensions.availability`).
         companion: Models of the clients' own beside the shared one, for example
             `strategies.ditto(pull=1.0).companion`.
+        extensions: Your own features of the round; see `fedlocal.Extension`.
 
     Ctrl-C ends the run after the present round, and returns what there is.
 
@@ -170,7 +173,8 @@ def simulate(
             companion=companion,
         ),
         Environment(
-            runtime, device, dtype, clock, faults, deadline, spill, guard, attack, availability
+            *(runtime, device, dtype, clock, faults, deadline, spill, guard, attack, availability),
+            extensions=extensions,
         ),
         Observation(evaluate, diagnostics, goal, metrics or {}, checkpoint),
     )

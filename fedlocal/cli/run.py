@@ -30,6 +30,7 @@ from fedlocal.rounds.callbacks.progress_bar import progress_display
 from fedlocal.rounds.callbacks.progress_checks import progress_checks
 from fedlocal.rounds.checkpoints.checkpoint import has_checkpoint, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
+from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.privacy.refusals import why_not_resumed
 from fedlocal.rounds.results.result_files import SUMMARY, read_divergence
@@ -133,7 +134,7 @@ def _run(
         MetricsFile(folder / "metrics.csv"),
         tracking,
         progress_display(about["name"]),
-        *progress_checks(job.simulation.guard.loss),
+        *progress_checks(guard_of(job.simulation).loss),
         *([Duration(job.simulation.evaluate)] if sweep is None else []),
         *job.callbacks,
         # After all others: a kill in between repeats a round in trackers.

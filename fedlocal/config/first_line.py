@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from fedlocal.config.build import Job
 from fedlocal.rounds.attacks import Attack, NoAttack
+from fedlocal.rounds.extensions.attack import attack_of
 from fedlocal.slots import Period
 from fedlocal.slots.period import ConstantPeriod, SwitchPeriod
 from fedlocal.utils.escaping import visible
@@ -52,7 +53,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     held_out = [] if sim.client_test is None else sim.client_test.rows
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
     note = PERSONAL if sim.has_personal and not held_out else ""
-    note += "" if sim.attack is None else f"; {_described(sim.attack, choices)}"
+    note += "" if (attack := attack_of(sim)) is None else f"; {_described(attack, choices)}"
     return (
         f"{choices['dataset']} ({len(sim.clients.held):,} examples{tests}), {choices['model']}"
         f" ({len(sim.start):,} parameters){loss}, {len(sim.clients)} clients by {split}, {method},"

@@ -12,6 +12,16 @@ log = logging.getLogger(__name__)
 
 # Groups that hold named parts, each with a `_target_` of its own.
 OF_PARTS = ("metrics", "callbacks")
+# Such a group that a configuration has only where it is added, as users may have the name.
+EXTENSIONS = "extensions"
+
+
+def has_extensions(cfg: DictConfig) -> bool:
+    """Return whether the key `extensions` holds named parts, and is no variable of the user's."""
+    parts = None if EXTENSIONS not in cfg else cfg[EXTENSIONS]
+    return isinstance(parts, DictConfig) and any(
+        isinstance(part, DictConfig) and "_target_" in part for part in parts.values()
+    )
 
 
 def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
@@ -32,7 +42,7 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
         if f"${{{OWN}.{variable}" not in text:
             log.warning("nothing reads the key %s", variable)
     for key in map(str, cfg):
-        if key == OWN:
+        if key == OWN or (key == EXTENSIONS and has_extensions(cfg)):
             continue
         if key not in (*keys, *groups) and f"${{{key}" not in text:
             near = suggestion(cfg, "", key, [*keys, *groups])

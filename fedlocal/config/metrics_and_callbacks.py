@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 from omegaconf import DictConfig
 
+from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.target_lookup import function_of
 from fedlocal.data.dataset import Dataset
@@ -32,6 +33,16 @@ def callbacks_of(cfg: DictConfig) -> list[Any]:
     return check_callbacks(
         [function_of(f"callbacks.{name}", p) for name, p in _parts(cfg, "callbacks")]
     )
+
+
+def extensions_of(cfg: DictConfig) -> list[Any]:
+    """Return the user's own extensions.
+
+    Raises:
+        ValueError: One cannot be made.
+    """
+    parts = _parts(cfg, EXTENSIONS) if has_extensions(cfg) else ()
+    return [function_of(f"{EXTENSIONS}.{name}", part) for name, part in parts]
 
 
 def client_test_of(cfg: DictConfig, dataset: Dataset, partition: Partition) -> HeldOut | None:

@@ -1,7 +1,6 @@
 """The server's half of a round: decode the updates, mix them, and take a step.
 
-Which updates count is in `received_updates.py`, and what the guard does with bad ones in
-`bad_updates.py`.
+What the server knows of the updates is in `received_updates.py`.
 """
 
 import torch

@@ -22,6 +22,7 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.tables import tabulate
 from fedlocal.rounds.attacks import NoAttack
 from fedlocal.rounds.checkpoints.fingerprint import params_sha256
+from fedlocal.rounds.extensions.attack import attack_of
 from partitions.storage import digest, load_npz
 from tests.choices import sample
 
@@ -198,7 +199,7 @@ GIVEN = {
     "mixing=own": ["mixing._target_=fedlocal.slots.mixing.Median"],
     "attack=own": ["attack._target_=fedlocal.rounds.attacks.SignFlip"],
     "sampling=own": ["sampling._target_=fedlocal.slots.sampling.RoundRobin"],
-    "availability=own": ["availability._target_=fedlocal.rounds.options.availability.Markov"],
+    "availability=own": ["availability._target_=fedlocal.rounds.extensions.availability.Markov"],
     "strategy=fedbn": ["dataset=digits", "model.batch_norm=true"],
     **{f"strategy={name}": ["dataset=digits"] for name in LAYERED},
     "strategy=own": ["strategy._target_=strategies.local_sgd"],
@@ -233,7 +234,7 @@ def test_none_takes_the_settings_of_the_other_options():
     given = ("attack.share=0.2", "attack.from_round=1", "mixing.f=1", "mixing.before=[bucketing]")
     job = build(composed("attack=none", "mixing=none", *given))
     alone = build(composed())
-    assert isinstance(job.simulation.attack, NoAttack)
+    assert isinstance(attack_of(job.simulation), NoAttack)
     assert job.simulation.strategy == alone.simulation.strategy
 
 

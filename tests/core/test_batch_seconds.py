@@ -11,8 +11,8 @@ import fedlocal
 from fedlocal import Clock
 from fedlocal.data.clients import Clients
 from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
+from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, save_ledger
-from fedlocal.rounds.options.deadline import Deadline
 from fedlocal.rounds.results.retimed import replay
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.slots import Timing

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedlocal import Clock, DropOut
-from fedlocal.rounds.options.deadline import Deadline
+from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.slots import Timing
@@ -28,7 +28,7 @@ from strategies.scaffold import scaffold
 from strategies.slowmo import slowmo
 from strategies.vrl_sgd import vrl_sgd
 from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.ragged import simulation
+from tests.ragged import simulation, with_options
 
 PROBLEM = least_squares()
 LR = 0.05
@@ -200,7 +200,7 @@ def test_compressed_messages_leave_more_time():
 def test_a_pickled_run_goes_on_to_the_same_bits(late):
     slow = Clock("exponential", (0.01, 0.03), spread=0.5)
     strategy = local_sgd(0.1, 4, momentum=0.9)
-    sim = replace(simulation(strategy, rounds=6), clock=slow, deadline=Deadline(0.19, late))
+    sim = with_options(simulation(strategy, rounds=6), clock=slow, deadline=Deadline(0.19, late))
     straight, resumed, kept = initial_state(sim), initial_state(sim), 0
     for _ in range(6):
         straight = advance(sim, straight)[0]

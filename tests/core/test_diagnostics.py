@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from fedlocal import Clock, DropOut
-from fedlocal.rounds.evaluations.diagnostics import NAMES, names_of
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.options.deadline import Deadline
+from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal.rounds.extensions.diagnostics import NAMES, names_of
 from fedlocal.slots.compress import TopK
 from strategies.double_compression import double_compression
 from strategies.easgd import easgd

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal import DropOut
-from fedlocal.rounds.options.faults import check_participation
+from fedlocal.rounds.extensions.faults import check_participation
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.vectors.rng import Purpose, client_keys
 

@@ -7,9 +7,9 @@ import pytest
 
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.clock import Pareto
+from fedlocal.rounds.extensions.availability import Day, Markov
+from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, pack_records, save_ledger, unpack_records
-from fedlocal.rounds.options.availability import Day, Markov
-from fedlocal.rounds.options.deadline import Deadline
 from fedlocal.rounds.results.retimed import clock_decided, replay
 from fedlocal.slots.period import AdaComm
 from fedlocal.slots.sampling import Oort, PowerOfChoice

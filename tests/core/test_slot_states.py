@@ -11,8 +11,8 @@ from torch import Tensor
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.options.deadline import Deadline
-from fedlocal.rounds.options.faults import DropOut
+from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
@@ -22,6 +22,7 @@ from strategies import local_sgd
 from tests import ragged
 from tests.flower.rig import Rig, in_process
 from tests.problems import RUNTIMES, distance, least_squares, repeated_rows, simulate
+from tests.ragged import with_options
 from tests.test_extending import LEARNING
 
 PROBLEM = least_squares()
@@ -90,7 +91,7 @@ def test_what_a_sampling_is_told():
         replace(local_sgd(LR, 2), sampling=Watched()), rounds=1, faults=DropOut(outages=[[1, 0]])
     )
     clock = Clock(seconds_per_step=[1, 2, 3, 4, 5], latency_seconds=0, bandwidth_bytes=np.inf)
-    sim = replace(sim, clock=clock, deadline=Deadline(7.0, "next_round"))
+    sim = with_options(sim, clock=clock, deadline=Deadline(7.0, "next_round"))
     told = run(sim, initial_progress(sim)).state.sampling
     # Client 1 does not answer, and those after 2 are late.
     assert (told.round_index, told.invited.tolist()) == (0, [0, 1, 2, 3, 4])

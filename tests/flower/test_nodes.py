@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.rounds.options.faults import DropOut
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import TopK
 from fedlocal.vectors.trees import leaves

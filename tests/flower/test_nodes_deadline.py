@@ -1,16 +1,14 @@
 """Deadlines and diagnostics over Flower's nodes: the same rows as in one process."""
 
-from dataclasses import replace
-
 import pytest
 
 from fedlocal import Clock, DropOut
-from fedlocal.rounds.evaluations.diagnostics import NAMES
-from fedlocal.rounds.options.deadline import Deadline
+from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal.rounds.extensions.diagnostics import NAMES
 from fedlocal.rounds.run_loop import initial_progress, run
 from strategies import anytime_minibatch, double_compression, local_sgd, overlap_local_sgd
 from tests.flower.rig import Rig
-from tests.ragged import simulation
+from tests.ragged import simulation, with_options
 
 CLOCK = Clock("exponential", (0.01, 0.02, 0.05), 0.05, spread=0.3)
 
@@ -18,7 +16,7 @@ CLOCK = Clock("exponential", (0.01, 0.02, 0.05), 0.05, spread=0.3)
 def records(strategy, deadline, **options):
     """Of a run on three nodes, whose rows are those of the run in one process."""
     sim = simulation(strategy, rounds=6, **options)
-    sim = replace(sim, clock=CLOCK, deadline=deadline, diagnostics=tuple(NAMES))
+    sim = with_options(sim, clock=CLOCK, deadline=deadline, diagnostics=tuple(NAMES))
     rig = Rig(sim, 3)
     with rig.grid.running():
         remote = rig.over_nodes()

@@ -3,7 +3,7 @@
 import re
 import struct
 import zlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 
 import numpy as np
@@ -11,13 +11,13 @@ import pytest
 from flwr.app import Array, ArrayRecord, MetricRecord
 
 from fedlocal.flower.records import PAYLOADS
-from fedlocal.rounds.options.faults import DropOut
-from fedlocal.rounds.options.guard import Guard
+from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 from strategies import double_compression, local_sgd, squarm_sgd, vrl_sgd
 from tests.flower.rig import Rig, in_process
-from tests.ragged import simulation
+from tests.ragged import simulation, with_options
 
 NODES = 5
 STATEFUL = double_compression(0.1, 3, momentum=0.9)
@@ -270,7 +270,7 @@ def test_lengths_that_are_wrong_are_a_reply_that_is_refused(sizes, caplog):
 def test_an_upload_that_is_not_finite_is_left_out_by_the_guard():
     """The node returns to the state before it, momentum included."""
     strategy = local_sgd(0.1, 3, momentum=0.9)
-    sim = replace(simulation(strategy), guard=Guard("skip"))
+    sim = with_options(simulation(strategy), guard=Guard("skip"))
 
     def with_nan(data):
         return _array(_replaced(data, 40, struct.pack("<d", float("nan"))))

@@ -1,6 +1,5 @@
 """Buffers, random layers, personal heads and weighted losses on nodes: the run in one process."""
 
-from dataclasses import replace
 from itertools import cycle
 
 import numpy as np
@@ -17,11 +16,11 @@ from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, load_checkpoint, 
 from fedlocal.rounds.checkpoints.fingerprint import Identity, run_digest
 from fedlocal.rounds.client_state import ClientState
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.evaluations.diagnostics import OF_GRADIENTS
+from fedlocal.rounds.extensions.deadline import Deadline
+from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
+from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.messages.payload import check_messages
-from fedlocal.rounds.options.deadline import Deadline
-from fedlocal.rounds.options.faults import DropOut
 from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.rounds.simulation import Simulation
@@ -31,7 +30,7 @@ from strategies import async_local_sgd, double_compression, fedavg, local_sgd, m
 from tests.flower.own_model import made, spread
 from tests.flower.rig import Rig
 from tests.flower.test_nodes_faults import Silent, forgetful, lost_reply
-from tests.ragged import SIZES, ragged_clients
+from tests.ragged import SIZES, ragged_clients, with_options
 
 NODES = 3
 EMPTY = ("train_loss", "test_loss", "test_accuracy")
@@ -115,7 +114,7 @@ def assert_same_run(rig: Rig, over, here, tolerance: float = 0.0) -> None:
     assert_same(over.state.server, here.state.server, tolerance)
     assert_same(kept(rig, over.state.clients), here.state.clients.everyone(), tolerance)
     absent = EMPTY if sim.has_personal else ()
-    if sim.has_personal and sim.diagnostics:
+    if sim.has_personal and sim.find(Diagnostics):
         absent = (*absent, *sorted(OF_GRADIENTS))
     for ours, theirs in zip(over.history, here.history, strict=True):
         assert ours.keys() == theirs.keys()
@@ -201,7 +200,7 @@ def test_diagnostics(kind):
 def test_late_clients(kind):
     clock = Clock("exponential", (0.01, 0.02, 0.05), 0.05, spread=0.3)
     sim = simulation(kind, local_sgd(0.1, 4), rounds=6)
-    sim = replace(sim, clock=clock, deadline=Deadline(0.2, "next_round"))
+    sim = with_options(sim, clock=clock, deadline=Deadline(0.2, "next_round"))
     rig = Rig(sim, NODES)
     over = over_nodes(rig)
     assert_same_run(rig, over, run(sim, initial_progress(sim)))

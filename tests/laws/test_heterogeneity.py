@@ -16,7 +16,7 @@ import fedlocal
 from fedlocal import Clock, DropOut
 from fedlocal.data.clients import Clients
 from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
-from fedlocal.rounds.options.deadline import Deadline
+from fedlocal.rounds.extensions.deadline import Deadline
 from partitions import label_blocks, redundant
 from partitions.statistics import credit
 from strategies.anytime_minibatch import anytime_minibatch

@@ -9,7 +9,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal import Checkpointing, Deadline, DropOut, Evaluate, Goal, Guard
-from fedlocal.rounds.options.availability import Markov
+from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.privacy.accounting import Account, PoissonCohorts
 from fedlocal.slots import Round, Updates

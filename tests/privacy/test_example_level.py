@@ -17,7 +17,7 @@ from fedlocal.data.mini_batches import draw_poisson
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.private_gradients import PrivateGradients
 from fedlocal.objective.random_stream import Stream
-from fedlocal.rounds.options.availability import Markov
+from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.privacy import ExamplePrivacy
 from fedlocal.rounds.privacy.example import LocalBatches

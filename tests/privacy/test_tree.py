@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.options.availability import Markov
+from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.privacy import TreePrivacy
 from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
 from fedlocal.slots import Round

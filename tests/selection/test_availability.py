@@ -12,9 +12,9 @@ import torch
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.options.availability import Availability, Day, Markov
-from fedlocal.rounds.options.availability_trace import read_trace
-from fedlocal.rounds.options.deadline import Deadline
+from fedlocal.rounds.extensions.availability import Availability, Day, Markov
+from fedlocal.rounds.extensions.availability_trace import read_trace
+from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.sampling import Oort, PowerOfChoice, RoundRobin, Sampling, UniformSampling

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.mini_batches import LARGE_POOL
-from fedlocal.rounds.options.availability import Availability
+from fedlocal.rounds.extensions.diagnostics import Diagnostics
+from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import PowerOfChoice
 from fedlocal.utils.arrays import IntArray
@@ -20,8 +21,6 @@ from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import leaves
 
 _ROWS = 4096
-# Options that leave the digest as it is.
-UNCHANGED = (None, Availability())
 
 
 def params_sha256(params: Tensor) -> str:
@@ -38,7 +37,7 @@ def _as_numpy(values: Tensor) -> NDArray[Any]:
 class Identity(NamedTuple):
     """Digests of everything that determines the numbers of a run.
 
-    run: Digest of model, method, loss, cohorts, clock, faults, deadline and guard, which only the
+    run: Digest of model, method, loss, cohorts, clock and extensions, which only the
         same version gives again.
     data: Digest of all examples; "" for none.
     threads: Number of threads, on which the rounding of some products depends.
@@ -80,8 +79,13 @@ def other_draws(saved: Identity, sim: Simulation) -> str:
 
 def identity_of(sim: Simulation) -> Identity:
     """Return the identity of a run. It reads all examples."""
-    around: tuple[Any, ...] = sim.participation, sim.faults, sim.deadline, sim.clock, sim.guard
-    around += tuple(one for one in (sim.attack, sim.availability) if one not in UNCHANGED)
+    # The place of an object in memory is another one in each process.
+    plain = [describe_loss(e) if type(e).__repr__ is object.__repr__ else e for e in sim.extensions]
+    around = (
+        sim.participation,
+        sim.clock,
+        [each for each in plain if not isinstance(each, Diagnostics)],
+    )
     run = hashlib.sha256(f"{run_digest(sim)} {around!r}".encode()).hexdigest()
     return Identity(run, _data_digest(sim), torch.get_num_threads(), version("fedlocal"))
 
@@ -107,7 +111,8 @@ def _held(clients: Clients) -> IntArray:
 
 def _data_digest(sim: Simulation) -> str:
     clients = sim.clients
-    sets = [sim.test, sim.validation, sim.root]
+    server = sim.find(ServerTrains)
+    sets = [sim.test, sim.validation, None if server is None else server.root]
     # Examples of other machines are placeholders, whose number alone is known here.
     arrays = [] if clients.here is not None else [clients.x, clients.y]
     arrays += [tensor for examples in sets if examples is not None for tensor in examples]

@@ -29,7 +29,7 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
 
 def of_honest(sim: Simulation, rows: Tree) -> Tree:
     """Return the rows of the honest clients; every tensor has a row for each client, [K, ...]."""
-    if sim.attack is None:
+    if not len(sim.dishonest):
         return rows
     return tree_map(lambda t: t[torch.from_numpy(sim.honest).to(t.device)], rows)
 

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedlocal.objective.private_gradients import PrivateGradients
-from fedlocal.rounds.options.availability import Availability
+from fedlocal.rounds.extensions.availability import Availability, availability_of
+from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.privacy.accounting import (
     LOSSES,
     Account,
@@ -117,7 +118,7 @@ def local_batches(sim: "Simulation") -> LocalBatches:
     share, seed = sim.participation, sim.seed
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
-    foreseen = draws_as(sampling, *FORESEEN) and sim.availability == Availability()
+    foreseen = draws_as(sampling, *FORESEEN) and availability_of(sim) == Availability()
 
     def of_round(round_index: int) -> tuple[IntArray, IntArray]:
         clients = everyone
@@ -137,7 +138,8 @@ def local_batches(sim: "Simulation") -> LocalBatches:
 
 def sizes_of(sim: "Simulation") -> IntArray:
     """Return the number of examples of each client, and of the server if its own are private."""
-    own = [len(sim.root.x)] if sim.root is not None and sim.root_is_private else []
+    server = sim.find(ServerTrains)
+    own = [len(server.root.x)] if server is not None and server.is_private else []
     return np.append(sim.clients.sizes, own).astype(np.int64)
 
 
@@ -161,7 +163,8 @@ class ExamplePrivacy(GaussianNoise):
     def applied(self, sim: "Simulation") -> "Simulation":
         mixing = sim.strategy.mixing
         public = isinstance(mixing, FLTrust) and ours(mixing).public
-        sim = replace(sim, root_is_private=sim.root is not None and not public)
+        server = None if public else sim.find(ServerTrains)
+        sim = sim if server is None else sim.having(replace(server, is_private=True))
         largest = int(sizes_of(sim).max())
         if self.delta >= 1 / largest:
             raise ValueError(
@@ -169,7 +172,7 @@ class ExamplePrivacy(GaussianNoise):
                 f" client; take one far below 1 / examples, for example {0.1 / largest:.1g}"
             )
         facts = {
-            "protected": "an example of a client" + " or of the server" * sim.root_is_private,
+            "protected": "an example of a client" + " or of the server" * (server is not None),
             "clip": self.clip,
             "noise_added_by": "clients, in each local step",
             "released": f"all messages of every client, and {RELEASED}",

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedlocal.rounds.options.availability import Availability
+from fedlocal.rounds.extensions.availability import Availability, availability_of
 from fedlocal.rounds.privacy.accounting import EMPTYING, Cohorts, CohortsOfOneSize, Curve, gaussian
 from fedlocal.rounds.privacy.client import NoisySum
 from fedlocal.rounds.privacy.secrecy import draws_as
@@ -103,8 +103,8 @@ class TreePrivacy(NoisySum):
 
     def check(self, sim: "Simulation") -> None:
         super().check(sim)
-        if sim.availability != Availability():
+        if (there := availability_of(sim)) != Availability():
             raise ValueError(
-                f"availability={sim.availability} lets clients take the turn of absent ones, and"
+                f"availability={there} lets clients take the turn of absent ones, and"
                 " privacy=ftrl needs each at most once in an epoch; use privacy=client"
             )

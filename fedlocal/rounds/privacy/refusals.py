@@ -14,8 +14,10 @@ from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layer_names import BATCH_NORMS
 from fedlocal.objective.padding_check import is_mean
 from fedlocal.objective.precision import comparable
+from fedlocal.rounds.extensions.availability import Availability, availability_of
+from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.messages.formats import no_gradient, sample_upload
-from fedlocal.rounds.options.availability import Availability
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.privacy.secrecy import draws_as
 from fedlocal.rounds.run_state import init_server
@@ -77,20 +79,20 @@ def check_other_releases(sim: "Simulation") -> None:
         _refuse("buffers=average", "running statistics of the clients' examples", mend)
     if _any(loss):
         _refuse(f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd")
-    if sim.guard.factor is not None:
+    if (factor := guard_of(sim).factor) is not None:
         raise ValueError(
-            f"guard.factor={sim.guard.factor:g} lets one client decide whether others count, which"
+            f"guard.factor={factor:g} lets one client decide whether others count, which"
             " privacy does not account for; leave it out, as every update is clipped"
         )
-    if sim.deadline.seconds is not None and sim.deadline.late == "next_round":
+    if deadline_of(sim).seconds is not None and deadline_of(sim).late == "next_round":
         raise ValueError(
             "deadline.late=next_round lets a client count in a round for which it was not drawn,"
             " which privacy does not account for; use late=drop"
         )
     uniform = draws_as(strategy.sampling, UniformSampling) and sim.participation < 1
-    if uniform and sim.availability != Availability():
+    if uniform and (there := availability_of(sim)) != Availability():
         raise ValueError(
-            f"availability={sim.availability} makes sampling=uniform draw those that are there more"
+            f"availability={there} makes sampling=uniform draw those that are there more"
             " often, which privacy does not account for; use sampling=poisson"
         )
     check_columns(sim)

@@ -41,7 +41,7 @@ def kept_with_result(sim: Simulation) -> Simulation:
         return sim
     first = Examples(*(t[:1].clone() for t in (sim.objective.x, sim.objective.y)))
     alone = sim.alone_on(first, ConstantPeriod(1))
-    sets = dict.fromkeys(("train", "test", "validation", "client_test", "root", "triggered"))
+    sets = dict.fromkeys(("train", "test", "validation", "client_test"))
     return replace(alone, **sets)
 
 

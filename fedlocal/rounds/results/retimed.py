@@ -8,8 +8,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
+from fedlocal.rounds.extensions.base import Points, defined
+from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.extensions.order import of_users
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.options.availability import Availability, Markov
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.sampling import Importance, PowerOfChoice, Sampling
@@ -39,12 +42,14 @@ def clock_decided(sim: Simulation) -> str:
     """Return why the run depends on its clock; "" where it does not."""
     if sim.strategy.timing is Timing.ASYNCHRONOUS:
         return "updates were applied in the order in which they arrived"
-    if sim.deadline.seconds is not None:
+    if deadline_of(sim).seconds is not None:
         return "a deadline decided which members answered, and after how many steps"
     if sim.strategy.period.reads_clock:
         return "the period followed the simulated seconds"
-    if type(sim.availability) not in (Availability, Markov):
+    if type(availability_of(sim)) not in (Availability, Markov):
         return "clients were available at simulated times"
     if meant(type(sim.strategy.sampling), "observe") not in WITHOUT_SECONDS:
         return "the sampling knew the simulated seconds of each client"
+    if any(defined(each, *Points._fields[:-1]) for each in of_users(sim)):
+        return "an extension knew the simulated seconds"
     return ""

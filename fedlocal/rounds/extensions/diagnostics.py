@@ -5,6 +5,8 @@ quantities that need every client, in rounds without an evaluation.
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -12,6 +14,7 @@ from torch import Tensor
 
 from fedlocal.rounds.cohort import gradients_at
 from fedlocal.rounds.evaluations.evaluated_model import client_models, consensus, of_honest
+from fedlocal.rounds.extensions.base import Extension, Outcome
 from fedlocal.rounds.received_updates import ReceivedUpdates, staleness
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -51,6 +54,20 @@ def names_of(given: bool | str | Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))
 
 
+@dataclass(frozen=True)
+class Diagnostics(Extension):
+    """Measures the columns with these names."""
+
+    names: tuple[str, ...]
+    takes_full_gradients: ClassVar[bool] = True
+
+    def is_in(self, sim: Simulation) -> bool:
+        return bool(self.names)
+
+    def measure(self, sim: Simulation, now: Outcome, due: bool) -> dict[str, float | None]:
+        return diagnose(sim, now.after, now.received, due)
+
+
 def diagnose(
     sim: Simulation, state: RunState, received: ReceivedUpdates | None, due: bool
 ) -> dict[str, float | None]:
@@ -62,15 +79,15 @@ def diagnose(
         received: Updates that the server applied in it; None for none.
         due: Whether the round has an evaluation; others have the columns of the updates only.
     """
-    asked, found = set(sim.diagnostics), {}
-    if due and asked & OF_GRADIENTS and sim.train is not None:
+    asked, found = (sim.find(Diagnostics) or Diagnostics(())).names, {}
+    if due and OF_GRADIENTS.intersection(asked) and sim.train is not None:
         found |= _of_gradients(_gradients(sim, state))
     if due and "consensus_distance" in asked:
         found["consensus_distance"] = _spread(of_honest(sim, client_models(sim, state)))
     if asked and received is not None:
         found["staleness"] = float(received.ages.mean()) + staleness(sim)
         found |= _of_updates(_updates(sim, received))
-    return {name: found.get(name) for name in sim.diagnostics}
+    return {name: found.get(name) for name in asked}
 
 
 def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
@@ -92,7 +109,7 @@ def _updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:
     """Decode the updates of the honest members, [S, P]."""
     messages, noise = received.uploads.message, received.noise
     updates = sim.strategy.uplink.decode_rows(messages, noise, len(sim.start))
-    if sim.attack is None:
+    if not len(sim.dishonest):
         return updates
     return updates[torch.from_numpy(np.isin(received.members, sim.honest)).to(updates.device)]
 

@@ -1,5 +1,7 @@
 """Training of the server on examples of its own, as a client would from the same model."""
 
+from dataclasses import dataclass, field, replace
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -7,6 +9,7 @@ from torch import Tensor
 from fedlocal.rounds.client_state import Broadcast
 from fedlocal.rounds.cohort import local_steps, train_cohort, work_of
 from fedlocal.rounds.evaluations.scoring import Examples
+from fedlocal.rounds.extensions.base import Extension, Outcome
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.vectors.rng import Purpose, generator
@@ -34,6 +37,46 @@ def split_root(count: int, valid: Examples | None, seed: int) -> tuple[Examples,
     return root, rest if found > count else None
 
 
+@dataclass(frozen=True, eq=False)
+class ServerTrains(Extension):
+    """Tells the mixing how the server's model changes on examples of its own: `Round.own`.
+
+    Attributes:
+        root: The examples.
+        is_private: Whether its steps on them have noise, as those of clients do.
+    """
+
+    root: Examples = field(repr=False)
+    is_private: bool = False
+
+    def check(self, sim: Simulation) -> None:
+        if sim.has_personal:
+            raise ValueError(
+                f"mixing={type(sim.strategy.mixing).__name__} trains the server's model as a client"
+                " does, and parts of this model stay with the clients; use another rule"
+            )
+
+    def accept(self, sim: Simulation, now: Outcome) -> Outcome:
+        if now.received is None:
+            return now
+        info = now.received.info._replace(own=own_change(sim, now.before, now.plan))
+        return now._replace(received=now.received._replace(info=info))
+
+
+def of_server(sim: Simulation) -> Simulation:
+    """Return the run with plain local steps and one client, which holds the server's examples."""
+    server = sim.find(ServerTrains)
+    assert server is not None
+    alone = sim.alone_on(server.root, sim.strategy.period)
+    if not server.is_private:
+        return alone
+    # With the noise of client 0 the difference of both would have none.
+    seed = int(generator(sim.seed, Purpose.PRIVACY).integers(1 << 63))
+    return replace(
+        alone, objective=replace(alone.objective, private=sim.objective.private), seed=seed
+    )
+
+
 def own_change(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     """Return the change of the server's model after a round of plain local steps, [P].
 
@@ -42,7 +85,7 @@ def own_change(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
         state: State before the server's half of the round.
         plan: Plan of the round; the server takes no more steps than its longest member.
     """
-    alone, itself = sim.server_training, np.zeros(1, dtype=np.int64)
+    alone, itself = sim.once(of_server), np.zeros(1, dtype=np.int64)
     steps = local_steps(alone, state.period, plan.round_index, itself)
     own_plan = RoundPlan(
         round_index=plan.round_index,

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.machines.first_line import read_named
-from fedlocal.rounds.options.availability import Availability
+from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number

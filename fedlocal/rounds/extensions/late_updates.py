@@ -1,0 +1,74 @@
+"""Updates that miss a deadline, and count in the next round."""
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedlocal.rounds.extensions.base import Outcome
+from fedlocal.rounds.received_updates import LateUpdates, ReceivedUpdates, staleness
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Round
+from fedlocal.vectors.trees import Tree, concatenate, take
+
+
+def with_late(sim: Simulation, now: Outcome) -> Outcome:
+    """Return the round with the late updates of the one before, and with its own kept."""
+    before, plan, received = now.before.late, now.plan, now.received
+    counted, kept = [] if before == () else [before.received], ()
+    if received is not None:
+        is_late = np.isin(received.members, plan.late)
+        if is_late.any():
+            seconds = sim.timer.client_seconds(now.record, sim.seed)
+            last = float(seconds[np.isin(now.record.clients, plan.late)].max())
+            kept = LateUpdates(_part(received, is_late, age=1), last - plan.duration_bounds[1])
+        if not is_late.all():
+            counted.append(_part(received, ~is_late))
+    received = _joined(sim, plan.round_index, counted)
+    return now._replace(after=now.after._replace(late=kept), received=received)
+
+
+def _part(received: ReceivedUpdates, rows: NDArray[np.bool_], age: int = 0) -> ReceivedUpdates:
+    """Select the given rows; their weights are computed later."""
+    ids = torch.from_numpy(rows).to(received.noise.device)
+    uploads, noise, read, steps, sums = take(_tensors(received), ids)
+    info = received.info._replace(read=read, steps=steps, step_sums=sums)
+    return ReceivedUpdates(received.members[rows], uploads, noise, info, received.ages[rows] + age)
+
+
+def _joined(
+    sim: Simulation, round_index: int, all_received: list[ReceivedUpdates]
+) -> ReceivedUpdates | None:
+    """Join updates into those of this round."""
+    if not all_received:
+        return None
+    last = all_received[-1].info
+    members = np.concatenate([received.members for received in all_received])
+    uploads, noise, read, steps, sums = concatenate(
+        [_tensors(received) for received in all_received]
+    )
+    counts = torch.from_numpy(sim.clients.counts[members])
+    weights = sim.strategy.mixing.weigh(counts, steps.cpu().double())
+    ages = np.concatenate([received.ages for received in all_received])
+    info = Round(
+        round_index=round_index,
+        read=read,
+        weights=weights.to(last.weights),
+        fraction=len(members) / len(sim.clients),
+        lr=last.lr,
+        steps=steps,
+        step_sums=sums,
+        seed=sim.seed,
+        own=last.own,
+        staleness=torch.from_numpy(ages + staleness(sim)).to(last.weights),
+    )
+    return ReceivedUpdates(members, uploads, noise, info, ages)
+
+
+def _tensors(received: ReceivedUpdates) -> Tree:
+    return (
+        received.uploads,
+        received.noise,
+        received.info.read,
+        received.info.steps,
+        received.info.step_sums,
+    )

@@ -1,0 +1,113 @@
+"""What some samplings, mixings and privacy need of a round; these have no options."""
+
+import logging
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
+from fedlocal.rounds.messages.packing import dense_layout, nbytes
+from fedlocal.rounds.metrics import EPSILON
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Mixing
+from fedlocal.slots.sampling import Attendance
+from fedlocal.utils.arrays import IntArray, among
+from fedlocal.utils.later_members import meant, ours
+from fedlocal.vectors.trees import leaves
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Polls(Extension):
+    """Counts the model to, and the loss from, each client that was asked before the round."""
+
+    def is_in(self, sim: Simulation) -> bool:
+        return ours(sim.strategy.sampling).polls and has_cohorts(sim)
+
+    def accept(self, sim: Simulation, now: Outcome) -> Outcome:
+        record, server = now.record, now.before.server
+        clients = np.union1d(record.clients, now.plan.asked)
+        models = server.anchor[: max(sim.messages.shared, 1)]
+        messages = (models, server.buffers), sim.start[:1]
+        down, up = (nbytes(dense_layout(one), sim.start.dtype) for one in messages)
+        asked, invited = np.isin(clients, now.plan.asked), np.isin(clients, record.clients)
+
+        def with_others(values: IntArray, each: int = 0) -> IntArray:
+            numbers = each * asked
+            numbers[invited] += values
+            return numbers
+
+        record = record._replace(
+            clients=clients,
+            steps=with_others(record.steps),
+            uplink_bytes=with_others(record.uplink_bytes, up),
+            downlink_bytes=with_others(record.downlink_bytes, down),
+        )
+        reached = np.union1d(now.answers.reached, now.plan.asked)
+        return now._replace(record=record, answers=now.answers._replace(reached=reached))
+
+
+@dataclass(frozen=True)
+class Observes(Extension):
+    """Tells a sampling with a state what became of the clients of the round."""
+
+    def is_in(self, sim: Simulation) -> bool:
+        first = ours(sim.strategy.sampling).init(len(sim.clients))
+        return next(leaves(first), None) is not None and has_cohorts(sim)
+
+    def finish(self, sim: Simulation, now: Outcome) -> Outcome:
+        plan, record, answers = now.plan, now.record, now.answers
+        in_time = ~np.isin(answers.members, plan.late)
+        clients, losses, norms = answers.members[in_time], np.zeros(0), np.zeros(0)
+        if (uploads := answers.uploads) is not None:
+            changes = sim.strategy.uplink.decode_rows(
+                uploads.message, answers.noise, len(sim.start)
+            )
+            losses = uploads.loss.cpu().double().numpy()[in_time]
+            norms = changes.square().sum(1).sqrt().cpu().double().numpy()[in_time]
+        sizes, passes = sim.clients.sizes[clients], plan.steps[among(plan.members, clients)]
+        passes = passes / sim.epochs[clients]
+        attendance = Attendance(
+            round_index=plan.round_index,
+            invited=plan.invited,
+            clients=clients,
+            losses=losses,
+            seconds=sim.timer.client_seconds(record, sim.seed)[np.isin(record.clients, clients)],
+            examples=np.rint(sizes * np.minimum(passes, 1)).astype(np.int64),
+            norms=norms,
+        )
+        sampling = ours(sim.strategy.sampling).observe(now.before.sampling, attendance)
+        return now._replace(after=now.after._replace(sampling=sampling))
+
+
+@dataclass(frozen=True)
+class EnoughUpdates(Extension):
+    """Drops updates that are too few for the mixing; their senders return to their state before."""
+
+    def is_in(self, sim: Simulation) -> bool:
+        return meant(type(sim.strategy.mixing), "combines") is not Mixing.combines
+
+    def accept(self, sim: Simulation, now: Outcome) -> Outcome:
+        mixing, received = sim.strategy.mixing, now.received
+        if received is None or ours(mixing).combines(len(received.members)):
+            return now
+        log.warning(
+            "round %d changes nothing: the updates of %d clients are too few for mixing=%s",
+            *(received.info.round_index + 1, len(received.members), mixing),
+        )
+        clients = sim.population.revert(now.after.clients, now.before.clients, received.members)
+        return now._replace(after=now.after._replace(clients=clients), received=None)
+
+
+@dataclass(frozen=True)
+class Epsilon(Extension):
+    """States what the rounds so far have cost in privacy."""
+
+    def columns(self, sim: Simulation) -> dict[str, bool | None]:
+        return {} if sim.account is None else {EPSILON: False}
+
+    def measure(self, sim: Simulation, now: Outcome, due: bool) -> dict[str, float | None]:
+        if not due or sim.account is None:
+            return {}
+        return {EPSILON: sim.account.epsilon(now.after.round_index)}

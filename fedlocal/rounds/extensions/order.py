@@ -1,0 +1,90 @@
+"""The extensions of a run, in the one order in which they act at every point of a round."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fedlocal.rounds.extensions.attack import Dishonest
+from fedlocal.rounds.extensions.availability import ComeAndGo
+from fedlocal.rounds.extensions.base import OF_COHORTS, Extension, Points, defined, has_cohorts
+from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
+from fedlocal.rounds.extensions.diagnostics import Diagnostics
+from fedlocal.rounds.extensions.faults import Failures
+from fedlocal.rounds.extensions.guard import Guarded
+from fedlocal.rounds.extensions.needs import EnoughUpdates, Epsilon, Observes, Polls
+from fedlocal.rounds.extensions.server_training import ServerTrains
+from fedlocal.rounds.simulation import Simulation
+
+ORDER = (
+    # Who is busy with the round before is not invited, and so cannot fail.
+    StillBusy,
+    # Who fails has no deadline to meet.
+    Failures,
+    # Forged messages are what all below see.
+    Dishonest,
+    # The deadline looks at all messages, also at those before the choice.
+    Polls,
+    # A bad update is not kept for the next round, and is not among those that are enough.
+    Guarded,
+    # Those of users see what the guard has left, and their plans must meet the deadline.
+    Extension,
+    # Late updates take the server's own change along.
+    ServerTrains,
+    WithinDeadline,
+    # It counts what the others have left.
+    EnoughUpdates,
+    # A lack of clients ends a run that has not diverged, and a round without any has no deadline.
+    ComeAndGo,
+    Observes,
+    Epsilon,
+    Diagnostics,
+)
+# Extensions without options, which the method's components ask for.
+IMPLIED = (StillBusy(), Polls(), EnoughUpdates(), Observes())
+
+
+def extended(sim: Simulation, given: Sequence[Extension]) -> Simulation:
+    """Return the run with those of these extensions that have something to do, in their order.
+
+    Raises:
+        ValueError: One does not fit the run.
+    """
+    sim = replace(sim, extensions=tuple(sorted([*given, *IMPLIED], key=_place)))
+    for extension in sim.extensions:
+        extension.check(sim)
+    sim = replace(sim, extensions=tuple(each for each in sim.extensions if each.is_in(sim)))
+    names = [type(extension).__name__ for extension in sim.extensions]
+    for extension in of_users(sim):
+        if names.count(name := type(extension).__name__) > 1:
+            raise ValueError(f"two extensions are called {name}; give one class another name")
+        _check_own(sim, extension)
+    return sim
+
+
+def of_users(sim: Simulation) -> list[Extension]:
+    """Return the extensions of a run that are not fedlocal's."""
+    return [each for each in sim.extensions if ORDER[_place(each)] is Extension]
+
+
+def _place(extension: Extension) -> int:
+    kinds = [kind for kind in ORDER if kind is not Extension and isinstance(extension, kind)]
+    return ORDER.index(kinds[0] if kinds else Extension)
+
+
+def _check_own(sim: Simulation, extension: Extension) -> None:
+    """Refuse an extension that would not be called, or would make the run's numbers wrong."""
+    name, points = f"extension {type(extension).__name__}", defined(extension, *Points._fields)
+    if not points:
+        raise ValueError(f"{name} has none of the methods {', '.join(Points._fields)}")
+    if not has_cohorts(sim) and (lacking := defined(extension, *OF_COHORTS)):
+        raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
+    for slot, component in sim.strategy.components():
+        for broken in sorted(component.requires & extension.breaks, key=str):
+            raise ValueError(
+                f"{slot}={component} needs: {broken.value}; {name} may break that. Use another"
+                " method, or if it does not, write breaks = frozenset() into its class"
+            )
+    if sim.find(Epsilon) is not None and points != ["measure"]:
+        raise ValueError(
+            f"{name} has {points[0]}, which privacy does not account for; beside it an extension"
+            " may only measure"
+        )

@@ -1,0 +1,144 @@
+"""Extensions: a run calls those that it has, in one order, and one of a user's from their file."""
+
+import json
+import re
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import fedlocal
+from fedlocal import Deadline, DropOut, Extension, Goal, Guard
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.server_app import app as server_app
+from fedlocal.rounds.attacks import LabelFlip
+from fedlocal.rounds.extensions.base import Points
+from fedlocal.rounds.privacy import ClientPrivacy
+from fedlocal.rounds.results.retimed import clock_decided
+from strategies import async_local_sgd, local_sgd, vrl_sgd
+from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.ragged import ragged_clients, simulation, small_model, with_options
+
+PAGE = (Path(__file__).parents[2] / "docs/one-round.md").read_text()
+MINE = re.search(r"```python\n(# mine.py.*?)```", PAGE, re.DOTALL)[1]
+BENCH = (
+    "+extensions.bench._target_=mine.Bench attack=gaussian attack.clients=[2] attack.std=9"
+    " guard=skip guard.factor=3 K=6 H=2 partition=iid model=logistic device=cpu"
+).split()
+
+
+def simulate(strategy=None, rounds=2, **given):
+    strategy = strategy or local_sgd(0.1, 2)
+    return fedlocal.simulate(
+        small_model(), ragged_clients(), strategy, rounds, device="cpu", **given
+    )
+
+
+def names(sim):
+    return [type(each).__name__ for each in sim.extensions]
+
+
+def test_a_plain_run_has_the_guard_alone():
+    assert names(build(compose("rounds=1").cfg).simulation) == ["EndsDiverged"]
+    assert not any(build(compose("rounds=1 guard=off").cfg).simulation.points)
+
+
+def test_one_order_whatever_is_given():
+    line = "rounds=1 availability=markov deadline=late faults=dropout attack=sign_flip guard=skip"
+    sim = build(compose(f"{line} diagnostics=true sampling=oort participation=0.5").cfg).simulation
+    assert names(sim) == [
+        *("StillBusy", "Failures", "Dishonest", "LeavesOut", "WithinDeadline", "ComeAndGo"),
+        *("Observes", "Diagnostics"),
+    ]
+    assert (
+        replace(sim, evaluate=replace(sim.evaluate, fine_tune_steps=1)).fine_tuning.extensions == ()
+    )
+
+
+def watcher(calls, points):
+    """An extension that notes where it is called, and changes nothing."""
+
+    def at(point):
+        return lambda self, *given: (calls.append(point), getattr(Extension, point)(self, *given))[
+            1
+        ]
+
+    return type("Watcher", (Extension,), {point: at(point) for point in points})()
+
+
+def test_points_are_called_in_their_order_and_change_nothing():
+    calls = []
+    given = {"faults": DropOut(0.3), "deadline": Deadline(0.9), "guard": Guard("skip")}
+    watched = simulate(extensions=[watcher(calls, Points._fields)], **given)
+    assert calls == [*Points._fields] * 2
+    assert watched.params.equal(simulate(**given).params)
+
+
+def test_asynchronous_rounds_call_the_points_that_they_have():
+    calls, points = [], ("examples", "arrive", "finish", "measure")
+    own = watcher(calls, points)
+    type(own).breaks = frozenset()
+    simulate(async_local_sgd(0.1, 2), rounds=1, extensions=[own], attack=LabelFlip((1,)))
+    assert tuple(dict.fromkeys(calls)) == points and calls.count("finish") == 1
+
+
+@dataclass(frozen=True)
+class Norm(Extension):
+    def columns(self, sim):
+        return {"norm": True}
+
+    def measure(self, sim, now, due):
+        return {"norm": float(now.after.server.anchor.norm())} if due else {}
+
+
+def test_a_measured_column_is_a_goal_also_beside_privacy():
+    result = simulate(rounds=9, extensions=[Norm()], goal=Goal("norm", target=0.1, stop=True))
+    assert [row["norm"] for row in result.history] == [pytest.approx(float(result.params.norm()))]
+    private = simulate(extensions=[Norm()], privacy=ClientPrivacy(noise=1.0, delta=0.01))
+    assert private.history[-1]["epsilon"] > 0 < private.history[-1]["norm"]
+
+
+@pytest.mark.parametrize(
+    ("points", "given", "reason"),
+    [
+        ([], {}, "has none of the methods"),
+        (["available"], {"strategy": vrl_sgd(0.1, 2)}, "every client .* Watcher may break that"),
+        (["accept"], {"strategy": async_local_sgd(0.1, 2)}, "asynchronous round does not call"),
+        (["finish"], {"privacy": ClientPrivacy(noise=1.0, delta=0.01)}, "may only measure"),
+        (["finish"], {"extensions": [Norm(), Norm()]}, "two extensions are called Norm"),
+        (["finish"], {"extensions": [Norm]}, "must be a list of fedlocal.Extension"),
+    ],
+)
+def test_what_would_not_be_called_or_be_wrong_is_refused(points, given, reason):
+    with pytest.raises(ValueError, match=reason):
+        simulate(**{"extensions": [watcher([], points)]} | given)
+
+
+def test_a_run_that_an_extension_steered_gets_no_other_clock():
+    sim = simulation(local_sgd(0.1, 2))
+    assert clock_decided(with_options(sim, extensions=[Norm()])) == ""
+    assert "an extension" in clock_decided(with_options(sim, extensions=[watcher([], ["plan"])]))
+
+
+def test_the_extension_of_the_page_benches_a_client_and_goes_on_to_the_bit(cli, here):  # noqa: F811
+    (here / "mine.py").write_text(MINE)
+    assert cli(*BENCH, "rounds=10", "hydra.run.dir=whole").code == 0
+    rows = pd.read_csv("whole/metrics.csv")
+    assert rows.left_out.tolist() == [1, 1, 0, 0, 0, 0, 0, 1, 1, 0]
+    assert rows.benched.tolist() == [0, 1, 1, 1, 1, 1, 0, 0, 1, 1]
+    assert cli(*BENCH, "rounds=4", "checkpoint.keep=true", "hydra.run.dir=parts").code == 0
+    assert cli("resume=parts", "rounds=10").code == 0
+    config = {"overrides": " ".join([*BENCH, "rounds=10"]), "folder": "nodes", "sweep": ""}
+    run_in_process(server_app, client_app, 2, config)
+    whole, parts = (json.loads(Path(f, "summary.json").read_text()) for f in ("whole", "parts"))
+    assert parts["params_sha256"] == whole["params_sha256"]
+    assert pd.read_csv("nodes/metrics.csv").benched.equals(rows.benched)
+
+
+def test_a_variable_called_extensions_stays_the_users(cli):  # noqa: F811
+    outcome = cli("+extensions=[png,jpg]", "name=${extensions[0]}", "rounds=1", "H=1")
+    assert outcome.code == 0 and "\npng  " in outcome.out
