@@ -36,6 +36,8 @@ def draw_batches(
     From each chunk: fresh permutations cut into whole batches, so that a batch never holds an
     example twice; the rest of a permutation is skipped.
     """
+    if len(chunks) == 1 and batch_size is not None and batch_size < len(chunks[0]):
+        return chunks[0][_shuffled(rng, len(chunks[0]), batch_size, steps)]
     columns = [
         pool[_cut(rng, len(pool), quota, steps)] for pool, quota in _pools(chunks, batch_size)
     ]
@@ -112,9 +114,11 @@ def _shuffled(rng: np.random.Generator, size: int, quota: int, steps: int) -> In
     if size >= LARGE_POOL and RARE * steps * quota <= size:
         return _first_of_order(rng, size, steps * quota).reshape(steps, quota)
     per_pass = size // quota
-    passes = -(-steps // per_pass)
-    orders = [rng.permutation(size)[: per_pass * quota] for _ in range(passes)]
-    return np.concatenate(orders).reshape(-1, quota)[:steps]
+    orders = np.empty((-(-steps // per_pass), size), dtype=np.int64)
+    orders[:] = np.arange(size)
+    # The same numbers as a permutation for each row.
+    rng.permuted(orders, axis=1, out=orders)
+    return orders[:, : per_pass * quota].reshape(-1, quota)[:steps]
 
 
 def _first_of_order(rng: np.random.Generator, size: int, count: int) -> IntArray:

@@ -266,7 +266,7 @@ def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) 
 
 
 def _of(values: float | Sequence[float], clients: IntArray) -> FloatArray:
-    each = np.atleast_1d(np.asarray(values, dtype=np.float64))
+    each = np.array(values, dtype=np.float64, ndmin=1)
     return each[clients.astype(np.int64) % len(each)]
 
 

@@ -46,4 +46,8 @@ def bind(graph: GraphModule) -> None:
     functions = FUNCTIONS if writes(graph) else FUNCTIONS | {aten.view.default: torch.reshape}
     for node in graph.graph.nodes:
         node.target = functions.get(node.target, node.target)
+    # A module looks for its buffers in Python, at every call.
+    for node in graph.graph.find_nodes(op="get_attr"):
+        if "." not in (name := str(node.target)):
+            vars(graph)[name] = getattr(graph, name)
     graph.recompile()
