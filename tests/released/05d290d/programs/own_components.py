@@ -4,11 +4,11 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
-from fedlocal.rounds.options.availability import Markov
 from torch import nn
 
 import fedlocal
 from fedlocal.rounds.attacks import SignFlip, UpdateAttack
+from fedlocal.rounds.options.availability import Markov
 from fedlocal.slots import Companion, Sampling
 from fedlocal.slots.correction import Chain, Proximal, SharpnessAware
 from fedlocal.slots.mixing import Bucketing, Krum, Screening, TrimmedMean
