@@ -5,6 +5,7 @@ import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
 
@@ -16,10 +17,12 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.rounds.attacks import LabelFlip
+from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.extensions.base import Points
+from fedlocal.rounds.extensions.guard import leave_out
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.results.retimed import clock_decided
-from strategies import async_local_sgd, local_sgd, vrl_sgd
+from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.ragged import ragged_clients, simulation, small_model, with_options
 
@@ -116,6 +119,84 @@ def test_a_measured_column_is_a_goal_also_beside_privacy():
 def test_what_would_not_be_called_or_be_wrong_is_refused(points, given, reason):
     with pytest.raises(ValueError, match=reason):
         simulate(**{"extensions": [watcher([], points)]} | given)
+
+
+def mine(point, method, **columns):
+    """An extension with one method, which takes the last of its arguments."""
+    methods = {point: lambda self, sim, *given: method(given[-1]), "columns": lambda *_: columns}
+    return type("Mine", (Extension,), methods)()
+
+
+def reweighted(now):
+    info = now.received.info
+    return now._replace(
+        received=now.received._replace(info=info._replace(weights=info.weights * 2))
+    )
+
+
+@pytest.mark.parametrize(
+    ("point", "method", "reason"),
+    [
+        ("available", lambda ids: None, "nothing"),
+        ("available", lambda ids: ids > 0, "not some of"),
+        ("available", lambda ids: [0, 0, 1], "each once"),
+        ("available", lambda ids: [0, 99], "not some of"),
+        ("plan", lambda plan: plan.steps, "not RoundPlan"),
+        ("plan", lambda plan: plan._replace(members=plan.members[1:]), "steps for"),
+        ("plan", lambda plan: plan._replace(steps=plan.steps * 0), "whole numbers from 1"),
+        ("plan", lambda plan: plan._replace(steps=plan.steps * 0.75), "whole numbers"),
+        ("plan", lambda plan: plan._replace(invited=plan.invited[1:]), "changed invited"),
+        ("train", lambda plan: plan._replace(steps=plan.steps + 1), "counted already"),
+        ("examples", lambda drawn: [rows[:1] for rows in drawn], "shape"),
+        ("examples", lambda drawn: [rows * 0 for rows in drawn], "does not hold"),
+        ("arrive", lambda answers: answers, "the state and the answers"),
+        ("accept", lambda now: now._replace(received=None), "leave_out"),
+        ("accept", lambda now: now._replace(answers=now.answers._replace()), "leave_out"),
+        ("accept", reweighted, "mixing"),
+        ("finish", lambda now: now._replace(after=now.before), "changed .* of the RunState"),
+        ("finish", lambda now: (now.after.server.anchor.mul_(0.5), now)[1], "in place"),
+        ("finish", lambda now: now.with_columns(lr=1), "lr, which its method columns"),
+        ("measure", lambda due: 1.0, "not a dict"),
+        ("measure", lambda due: {"train_loss": 0}, "does not name"),
+        ("measure", lambda due: {"x": np.ones(2)}, "not a number"),
+    ],
+)
+def test_what_an_extension_returns_is_checked(point, method, reason):
+    with pytest.raises(ValueError, match=f"Mine.{point} .*{reason}"):
+        simulate(extensions=[mine(point, method, x=True)])
+
+
+def test_no_column_of_a_row_can_be_taken():
+    given = {"guard": Guard("skip"), "diagnostics": True, "availability": Markov(0.5, 0.1)}
+    for column in simulate(**given).history[-1]:
+        with pytest.raises(ValueError, match=f"{column}, which is taken"):
+            simulate(extensions=[mine("measure", lambda due: {}, **{column: True})])
+
+
+def test_nothing_is_kept_outside_the_state():
+    with pytest.raises(AttributeError, match="sets self"):
+        mine("measure", dict).count = 0
+
+
+def test_order_and_kind_of_ids_do_not_matter():
+    def halved(plan):
+        plan.steps[0] = 1
+        return plan._replace(members=plan.members[::-1].tolist(), steps=plan.steps[::-1] * 1.0)
+
+    def tidy(plan):
+        return plan._replace(steps=np.r_[1, plan.steps[1:]])
+
+    one, other = (simulate(extensions=[mine("plan", each)]).params for each in (halved, tidy))
+    assert one.equal(other) and not one.equal(simulate().params)
+
+
+@pytest.mark.parametrize("share", [slice(1), slice(None)])
+def test_an_update_that_is_left_out_is_as_none(share):
+    out = list(range(len(ragged_clients())))[share]
+    accept = {"accept": lambda self, sim, now: leave_out(sim, now, out)}
+    left = simulate(scaffold(0.1, 2), 3, extensions=[type("Mine", (Extension,), accept)()])
+    absent = simulate(scaffold(0.1, 2), 3, faults=DropOut(outages=[(k, 0) for k in out]))
+    assert left.params.allclose(absent.params, rtol=0, atol=1e-14)
 
 
 def test_a_run_that_an_extension_steered_gets_no_other_clock():

@@ -7,11 +7,12 @@ from fedlocal.rounds.extensions.attack import Dishonest
 from fedlocal.rounds.extensions.availability import ComeAndGo
 from fedlocal.rounds.extensions.base import OF_COHORTS, Extension, Points, defined, has_cohorts
 from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
-from fedlocal.rounds.extensions.diagnostics import Diagnostics
+from fedlocal.rounds.extensions.diagnostics import NAMES, Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import Guarded
 from fedlocal.rounds.extensions.needs import EnoughUpdates, Epsilon, Observes, Polls
 from fedlocal.rounds.extensions.server_training import ServerTrains
+from fedlocal.rounds.metrics import OF_ROUNDS, columns_of
 from fedlocal.rounds.simulation import Simulation
 
 ORDER = (
@@ -77,6 +78,9 @@ def _check_own(sim: Simulation, extension: Extension) -> None:
         raise ValueError(f"{name} has none of the methods {', '.join(Points._fields)}")
     if not has_cohorts(sim) and (lacking := defined(extension, *OF_COHORTS)):
         raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
+    others = replace(sim, extensions=tuple(e for e in sim.extensions if e is not extension))
+    for column in sorted({*extension.columns(sim)} & {*OF_ROUNDS, *NAMES, *columns_of(others)}):
+        raise ValueError(f"{name} names the column {column}, which is taken; give it another name")
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(

@@ -1,0 +1,155 @@
+"""What a user's extension may return at each point; all else would give wrong numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from numbers import Integral
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import numpy as np
+
+from fedlocal.rounds.extensions.base import Arrival, Extension, Outcome, Points, defined
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
+from fedlocal.utils.arrays import IntArray, among
+from fedlocal.vectors.trees import leaves
+
+if TYPE_CHECKING:
+    from fedlocal.rounds.simulation import Simulation
+
+LEAVE_OUT = "fedlocal.rounds.extensions.guard.leave_out"
+
+
+def points_of(extensions: Sequence[Extension]) -> Points:
+    """Return the methods that these extensions define, with checks around those of users."""
+
+    def method(extension: Extension, point: str) -> Callable[..., Any]:
+        call = getattr(extension, point)
+        is_ours = call.__module__.startswith(f"{__package__}.")
+        return call if is_ours else getattr(Checked(extension, point), point)
+
+    return Points(
+        *(
+            tuple(method(each, point) for each in extensions if defined(each, point))
+            for point in Points._fields
+        )
+    )
+
+
+@dataclass(frozen=True)
+class Checked:
+    """One point of an extension. It gets copies of small arrays, and raises ValueError."""
+
+    extension: Extension
+    point: str
+
+    def available(self, sim: Simulation, state: RunState, clients: IntArray) -> IntArray:
+        return np.sort(self._ids(self._call(sim, state, state, clients.copy()), clients))
+
+    def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
+        copy = plan._replace(members=plan.members.copy(), steps=plan.steps.copy())
+        made = self._same(self._call(sim, state, state, copy), plan, "members", "steps")
+        members, steps = self._ids(made.members, plan.members), np.asarray(made.steps)
+        if steps.shape != members.shape:
+            self._refuse(f"returned {steps.size} steps for {len(members)} members")
+        if (steps != np.floor(steps)).any() or (steps <= sim.personal_steps).any():
+            least = sim.personal_steps + 1
+            self._refuse(f"returned the steps {steps}, not whole numbers from {least}")
+        order = np.argsort(members)
+        return plan._replace(members=members[order], steps=steps[order].astype(np.int64))
+
+    def train(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
+        made = self.plan(sim, state, plan)
+        if (made.steps != plan.steps[among(plan.members, made.members)]).any():
+            self._refuse("changed the steps, which are counted already; do that in plan")
+        return made
+
+    def examples(self, sim: Simulation, plan: RoundPlan, drawn: list[IntArray]) -> list[IntArray]:
+        made = self._call(sim, None, plan, [rows.copy() for rows in drawn])
+        if not isinstance(made, Sequence) or [*map(np.shape, made)] != [*map(np.shape, drawn)]:
+            self._refuse("must return an array for each member, in the shape that it was given")
+        for client, rows, before in zip(plan.members, made, drawn, strict=True):
+            if not np.isin(rows, np.append(sim.clients.examples(int(client)), before)).all():
+                self._refuse(f"gave client {client} examples that it does not hold")
+        return [np.asarray(rows, np.int64) for rows in made]
+
+    def arrive(
+        self, sim: Simulation, state: RunState, plan: RoundPlan, answers: Answers
+    ) -> Arrival:
+        made = self._call(sim, state, state, plan, answers)
+        if not (type(made) is tuple and len(made) == 2):
+            self._refuse("must return the state and the answers")
+        uploads = self._same(made[1], answers, "uploads").uploads
+        if [x.shape for x in leaves(uploads or ())] != [
+            x.shape for x in leaves(answers.uploads or ())
+        ]:
+            self._refuse(f"changed the shape of the uploads; in accept use {LEAVE_OUT}")
+        return self._same(made[0], state), made[1]
+
+    def accept(self, sim: Simulation, now: Outcome) -> Outcome:
+        made = self._outcome(sim, now, ("answers", "received", "left_out"), ("clients",))
+        is_same = made.answers is now.answers and made.received is now.received
+        uploads = None if made.received is None else made.received.uploads
+        is_fewer = len(made.left_out) > len(now.left_out) and uploads is made.answers.uploads
+        if not (is_same or is_fewer):
+            self._refuse(f"changed the updates; use {LEAVE_OUT}, and a mixing for weights")
+        return made
+
+    def finish(self, sim: Simulation, now: Outcome) -> Outcome:
+        return self._outcome(sim, now, (), ("divergence",))
+
+    def measure(self, sim: Simulation, now: Outcome, due: bool) -> Mapping[str, float | None]:
+        made = self._call(sim, now.after, now, due)
+        if not isinstance(made, Mapping):
+            self._refuse(f"returned {type(made).__name__}, not a dict of columns")
+        return self._columns(sim, made)
+
+    def _call(self, sim: Simulation, state: RunState | None, *given: Any) -> Any:
+        """Call the extension, which must leave the server's model in this state as it is."""
+        model = sim.start if state is None else state.server.anchor
+        copy, made = model.clone(), getattr(self.extension, self.point)(sim, *given)
+        if not model.allclose(copy, rtol=0, atol=0, equal_nan=True):
+            self._refuse("changed the server's model in place; work on a clone")
+        if made is None:
+            self._refuse("returned nothing")
+        return made
+
+    def _outcome(
+        self, sim: Simulation, now: Outcome, of_round: Sequence[str], of_state: Sequence[str]
+    ) -> Outcome:
+        """Return the round after the call, which may change these fields."""
+        made = self._same(self._call(sim, now.after, now), now, "after", "columns", *of_round)
+        self._same(made.after, now.after, "extensions", *of_state)
+        new = {name: x for name, x in made.columns.items() if x is not now.columns.get(name, made)}
+        return made._replace(columns={**now.columns, **self._columns(sim, new)})
+
+    def _columns(self, sim: Simulation, values: Mapping[str, Any]) -> dict[str, float | None]:
+        named, numbers = self.extension.columns(sim), dict[str, float | None]()
+        for name, x in values.items():
+            if name not in named:
+                self._refuse(f"gave the column {name}, which its method columns does not name")
+            try:
+                numbers[name] = x if x is None else int(x) if isinstance(x, Integral) else float(x)
+            except (TypeError, ValueError, RuntimeError):
+                self._refuse(f"gave {type(x).__name__} for the column {name}, not a number")
+        return numbers
+
+    def _same(self, made: Any, given: Any, *may_differ: str) -> Any:
+        """Return a named tuple if only these fields differ from those of the given one."""
+        if type(made) is not type(given):
+            self._refuse(f"returned {type(made).__name__}, not {type(given).__name__}")
+        for name, new, old in zip(given._fields, made, given, strict=True):
+            if new is not old and name not in may_differ:
+                allowed = ", ".join(may_differ) or "nothing"
+                self._refuse(f"changed {name} of the {type(given).__name__}; it may: {allowed}")
+        return made
+
+    def _ids(self, made: Any, given: IntArray) -> IntArray:
+        ids = np.asarray([*made] if isinstance(made, set) else made)
+        is_part = ids.ndim == 1 and ids.dtype != bool and np.isin(ids, given).all()
+        if not is_part or len(np.unique(ids)) < len(ids):
+            self._refuse(f"returned the clients {ids}, not some of {given}, each once")
+        return ids.astype(np.int64)
+
+    def _refuse(self, what: str) -> NoReturn:
+        raise ValueError(f"{type(self.extension).__name__}.{self.point} {what}")
