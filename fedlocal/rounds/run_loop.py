@@ -4,22 +4,23 @@ What follows a round, such as a checkpoint, is `after_round` (`cli/run.py`).
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
-from math import isfinite
+from math import ceil, isfinite
 from time import perf_counter
 from typing import NamedTuple
 
 from fedlocal.rounds.asynchronous import exchanges_round
 from fedlocal.rounds.ledger import RoundRecord, append_record
-from fedlocal.rounds.memory_use import memory_errors_explained
 from fedlocal.rounds.metrics import Row, columns_of
 from fedlocal.rounds.options.goal import KeepBest
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.synchronous import barrier_round
 from fedlocal.slots import Timing
-from fedlocal.utils.memory import return_freed
+from fedlocal.utils.memory import is_out_of_memory, return_freed
+from fedlocal.vectors.trees import leaves
 
 log = logging.getLogger(__name__)
 
@@ -139,3 +140,30 @@ def best_of(keep: KeepBest | None, best: Best | None, state: RunState, row: Row)
     if best is not None and (value <= best.value if keep.mode == "max" else value >= best.value):
         return best
     return Best(value, state)
+
+
+@contextmanager
+def memory_errors_explained(sim: Simulation) -> Iterator[None]:
+    """Add the sizes of a run to an error about memory, with the settings that change them."""
+    try:
+        yield
+    except Exception as error:
+        if is_out_of_memory(error):
+            error.add_note(memory_use(sim))
+        raise
+
+
+def memory_use(sim: Simulation) -> str:
+    """Return what takes memory in a round, as one sentence."""
+    from rich.filesize import decimal
+
+    clients = len(sim.clients)
+    members, batch = ceil(sim.participation * clients), sim.clients.widths(sim.batch_size).max()
+    state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    states = f", and a state of {decimal(state)} for each of {clients:,} (spill=FOLDER: on disk)"
+    return (
+        f"a round takes a model of {decimal(sim.start.nbytes)} for each of {members:,} clients"
+        f" (runtime=loop: trained one at a time), batches of {batch:,} examples (batch_size),"
+        f" evaluations of {sim.evaluate.batch_size:,} (evaluate.batch_size)"
+        f"{states if state else ''}"
+    )

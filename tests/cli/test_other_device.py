@@ -10,7 +10,7 @@ from fedlocal import Evaluate
 from fedlocal.objective import metrics
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.checkpoints import plain_values
+from fedlocal.rounds.checkpoints import checkpoint
 from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.vectors.trees import leaves
 from tests import other_device, ragged
@@ -23,7 +23,7 @@ from tests.strategies_in_conf import one_of_each, strategy_of
 @pytest.fixture(autouse=True)
 def device(monkeypatch):
     # A checkpoint takes tensors of torch's own class, as those of real devices are.
-    monkeypatch.setattr(plain_values, "PLAIN", (*plain_values.PLAIN, other_device.OtherTensor))
+    monkeypatch.setattr(checkpoint, "PLAIN", (*checkpoint.PLAIN, other_device.OtherTensor))
     with other_device.present():
         yield
 
