@@ -5,11 +5,11 @@ import pytest
 import torch
 
 import fedlocal.slots.compress.blockwise as blocks
-import fedlocal.slots.compress.largest_entries as largest_module
+import fedlocal.slots.compress.sparse as sparse
 import fedlocal.utils.threads as threads
 from fedlocal.slots.compress import QSGD, Natural, RandomK, ScaledSign, TernGrad, TopK
 from fedlocal.slots.compress.blockwise import apply_in_blocks
-from fedlocal.slots.compress.largest_entries import largest
+from fedlocal.slots.compress.sparse import largest
 from tests.compress.zoo import DTYPES, bits, name, normals, tensors, uniforms
 
 SIZE = 1000
@@ -22,8 +22,8 @@ def tiny(monkeypatch):
     """Vectors of more than 64 scalars are long, blocks have 48, and every job has its thread."""
     monkeypatch.setattr(blocks, "LONG", 64)
     monkeypatch.setattr(blocks, "BLOCK", 48)
-    monkeypatch.setattr(largest_module, "BLOCK", 48)
-    monkeypatch.setattr(largest_module, "SHORT", 64)
+    monkeypatch.setattr(sparse, "BLOCK", 48)
+    monkeypatch.setattr(sparse, "SHORT", 64)
     monkeypatch.setattr(threads, "WORTHWHILE", 1)
 
 
@@ -64,7 +64,7 @@ def test_blocks_take_what_is_batched_or_not_at_any_depth(tiny):
 @pytest.mark.parametrize("values", ["normals", "ties", "nan", "zeros"])
 @pytest.mark.parametrize("short", [64, SIZE])
 def test_the_largest_are_those_of_a_stable_sort(k, values, short, tiny, monkeypatch):
-    monkeypatch.setattr(largest_module, "SHORT", short)
+    monkeypatch.setattr(sparse, "SHORT", short)
     v = normals(3, SIZE)
     if values == "ties":
         v = (4 * v).round()

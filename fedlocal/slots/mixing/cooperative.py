@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.guarantees import Guarantee, Round, Switches
+from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import ROUNDING, check_graph, describe, links_of, pull
 from fedlocal.slots.mixing.graph_kinds import Graph
-from fedlocal.slots.mixing.own_models import OwnModels
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.later_members import ours
 

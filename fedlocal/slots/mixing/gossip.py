@@ -19,10 +19,10 @@ from torch import Tensor
 from fedlocal.slots.compress import Contractive, has_error_feedback
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.guarantees import Round, Switches
+from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.gossip_step import GossipStep, SafeStep
 from fedlocal.slots.mixing.graph import check_graph, describe, links_of, pull
 from fedlocal.slots.mixing.graph_kinds import Graph
-from fedlocal.slots.mixing.own_models import OwnModels
 from fedlocal.vectors.trees import ParamSpec
 
 if TYPE_CHECKING:

@@ -5,6 +5,7 @@ from fedlocal.slots.sampling.base import (
     Candidates,
     Choice,
     Sampling,
+    UniformSampling,
     cohort_size,
     smallest,
 )
@@ -13,7 +14,6 @@ from fedlocal.slots.sampling.in_turn import Fixed, RoundRobin
 from fedlocal.slots.sampling.oort import Oort
 from fedlocal.slots.sampling.poisson import PoissonSampling
 from fedlocal.slots.sampling.power_of_choice import PowerOfChoice
-from fedlocal.slots.sampling.uniform import UniformSampling
 
 __all__ = [
     "Attendance",

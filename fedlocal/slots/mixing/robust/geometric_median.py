@@ -7,6 +7,7 @@ The authors' code takes 4 steps from the mean, which leave a very long row its i
 """
 
 from dataclasses import dataclass
+from operator import itemgetter
 
 import torch
 from torch import Tensor
@@ -14,9 +15,9 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.coordinates import weighted_median
-from fedlocal.slots.mixing.robust.distances import distances_to
-from fedlocal.slots.mixing.robust.nearest_to_all import nearest_to_all
+from fedlocal.slots.mixing.robust.distances import COLUMNS, distances_to
 from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.device import in_float64
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 # Smallest distance in Weiszfeld's steps, which divide by it.
@@ -25,6 +26,11 @@ SMALLEST = 1e-5
 TOLERANCE = 1e-5
 # A point is at a row that is nearer than this share.
 NEAR = 1e-4
+# Distances below this share of the usual one are smooth, so that their sum has a gradient at a row.
+SMOOTH = 1e-9
+# Smallest curvature, as a share of the largest: along a line through all rows there is none.
+FLAT = 1e-10
+STEPS = 200
 
 
 @dataclass(frozen=True)
@@ -81,3 +87,98 @@ def _beyond(at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor
     away = weighted_mean(rows, pulls / pulls.sum())
     pull = (away - at).norm() * pulls.sum()
     return away + own / pull * (at - away) if pull > own else nearby
+
+
+def nearest_to_all(start: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0) -> Tensor:
+    """Return the point with the smallest sum of weighted distances, [P]; the start if it has it.
+
+    It is exact to about eight digits. The distances of the rows from each other decide it. So the
+    search takes place in as many dimensions as there are rows, however long they are.
+
+    Args:
+        start: A point near most rows, [P].
+        rows: [S, P]. Rows that are not finite are left out.
+        weights: [S].
+        smoothing: Distances below this count as this.
+    """
+    places = _places(start, rows)
+    apart = places.norm(dim=1)
+    known = apart.isfinite()
+    if not known.all():
+        rows, places, apart = rows[known.to(rows.device)], places[known], apart[known]
+    if not apart.any():
+        return start
+    usual = float(apart[apart > 0].median())
+    least = max(smoothing / usual, SMOOTH)
+    total = _Total(places / usual, apart / usual, in_float64(weights).cpu()[known], least)
+    point = total.nearest()
+    return weighted_mean(rows, total.shares(point).to(rows)) if point.any() else start
+
+
+@dataclass(frozen=True)
+class _Total:
+    """The sum of weighted distances from a point to some places.
+
+    places: [S, D]. apart: Their distances from the origin, [S]. weights: [S]. least: Length below
+    which a distance grows with its square.
+    """
+
+    places: Tensor
+    apart: Tensor
+    weights: Tensor
+    least: float
+
+    def nearest(self) -> Tensor:
+        """Return the point with the smallest sum, [D]; the origin if none has a smaller one."""
+        point = torch.zeros_like(self.places[0])
+        smallest = self.excess(point)
+        for _ in range(STEPS):
+            trials = [(self.excess(trial), trial) for trial in self.steps(point)]
+            least, following = min(trials, key=itemgetter(0))
+            if not least < smallest:
+                break
+            point, smallest = following, least
+        return point
+
+    def excess(self, point: Tensor) -> float:
+        """Return the sum at a point, less that at the origin, which long distances would hide."""
+        now = (self.places - point).norm(dim=1)
+        longer = (point - 2 * self.places) @ point / (now + self.apart).clamp(min=self.least)
+        return float(self.weights @ (longer + (self.least - now).relu().square() / 2 / self.least))
+
+    def shares(self, point: Tensor) -> Tensor:
+        """Return the shares of the places in the nearest point, given that, [S]."""
+        pulls = self.weights / (self.places - point).norm(dim=1).clamp(min=self.least)
+        return pulls / pulls.sum()
+
+    def steps(self, point: Tensor) -> tuple[Tensor, ...]:
+        """Return where a step of Newton leads, one of Weiszfeld, and one to the nearest place."""
+        away = self.places - point
+        apart = away.norm(dim=1)
+        pulls = self.weights / apart.clamp(min=self.least)
+        bent = torch.where(apart > self.least, pulls / apart.square(), 0.0)
+        pull, most = pulls @ away, pulls.sum()
+        curvature = (away.T * -bent) @ away
+        curvature.diagonal().add_((1 + FLAT) * most)
+        newton = torch.linalg.solve(curvature, pull)
+        return point + newton, point + pull / most, self.places[apart.argmin()]
+
+
+def _places(start: Tensor, rows: Tensor) -> Tensor:
+    """Return places [S, D] that are as far from each other, and from the origin, as rows and start.
+
+    Those of rows that are not finite are NaN.
+    """
+    if rows.shape[1] <= len(rows):
+        return (in_float64(rows) - in_float64(start)).cpu()
+    parts = zip(rows.split(COLUMNS, dim=1), start.split(COLUMNS), strict=True)
+    away = (in_float64(part) - in_float64(there) for part, there in parts)
+    products = sum((part @ part.T for part in away), torch.zeros(())).cpu()
+    lengths = products.diagonal().sqrt()
+    known = lengths.isfinite()
+    units = lengths[known].clamp(min=torch.finfo(lengths.dtype).tiny)
+    # Of the angles alone, since a long row would take all digits of the short ones.
+    squares, axes = torch.linalg.eigh(products[known][:, known] / units / units[:, None])
+    places = torch.full((len(rows), len(units)), torch.nan, dtype=lengths.dtype)
+    places[known] = units[:, None] * axes * squares.relu().sqrt()
+    return places
