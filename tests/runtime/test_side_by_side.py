@@ -7,7 +7,7 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped, execution_plan, group_size, vmapped
-from fedlocal.runtime.stretches import stretches
+from fedlocal.runtime.round_parts import stretches
 from fedlocal.utils.threads import Stopped, go_on, side_by_side
 from strategies import fedavg, scaffold
 
