@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.files import download_with
 from fedlocal.data.pixels import standardise
-from fedlocal.data.torchvision_download import download_with
 
 
 def cifar10(root: str | Path, download: bool = False) -> Dataset:

@@ -1,7 +1,8 @@
-"""Files of data sets: where they should be, and MNIST's format."""
+"""Files of data sets: where they should be, their download by torchvision, and MNIST's format."""
 
 import math
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,3 +50,28 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
         )
     with parsing(path, "an idx file of images or labels"):
         return values.reshape(shape)
+
+
+def download_with(class_name: str, root: Path, name: str, **options: str | bool) -> Any:
+    """Let `torchvision.datasets.<class_name>` fetch, check and unpack its files into `root`.
+
+    Args:
+        class_name: Name of torchvision's class.
+        root: Its `root`.
+        name: The dataset's name, for the message.
+        options: Further arguments of the class, such as `split`.
+
+    Returns:
+        torchvision's dataset, read from `root`.
+
+    Raises:
+        OSError: The download failed, the checksum was wrong, or `root` cannot be written.
+    """
+    from torchvision import datasets
+
+    try:
+        return getattr(datasets, class_name)(str(root), download=True, **options)
+    except (OSError, RuntimeError) as error:
+        # torchvision spreads one failure over several lines, one per mirror.
+        reason = " ".join(str(error).split())
+        raise OSError(f"dataset {name}: download into {root} failed: {reason}") from error

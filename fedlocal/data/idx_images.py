@@ -12,9 +12,8 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import read_idx
+from fedlocal.data.files import download_with, read_idx
 from fedlocal.data.pixels import standardise
-from fedlocal.data.torchvision_download import download_with
 
 _EMNIST_CLASSES = {
     "byclass": 62,

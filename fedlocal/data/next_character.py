@@ -15,6 +15,7 @@ ends included; and windows are `stride` characters apart (LEAF: 1).
 """
 
 import math
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,7 +26,6 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
 from fedlocal.data.public_text import public_characters
-from fedlocal.data.speakers import speeches
 from fedlocal.data.stratified_split import check_test_fraction
 from fedlocal.utils.reading import in_memory, read_text
 
@@ -56,7 +56,7 @@ def text(
             characters of speakers take 8 n sequence_length / stride bytes of memory, and those of
             one stream 8 n, as its windows share them.
         test_fraction: Share of each speaker's characters, rounded up, for testing; 0 for none.
-        speakers: True reads speeches, see `fedlocal.data.speakers`, and gives every speaker a
+        speakers: True reads speeches, see `fedlocal.data.next_character`, and gives every speaker a
             client id, in the order in which they first speak. False reads one stream.
         vocabulary: All characters in the order of their indices; None takes those of the text in
             the order of their code points.
@@ -101,6 +101,47 @@ def tiny_shakespeare(
     return _load(
         "tiny_shakespeare", path, sequence_length, stride, test_fraction, True, TINY_SHAKESPEARE
     )
+
+
+def speeches(text: str, path: Path, reading: int = 2) -> dict[str, str]:
+    r"""Return all that each speaker says, in the order in which they first speak.
+
+    A speech begins after an empty line (or at the start) with a line that ends in a colon and
+    names the speaker; that line is not part of the words. Paragraphs that begin otherwise continue
+    the speech. Mind prose: a paragraph whose first line ends in a colon is taken for a speech.
+
+    Args:
+        text: The whole file, lines ended by one newline character.
+        path: Of the file, for the message.
+        reading: 1 takes lines of spaces as words, see `fedlocal.data.text`.
+
+    Returns:
+        A speaker's speeches one after another, each with a newline at its end; a speaker who has
+        a line `NAME:` and says nothing is left out.
+
+    Raises:
+        ValueError: The text does not begin with a line `NAME:`.
+
+    >>> speeches("A:\nYes.\n\nB:\nNo.\nNever.\n\nA:\nOh.\n", Path("play.txt"))
+    {'A': 'Yes.\nOh.\n', 'B': 'No.\nNever.\n'}
+    """
+    if reading > 1:
+        # An empty line may hold spaces.
+        text = re.sub(r"^[^\S\n]+$", "", text, flags=re.MULTILINE)
+    said: dict[str, list[str]] = {}
+    speaker: str | None = None
+    for paragraph in re.split(r"\n{2,}", text.strip("\n")):
+        first, _, rest = paragraph.partition("\n")
+        begins = re.fullmatch(r"\s*(\S.*):\s*", first)
+        speaker = begins[1] if begins else speaker
+        if speaker is None:
+            raise ValueError(
+                f"{path}: begins with {first[:40]!r} and not with a speaker's line NAME:; a text"
+                " without speakers needs dataset.speakers=false and, for example, partition=iid"
+            )
+        words = rest if begins else paragraph
+        said.setdefault(speaker, []).extend([words, "\n"] if words else [])
+    return {name: "".join(words) for name, words in said.items() if words}
 
 
 def _load(

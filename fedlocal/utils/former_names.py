@@ -32,7 +32,7 @@ MODULES = {
     "fedlocal.data.characters": "fedlocal.data.next_character",
     "fedlocal.data.hospitals": "fedlocal.data.heart_disease_data",
     "fedlocal.data.local": "fedlocal.data.node_data",
-    "fedlocal.data.speeches": "fedlocal.data.speakers",
+    "fedlocal.data.speeches": "fedlocal.data.next_character",
     "fedlocal.data.split": "fedlocal.data.stratified_split",
     "fedlocal.deadline": "fedlocal.rounds.extensions.deadline",
     "fedlocal.deploy": "fedlocal.flower.deploy",
