@@ -129,7 +129,7 @@ class GridSweeper(BasicSweeper):
     @staticmethod
     def split_arguments(overrides: Any, max_batch_size: int | None) -> Any:
         """See Hydra."""
-        from fedlocal.config.jobs_of_sweep import targets_of_own
+        from fedlocal.config.arguments import targets_of_own
 
         (jobs,) = BasicSweeper.split_arguments(overrides, None)
         jobs = targets_of_own(jobs)

@@ -1,5 +1,10 @@
-"""One-line errors for a configuration: what was given, what is allowed, the likely fix."""
+"""One-line errors for a configuration: what was given, what is allowed, the likely fix.
 
+An error of the user's own code is told with its place there.
+"""
+
+import sysconfig
+import traceback
 from collections.abc import Sequence
 from pathlib import Path
 from re import sub
@@ -24,6 +29,9 @@ from fedlocal.utils.suggest import did_you_mean, suggest
 
 # Packages of the options of fedlocal.
 OURS = ("fedlocal.", "strategies.", "partitions.")
+ROOT = Path(__file__).parents[2]
+OUR_FOLDERS = tuple(f"{ROOT / name}/" for name in ("fedlocal", "strategies", "partitions"))
+LIBRARIES = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")}, "<frozen")
 
 
 class ConfigError(Exception):
@@ -136,3 +144,21 @@ def _lines(error: BaseException) -> list[str]:
     parts = (part.strip() for part in text.splitlines())
     # Further lines of OmegaConf repeat the first one.
     return [part for part in parts if part and not part.startswith(("full_key:", "object_type="))]
+
+
+def own_failure(error: BaseException) -> str | None:
+    """Return file, line and error in a line if user code raised it, None if fedlocal did.
+
+    What a library raises is raised by its caller.
+    """
+    frames = traceback.extract_tb(error.__traceback__)
+    # Where fedlocal is installed it lies among the libraries.
+    callers = [
+        frame
+        for frame in frames
+        if frame.filename.startswith(OUR_FOLDERS) or not frame.filename.startswith(LIBRARIES)
+    ]
+    if not callers or callers[-1].filename.startswith(OUR_FOLDERS):
+        return None
+    reason = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
+    return f"{Path(callers[-1].filename).name}, line {callers[-1].lineno}: {reason}"

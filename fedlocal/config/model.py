@@ -12,8 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from fedlocal.config.error_location import own_failure
-from fedlocal.config.errors import made
+from fedlocal.config.errors import made, own_failure
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import PREPARATION, read_preparation
 from fedlocal.objective import Loss

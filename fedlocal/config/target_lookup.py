@@ -6,8 +6,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedlocal.config.error_location import own_failure
-from fedlocal.config.errors import made
+from fedlocal.config.errors import made, own_failure
 from fedlocal.utils.own_packages import full_name
 from fedlocal.utils.suggest import did_you_mean
 

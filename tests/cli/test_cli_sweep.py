@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from fedlocal.config.jobs_of_sweep import targets_of_own
+from fedlocal.config.arguments import targets_of_own
 from fedlocal.report.command import main as report
 from fedlocal.report.groups import groups_of
 from fedlocal.report.runs import read_runs
