@@ -4,8 +4,7 @@ from pathlib import Path
 
 from fedlocal.report.client_curves import draw_clients, has_clients
 from fedlocal.report.curves import draw
-from fedlocal.report.heat_maps import heat_maps
-from fedlocal.report.heat_png import draw_heat
+from fedlocal.report.heat_maps import draw_heat, heat_maps
 from fedlocal.report.report import Report
 from fedlocal.report.tables import for_reading, short, write_table
 from fedlocal.utils.checksums import renew_checksums

@@ -5,8 +5,7 @@ from matplotlib.image import imread
 
 from fedlocal.report import lines
 from fedlocal.report.groups import groups_of
-from fedlocal.report.heat_maps import HeatMap, heat_keys, heat_maps
-from fedlocal.report.heat_png import draw_heat
+from fedlocal.report.heat_maps import HeatMap, draw_heat, heat_keys, heat_maps
 from fedlocal.report.paper_table import write_paper_table
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
