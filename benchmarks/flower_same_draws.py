@@ -19,7 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.flower.app_bundle import announce_end
-from fedlocal.flower.inprocess_process import own_randomness
+from fedlocal.flower.inprocess_node import own_randomness
 
 # Environment variable: the folder of the files.
 FOLDER = "FLOWER_EXAMPLES_MESSAGES"

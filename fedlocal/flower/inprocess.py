@@ -25,10 +25,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.flower.flower_internals import name_by_content, server_identity
-from fedlocal.flower.inprocess_copy import copied_message
 from fedlocal.flower.inprocess_mailbox import Mailbox
-from fedlocal.flower.inprocess_node import new_context, nodes
-from fedlocal.flower.inprocess_process import own_randomness
+from fedlocal.flower.inprocess_node import copied_message, new_context, nodes, own_randomness
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 
 log = getLogger("flwr")

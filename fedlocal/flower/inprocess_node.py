@@ -1,22 +1,41 @@
-"""Simulated SuperNodes of an in-process run: they run the ClientApp and keep its Context."""
+"""Simulated SuperNodes of an in-process run: they run the ClientApp and keep its Context.
 
-from collections.abc import Sequence
+They are kept apart as processes would be: each has its own random generators, and copies of
+messages and contexts that share nothing mutable with the original. A real run serialises everything
+that crosses from one side to the other. Here the immutable bytes of arrays are shared, so a copy
+takes microseconds for models of any size.
+"""
+
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy, deepcopy
 from dataclasses import dataclass
 from logging import getLogger
 
-from flwr.app import Context, Error, Message, RecordDict, UserConfig
+import numpy as np
+import torch
+from flwr.app import (
+    ArrayRecord,
+    ConfigRecord,
+    Context,
+    Error,
+    Message,
+    MetricRecord,
+    RecordDict,
+    UserConfig,
+)
 from flwr.clientapp import ClientApp
 
 from fedlocal.flower.app_bundle import plain_config
 from fedlocal.flower.flower_internals import name_by_content
-from fedlocal.flower.inprocess_copy import copied_context
-from fedlocal.flower.inprocess_process import own_randomness
 from fedlocal.flower.wire_numbers import ErrorCode
 
 log = getLogger("flwr")
 
 # Above 32 bits, like the ids of a real run, and never equal to a partition id.
 FIRST_NODE_ID = 10_000_000_000
+AnyRecord = ArrayRecord | ConfigRecord | MetricRecord
 
 
 @dataclass
@@ -97,3 +116,59 @@ def new_context(
     return Context(
         run_id, node_id, plain_config(node_config), RecordDict(), plain_config(run_config)
     )
+
+
+def copied_message(message: Message) -> Message:
+    """Return a copy of the message with its own metadata, content and error."""
+    if not message.has_content():
+        return deepcopy(message)
+    # `deepcopy` fails on an ArrayRecord.
+    empty = copy(message)
+    empty.content = RecordDict()
+    copied = deepcopy(empty)
+    copied.content = copied_records(message.content)
+    return copied
+
+
+def copied_context(context: Context) -> Context:
+    """Return a copy of the context with its own state and configurations."""
+    return Context(
+        context.run_id,
+        context.node_id,
+        dict(context.node_config),
+        copied_records(context.state),
+        dict(context.run_config),
+        context.series_id,
+    )
+
+
+def copied_records(records: RecordDict) -> RecordDict:
+    """Return copies of the records, in their order."""
+    return RecordDict({key: _copied(record) for key, record in records.items()})
+
+
+def _copied(record: AnyRecord) -> AnyRecord:
+    # An ArrayRecord made from a dict holds new Arrays around the same bytes.
+    return ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else deepcopy(record)
+
+
+@contextmanager
+def own_randomness(*key: int) -> Iterator[None]:
+    """Seed the global generators by the key, and restore them afterwards.
+
+    They are those of Python, NumPy and PyTorch on the CPU. Otherwise a client that seeds or draws
+    would change which clients a strategy samples next.
+    """
+    word = int(np.random.SeedSequence(key).generate_state(1)[0])
+    of_python, of_numpy = random.getstate(), np.random.get_state()
+    with torch.random.fork_rng(()):
+        try:
+            random.seed(word)
+            np.random.seed(word)
+            # `torch.manual_seed` also visits all devices, which takes half a millisecond per
+            # message.
+            torch.default_generator.manual_seed(word)
+            yield
+        finally:
+            random.setstate(of_python)
+            np.random.set_state(of_numpy)

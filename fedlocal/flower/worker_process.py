@@ -15,8 +15,7 @@ from threading import Event, Thread
 from time import monotonic
 from traceback import format_exc
 
-from fedlocal.flower.worker import GONE, KEY, SOCKET
-from fedlocal.flower.worker_node import Process, alive
+from fedlocal.flower.worker import GONE, KEY, SOCKET, Process, alive
 
 WATCH_SECONDS = 0.5
 

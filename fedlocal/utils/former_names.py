@@ -36,7 +36,7 @@ MODULES = {
     "fedlocal.data.split": "fedlocal.data.stratified_split",
     "fedlocal.deadline": "fedlocal.rounds.extensions.deadline",
     "fedlocal.deploy": "fedlocal.flower.deploy",
-    "fedlocal.deploy.about": "fedlocal.flower.deploy.versions",
+    "fedlocal.deploy.about": "fedlocal.flower.deploy.network_checks",
     "fedlocal.deploy.gate": "fedlocal.flower.deploy.proxy",
     "fedlocal.deploy.host": "fedlocal.flower.deploy.watchdog",
     "fedlocal.deploy.programs": "fedlocal.flower.deploy.superlink_and_supernode",

@@ -14,8 +14,8 @@ from typing import Self
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.machine_settings import Value, address, load_node
+from fedlocal.flower.deploy.network_checks import ask
 from fedlocal.flower.deploy.processes import Program, Running, kill, new_mark
-from fedlocal.flower.deploy.versions import ask
 from fedlocal.flower.isolation import free_port
 from tests.deploy import runs
 from tests.deploy.logs import latest_log, pause, start_logged, whole_log

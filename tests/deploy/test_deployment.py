@@ -24,7 +24,7 @@ from fedlocal.flower.deploy.folders import create_deployment, renew
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.processes import MARK, find_marked
 from fedlocal.flower.isolation import free_port
-from fedlocal.flower.worker_node import PROC
+from fedlocal.flower.worker import PROC
 from tests.deploy.loopback import LocalDeployment
 from tests.flower import parity
 

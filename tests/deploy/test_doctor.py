@@ -10,8 +10,8 @@ import pytest
 
 from fedlocal.flower.deploy import certificates, checks, doctor
 from fedlocal.flower.deploy.folders import create_deployment, renew
+from fedlocal.flower.deploy.network_checks import ask
 from fedlocal.flower.deploy.proxy import software
-from fedlocal.flower.deploy.versions import ask
 
 
 def findings(folder, **named):

@@ -21,7 +21,7 @@ import fedlocal
 import strategies
 from fedlocal.flower import local_round, run_in_process, strategy_of
 from fedlocal.flower.inprocess import faultless
-from fedlocal.flower.user_app.step_log import StepLog
+from fedlocal.flower.user_app.corrected_steps import StepLog
 from fedlocal.slots.compress import Natural
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import FLTrust, Median
