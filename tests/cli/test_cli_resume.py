@@ -279,10 +279,7 @@ def test_a_file_that_has_changed_since_is_noticed(cli, here, dying, capsys):
     saved = load_checkpoint(place, torch.device("cpu"))
     save_checkpoint(place, saved._replace(identity=saved.identity._replace(run="0")))
     refused = cli("resume=run").refused
-    assert (
-        "settings and code are the same, and the model, the loss, the method or its settings differ"
-        in refused
-    )
+    assert "the method or its settings differ" in refused
 
 
 def test_data_that_another_version_read(cli, here, dying, capsys):
@@ -380,7 +377,7 @@ def test_another_frozen_backbone_is_another_run(cli, here, dying, capsys):
     dying(-1)
     capsys.readouterr()
     torch.save({name: tensor + 1 for name, tensor in body.state_dict().items()}, "body.pt")
-    assert "and the model, the loss, the method or its settings differ" in cli("resume=run").refused
+    assert "the method or its settings differ" in cli("resume=run").refused
     torch.save(body.state_dict(), "body.pt")
     assert cli("resume=run").code == 0
     assert len(read_rows(here / "run")) == 8

@@ -13,6 +13,7 @@ from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
+from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import FixedTime
 from strategies.async_local_sgd import async_local_sgd
 from strategies.d_psgd import d_psgd
@@ -236,7 +237,8 @@ def test_states_tied_to_the_anchor_are_refused():
     for slot, strategy in {"correction": scaffold(LR, 5), "mixing": easgd(LR, 5, 0.1)}.items():
         line = message(strategy, "next_round")
         assert line.startswith(f"{slot}=") and "valid for the round's own anchor only" in line
-    line = message(replace(local_sgd(LR, 5), timing=Timing.OVERLAPPED), "next_round")
+    mine = type("Mine", (WeightedMean,), {"__module__": "builtins"})()
+    line = message(replace(local_sgd(LR, 5), mixing=mine, timing=Timing.OVERLAPPED), "next_round")
     assert line.startswith("timing=overlapped already applies every update one round late")
 
 

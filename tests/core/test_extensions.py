@@ -19,6 +19,7 @@ from fedlocal.flower.server_app import app as server_app
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.extensions.base import Points
+from fedlocal.rounds.extensions.contract import points_of
 from fedlocal.rounds.extensions.guard import leave_out
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.results.retimed import clock_decided
@@ -47,7 +48,7 @@ def names(sim):
 
 def test_a_plain_run_has_the_guard_alone():
     assert names(build(compose("rounds=1").cfg).simulation) == ["EndsDiverged"]
-    assert not any(build(compose("rounds=1 guard=off").cfg).simulation.points)
+    assert not any(points_of(build(compose("rounds=1 guard=off").cfg).simulation))
 
 
 def test_one_order_whatever_is_given():
@@ -109,6 +110,8 @@ def test_a_measured_column_is_a_goal_also_beside_privacy():
     ("points", "given", "reason"),
     [
         ([], {}, "has none of the methods"),
+        (["acept", "measure"], {}, "did you mean accept"),
+        (["plan"], {"privacy": ClientPrivacy(noise=1.0, delta=0.01)}, "may only measure"),
         (["available"], {"strategy": vrl_sgd(0.1, 2)}, "every client .* Watcher may break that"),
         (["accept"], {"strategy": async_local_sgd(0.1, 2)}, "asynchronous round does not call"),
         (["finish"], {"privacy": ClientPrivacy(noise=1.0, delta=0.01)}, "may only measure"),
@@ -152,6 +155,7 @@ def reweighted(now):
         ("arrive", lambda answers: answers, "the state and the answers"),
         ("accept", lambda now: now._replace(received=None), "leave_out"),
         ("accept", lambda now: now._replace(answers=now.answers._replace()), "leave_out"),
+        ("accept", lambda now: now._replace(left_out=np.array([1])), "leave_out"),
         ("accept", reweighted, "mixing"),
         ("finish", lambda now: now._replace(after=now.before), "changed .* of the RunState"),
         ("finish", lambda now: (now.after.server.anchor.mul_(0.5), now)[1], "in place"),
@@ -171,6 +175,11 @@ def test_no_column_of_a_row_can_be_taken():
     for column in simulate(**given).history[-1]:
         with pytest.raises(ValueError, match=f"{column}, which is taken"):
             simulate(extensions=[mine("measure", lambda due: {}, **{column: True})])
+
+
+def test_a_column_says_by_a_bool_what_is_better():
+    with pytest.raises(ValueError, match="columns of extension Mine"):
+        simulate(extensions=[mine("measure", lambda due: {}, norm="min")])
 
 
 def test_nothing_is_kept_outside_the_state():

@@ -96,5 +96,5 @@ def test_where_the_clock_decided_it_is_said():
         (replace(local_sgd(0.1, 3), sampling=PowerOfChoice()), {}, ""),
         (replace(local_sgd(0.1, 3), sampling=Oort()), {}, "the sampling knew the simulated"),
     ]:
-        said = clock_decided(replace(ragged.simulation(strategy), **options))
+        said = clock_decided(ragged.with_options(ragged.simulation(strategy), **options))
         assert said.startswith(reason) and bool(said) == bool(reason)

@@ -131,7 +131,7 @@ def test_samplings_of_users_that_define_a_cohort():
 def test_the_same_in_every_runtime_on_nodes_and_after_a_resume(availability, tmp_path):
     def simulation(runtime=None):
         sim = ragged.simulation(scaffold(0.1, 2), runtime, 8, participation=0.6)
-        return replace(sim, availability=availability)
+        return ragged.with_options(sim, availability=availability)
 
     sim = simulation(Vmapped())
     whole = run(sim, initial_progress(sim))

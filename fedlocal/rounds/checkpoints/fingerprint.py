@@ -52,7 +52,7 @@ class Identity(NamedTuple):
     def difference(self, other: "Identity") -> str:
         """Return what another run has different, apart from the threads; "" if it is the same."""
         if self.version == other.version and self.run != other.run:
-            return "the model, the loss, the method or its settings"
+            return "an extension, the model, the loss, the method or its settings"
         return "the data" if self.data and self.data != other.data else ""
 
 

@@ -1,27 +1,23 @@
 """What a user's extension may return at each point; all else would give wrong numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
 
 from fedlocal.rounds.extensions.base import Arrival, Extension, Outcome, Points, defined
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray, among
 from fedlocal.vectors.trees import leaves
-
-if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
 
 LEAVE_OUT = "fedlocal.rounds.extensions.guard.leave_out"
 
 
-def points_of(extensions: Sequence[Extension]) -> Points:
-    """Return the methods that these extensions define, with checks around those of users."""
+def points_of(sim: Simulation) -> Points:
+    """Return the methods that a run's extensions define, with checks around those of users."""
 
     def method(extension: Extension, point: str) -> Callable[..., Any]:
         call = getattr(extension, point)
@@ -30,7 +26,7 @@ def points_of(extensions: Sequence[Extension]) -> Points:
 
     return Points(
         *(
-            tuple(method(each, point) for each in extensions if defined(each, point))
+            tuple(method(each, point) for each in sim.extensions if defined(each, point))
             for point in Points._fields
         )
     )
@@ -87,11 +83,13 @@ class Checked:
         return self._same(made[0], state), made[1]
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
-        made = self._outcome(sim, now, ("answers", "received", "left_out"), ("clients",))
-        is_same = made.answers is now.answers and made.received is now.received
+        updates = "answers", "received", "left_out"
+        made = self._outcome(sim, now, updates, ("clients",))
+        is_same = all(getattr(made, name) is getattr(now, name) for name in updates)
         uploads = None if made.received is None else made.received.uploads
-        is_fewer = len(made.left_out) > len(now.left_out) and uploads is made.answers.uploads
-        if not (is_same or is_fewer):
+        is_fewer = len(made.answers.members) < len(now.answers.members)
+        is_named = len(made.left_out) > len(now.left_out)
+        if not (is_same or (is_fewer and is_named and uploads is made.answers.uploads)):
             self._refuse(f"changed the updates; use {LEAVE_OUT}, and a mixing for weights")
         return made
 

@@ -1,7 +1,8 @@
 """The extensions of a run, in the one order in which they act at every point of a round."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from difflib import get_close_matches
 
 from fedlocal.rounds.extensions.attack import Dishonest
 from fedlocal.rounds.extensions.availability import ComeAndGo
@@ -74,12 +75,24 @@ def _place(extension: Extension) -> int:
 def _check_own(sim: Simulation, extension: Extension) -> None:
     """Refuse an extension that would not be called, or would make the run's numbers wrong."""
     name, points = f"extension {type(extension).__name__}", defined(extension, *Points._fields)
+    for method, value in vars(type(extension)).items():
+        meant = get_close_matches(method, Points._fields, 1, 0.85)
+        if meant and meant[0] not in points and callable(value) and not method.startswith("_"):
+            raise ValueError(f"{name} has {method}, which is not called; did you mean {meant[0]}?")
     if not points:
         raise ValueError(f"{name} has none of the methods {', '.join(Points._fields)}")
+    if sim.find(Epsilon) is not None and points != ["measure"]:
+        raise ValueError(
+            f"{name} has {points[0]}, which privacy does not account for; beside it an extension"
+            " may only measure"
+        )
     if not has_cohorts(sim) and (lacking := defined(extension, *OF_COHORTS)):
         raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
     others = replace(sim, extensions=tuple(e for e in sim.extensions if e is not extension))
-    for column in sorted({*extension.columns(sim)} & {*OF_ROUNDS, *NAMES, *columns_of(others)}):
+    columns = extension.columns(sim)
+    if not isinstance(columns, Mapping) or {*map(type, columns.values())} - {bool, type(None)}:
+        raise ValueError(f"columns of {name} must be like {{'x': True}}, if larger x are better")
+    for column in sorted({*columns} & {*OF_ROUNDS, *NAMES, *columns_of(others)}):
         raise ValueError(f"{name} names the column {column}, which is taken; give it another name")
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
@@ -87,8 +100,3 @@ def _check_own(sim: Simulation, extension: Extension) -> None:
                 f"{slot}={component} needs: {broken.value}; {name} may break that. Use another"
                 " method, or if it does not, write breaks = frozenset() into its class"
             )
-    if sim.find(Epsilon) is not None and points != ["measure"]:
-        raise ValueError(
-            f"{name} has {points[0]}, which privacy does not account for; beside it an extension"
-            " may only measure"
-        )
