@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 
 import fedlocal
 from fedlocal.report.show import time_spent
-from fedlocal.rounds import in_flight, population, run_loop, synchronous
+from fedlocal.rounds import in_flight, receivers, run_loop, synchronous
 from fedlocal.rounds.callbacks.duration import Duration
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_due
@@ -73,8 +73,8 @@ def test_clients_are_evaluated_once_a_round(monkeypatch):
         rounds.append(given[4])
         return SCORE(*given)
 
-    SCORE = population.score_clients
-    monkeypatch.setattr(population, "score_clients", counted)
+    SCORE = receivers.score_clients
+    monkeypatch.setattr(receivers, "score_clients", counted)
     result = simulate(client_test=ragged_clients(), evaluate=Evaluate(every=2))
     assert rounds == [2, 3] and len(result.client_scores) == len(ragged_clients())
     mean = sum(one["accuracy"] for one in result.client_scores) / len(result.client_scores)
