@@ -49,6 +49,7 @@ def run(name: str) -> dict[str, list[float]]:
     }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", NAMES)
 def test_golden(name):
     path, found = GOLDEN / f"{name}.json", run(name)

@@ -11,6 +11,7 @@ import pytest
 
 from fedlocal.cli import run_files
 from fedlocal.cli.main import main
+from fedlocal.report import write
 
 
 class Outcome(NamedTuple):
@@ -44,8 +45,11 @@ def cli(here, monkeypatch, capsys):
     # The command sets both; this has them put back.
     monkeypatch.setenv("HYDRA_FULL_ERROR", "1")
     monkeypatch.setattr(sys, "path", [*sys.path])
-    # A quarter of a short run; drawn are those in processes of their own, and in tests/report.
+    # A quarter of a short run, and more of a sweep.
+    # Drawn are those in processes of their own, and in tests/report.
     monkeypatch.setattr(run_files, "draw", lambda groups, path: path.touch())
+    monkeypatch.setattr(write, "draw", lambda groups, path: path.touch())
+    monkeypatch.setattr(write, "draw_heat", lambda maps, name, path: path.touch())
 
     def call(*arguments: str) -> Outcome:
         monkeypatch.setattr(sys, "argv", ["fedlocal", *arguments])

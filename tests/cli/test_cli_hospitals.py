@@ -103,6 +103,7 @@ ill counts as positive; dataset.positive=well takes the other
 """
 
 
+@pytest.mark.smoke
 def test_table_1(cli, here, hospitals):
     out = cli("dataset=csv", "dataset.path=h_0", *SAID, *QUICK, "hydra.run.dir=run").out
     assert TABLE_1 in out and "left out: patient (names the groups)" in out

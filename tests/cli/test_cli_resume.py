@@ -127,6 +127,7 @@ def test_dropout_and_running_statistics_go_on_to_the_same_bits(cli, here, dying,
     assert results(here / "cut") == results(here / "whole")
 
 
+@pytest.mark.smoke
 def test_one_that_was_killed_before_its_first_checkpoint_begins_again(cli, here, dying):
     assert cli(*QUICK, "hydra.run.dir=whole").code == 0
     dying(2)

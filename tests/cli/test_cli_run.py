@@ -68,6 +68,7 @@ def test_metrics_are_cumulative_and_empty_where_not_evaluated(cli, here):
         assert [bool(row[key]) for row in rows] == [False, False, True, False, True]
 
 
+@pytest.mark.smoke
 def test_run_folder_is_complete_and_fingerprints_match(cli, here, monkeypatch):
     monkeypatch.setattr(run_files, "draw", draw)
     assert cli("K=3", "H=2", "rounds=2", "seed=4", "model.hidden=[16]").code == 0
@@ -100,6 +101,7 @@ def test_same_overrides_same_parameters(summary):
     assert first == again != other["params_sha256"]
 
 
+@pytest.mark.smoke
 def test_runtimes_agree_in_float64(summary):
     common = ("K=3", "H=4", "rounds=3", "dtype=float64")
     loop, vmapped = (summary(*common, f"runtime={name}", name=name) for name in ("loop", "vmapped"))

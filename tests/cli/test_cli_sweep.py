@@ -6,7 +6,9 @@ import pytest
 from omegaconf import OmegaConf
 
 from fedlocal.config.arguments import targets_of_own
+from fedlocal.report import write
 from fedlocal.report.command import main as report
+from fedlocal.report.curves import draw
 from fedlocal.report.groups import groups_of
 from fedlocal.report.runs import read_runs
 from fedlocal.report.tables import tabulate
@@ -45,7 +47,9 @@ def finished_run(folder: Path, *overrides: str, loss: float = 1.0) -> Path:
     return folder
 
 
-def test_sweep(cli, here):
+@pytest.mark.smoke
+def test_sweep(cli, here, monkeypatch):
+    monkeypatch.setattr(write, "draw", draw)
     arguments = ("K=2,3", "strategy=local_sgd,vrl_sgd", "model.bias=true")
     # The flag may stand anywhere.
     outcome = cli(*QUICK, "-m", *arguments)

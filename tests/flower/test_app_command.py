@@ -32,6 +32,7 @@ def here(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.smoke
 def test_a_new_app_runs(here, capfd, caplog):
     main(["new", "fresh-app"])
     assert "fedlocal-app run fresh-app" in capfd.readouterr().out
