@@ -15,7 +15,7 @@ from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)
 
-# What programs and people write for a missing number; the errors of spreadsheets begin with #.
+# Texts of programs and people for a missing number; the errors of spreadsheets begin with #.
 _MISSING = re.compile(r"|-+|\?|na|n/a|<na>|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE)
 # Classes of one example that are named in a line each.
 _NAMED = 3

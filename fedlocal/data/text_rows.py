@@ -31,7 +31,7 @@ _OTHER = {
 
 
 class _Columns(NamedTuple):
-    """How rows are read.
+    """Choices by which rows are read.
 
     separator: Between columns. titles: Rows above the table. target: Column of the class. left_out:
     Columns without text, and that of the class. name: Of the class's column; empty without a name.
@@ -119,7 +119,7 @@ def _columns(path: Path, content: str, target: str | None, reading: int) -> _Col
                     return _Columns(separator, titles, found[0], left_out, names[found[0]].strip())
     if target is not None:
         raise ValueError(f"{path}: the first line does not name a column {target}")
-    # What follows the class of the first example.
+    # The text after the class of the first example.
     after = re.search(r'^ *("?) *\d+(?:\.0+)? *\1 *([,;|\t])', content, re.MULTILINE)
     separator = after[2] if after else ","
     rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]

@@ -44,7 +44,7 @@ def process(pid: int) -> Process | None:
 
 
 def alive(one: Process) -> bool:
-    """Whether this very process still runs."""
+    """Return whether this very process still runs."""
     return process(one.pid) == one
 
 

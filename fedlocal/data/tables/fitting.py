@@ -1,4 +1,4 @@
-"""What the training examples decide: which columns are inputs, their scales and categories."""
+"""Fit to the training examples: the columns that are inputs, their scales and categories."""
 
 import logging
 from collections.abc import Collection, Iterator, Sequence
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 # Texts with more different values are names or sentences, and no categories.
 MOST_CATEGORIES = 100
-# How a column becomes inputs, or the reason why it cannot.
+# A column's way to inputs, or the reason why it has none.
 Fitted = Number | Category | str
 
 

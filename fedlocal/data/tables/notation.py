@@ -1,4 +1,4 @@
-"""How the owner of a table writes its values, which holds for all other rows of it as well."""
+"""Codes and units of a table's values, which hold for all other rows of it as well."""
 
 import logging
 from collections.abc import Collection, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Whether other rows fit a preparation: those of a test file, of a machine, or to predict."""
+"""Comparison of a preparation with other rows: of a test file, of a machine, or to predict."""
 
 import logging
 

@@ -28,7 +28,7 @@ from fedlocal.utils.reading import FileRefused, parsing, read_json
 
 # File of a run folder, and that beside the data of each machine.
 PREPARATION, COLUMNS = "preparation.json", "columns.json"
-# What is left out is named in full up to this number.
+# Most columns that are named one by one when they are left out.
 REASONS = 40
 TRAINED = "the training examples"
 

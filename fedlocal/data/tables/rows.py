@@ -29,7 +29,7 @@ UNNAMED = "without a name"
 
 @dataclass(frozen=True)
 class Roles:
-    """What a user says of the columns; see `fedlocal.data.csv`.
+    """A user's settings for the columns; see `fedlocal.data.csv`.
 
     Attributes:
         inputs: Target and inputs where a file has chosen them; no name or value decides then.

@@ -1,4 +1,4 @@
-"""Which rows of a table are tested on: some of each class, whole groups, the latest, or a file."""
+"""Test rows of a table: some of each class, whole groups, the latest, or a file."""
 
 import logging
 from collections.abc import Sequence

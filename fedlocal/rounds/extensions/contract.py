@@ -1,4 +1,4 @@
-"""What a user's extension may return at each point; all else would give wrong numbers."""
+"""Checks of what a user's extension returns, against mistakes that would give wrong numbers."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

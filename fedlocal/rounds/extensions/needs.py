@@ -1,4 +1,4 @@
-"""What some samplings, mixings and privacy need of a round; these have no options."""
+"""Extensions without options, which some samplings, mixings and privacy need."""
 
 import logging
 from dataclasses import dataclass

@@ -17,9 +17,9 @@ from fedlocal.rounds.metrics import OF_ROUNDS, columns_of
 from fedlocal.rounds.simulation import Simulation
 
 ORDER = (
-    # Who is busy with the round before is not invited, and so cannot fail.
+    # A client that is busy with the round before is not invited, and so cannot fail.
     StillBusy,
-    # Who fails has no deadline to meet.
+    # A client that fails has no deadline to meet.
     Failures,
     # Forged messages are what all below see.
     Dishonest,

@@ -1,1 +1,1 @@
-"""Options of a run that decide who answers and when it ends."""
+"""Options for the end of a run and for its best round."""

@@ -1,1 +1,1 @@
-"""How a file holds its table: from bytes to a frame of numbers and clean text."""
+"""Reading of files: from bytes to a frame of numbers and clean text."""

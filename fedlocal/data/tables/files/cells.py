@@ -56,12 +56,12 @@ def is_number(cell: str, decimal: str) -> bool:
 
 
 def is_numeric(cell: str) -> bool:
-    """Whether a cell is a number with either decimal sign."""
+    """Return whether a cell is a number with either decimal sign."""
     return is_number(cell, ".") or is_number(cell, ",")
 
 
 def is_missing(cell: str) -> bool:
-    """Whether a cell is a missing value in a column of numbers."""
+    """Return whether a cell is a missing value in a column of numbers."""
     return not cell or cell == "?" or cell.lower() in MISSING_NUMBERS
 
 

@@ -1,4 +1,4 @@
-"""Which columns a table has, what they are called, and which of them a user means."""
+"""Names of a table's columns, and the columns that a user means."""
 
 import re
 import unicodedata
@@ -38,7 +38,7 @@ def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, 
 
 
 def _names_rows(first: Any) -> bool:
-    """Whether the first column names or counts the rows.
+    """Return whether the first column names or counts the rows.
 
     Otherwise a cell more than names may come from a decimal comma between commas.
     """

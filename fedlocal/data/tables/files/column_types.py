@@ -1,4 +1,4 @@
-"""Which of four types a column has, and which cells keep one from being numbers."""
+"""The four types of columns, and the cells that keep one from being numbers."""
 
 import re
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Where rows are, and whether they are damaged: too few cells, too many, a lost end or quote."""
+"""Places of rows, and their damage: too few cells, too many, a lost end or quote."""
 
 import csv
 import io

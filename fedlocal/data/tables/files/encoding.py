@@ -1,4 +1,4 @@
-"""Whether a file is text, and in which encoding."""
+"""Encoding of a file, and refusal of one that is no text."""
 
 import re
 from functools import partial
@@ -34,7 +34,7 @@ _KINDS = {
     ),
     r'\s*(\{\s*"|\[\s*[\[{])': "JSON; pandas.read_json(FILE).to_csv(...) may make a table of it",
 }
-# What text has none of, beside the zeros and the end of file that old programs write.
+# Characters that no text has, beside the zeros and the end of file that old programs write.
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x19\x1b-\x1f]")
 
 

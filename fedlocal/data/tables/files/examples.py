@@ -1,4 +1,4 @@
-"""Which parsed rows are no examples: empty ones, repeated names, notes and totals at the end."""
+"""Parsed rows that are no examples: empty ones, repeated names, notes and totals at the end."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -15,7 +15,7 @@ TOTALS = {
 
 
 def is_total(cell: str) -> bool:
-    """Whether a cell may name a row of totals."""
+    """Return whether a cell may name a row of totals."""
     return cell.rstrip(" :").lower() in TOTALS
 
 
@@ -69,14 +69,14 @@ def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Ch
 
 
 def _is_note(frame: Any, decimal: str) -> bool:
-    """Whether the last row has a single text, where others have three cells or more."""
+    """Return whether the last row has a single text, where others have three cells or more."""
     cells = frame.iloc[-1].dropna().tolist()
     single = frame.shape[1] > 2 and len(cells) == 1
     return single and isinstance(cells[0], str) and not is_number(cells[0], decimal)
 
 
 def _is_totals(frame: Any, decimal: str) -> bool:
-    """Whether the last row has totals for certain.
+    """Return whether the last row has totals for certain.
 
     Its name stands among numbers, or a column is empty there and nowhere else.
     """

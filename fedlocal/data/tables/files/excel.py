@@ -1,4 +1,4 @@
-"""Which sheet of a workbook holds the table, by default the first with one; its cells as CSV."""
+"""A workbook's sheet with the table, by default the first with one; its cells as CSV."""
 
 import re
 from importlib import import_module
@@ -65,6 +65,6 @@ def _fill_down(path: Path, sheets: dict[str, Any]) -> None:
 
 
 def _is_table(sheet: Any) -> bool:
-    """Whether two rows or more have several cells; notes have one in a row."""
+    """Return whether two rows or more have several cells; notes have one in a row."""
     cells = (sheet.notna() & (sheet != "")).sum(axis=1)
     return (cells > 1).sum() > 1

@@ -1,4 +1,4 @@
-"""Which of the first rows are no examples: titles, the names of the columns, their units."""
+"""First rows that are no examples: titles, the names of the columns, their units."""
 
 import re
 
@@ -77,7 +77,7 @@ def _likely_examples(first: Row, rows: list[Row]) -> list[Row]:
 
 
 def _has_header(row: Row, rows: list[Row]) -> bool | None:
-    """Whether a row names the columns, by what stands below its cells; None if in doubt."""
+    """Return whether a row names the columns, by what stands below its cells; None if in doubt."""
     first, count, texts = row.some, _count(row.cells), not any(map(is_numeric, row.some))
     below = [each.some for each in rows[_has_units(rows) :] if each.some != first or not texts]
     names = examples = certain = 0

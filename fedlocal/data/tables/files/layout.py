@@ -1,4 +1,4 @@
-"""How a text holds its table: the choices that are given, and guesses for the others."""
+"""Layout of a text: the choices that are given, and guesses for the others."""
 
 import codecs
 import io
@@ -18,7 +18,7 @@ SAMPLE, LINES, MOST_LINES = 1 << 18, 20, 500
 
 
 class Layout(NamedTuple):
-    """How to read the examples."""
+    """Choices by which the examples are read."""
 
     encoding: str
     separator: str

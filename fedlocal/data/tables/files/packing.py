@@ -1,4 +1,4 @@
-"""What a table is packed in: gzip, a workbook or ARFF give plain text, Parquet a frame."""
+"""Containers of tables: gzip, a workbook or ARFF give plain text, Parquet a frame."""
 
 import gzip
 import io

@@ -1,4 +1,4 @@
-"""Which sign separates the cells of a line."""
+"""The sign that separates the cells of a line."""
 
 import csv
 import re
@@ -80,7 +80,7 @@ def find_separator(lines: list[str]) -> str:
 
 
 def is_prose(text: str) -> bool:
-    """Whether a text has sentences, which no separator splits into rows of one length."""
+    """Return whether a text has sentences, which no separator splits into rows of one length."""
     # Lines of a letter often end in a comma.
     lines = [*filter(None, (line.strip(" ,") for line in re.split(r"[\r\n]+", text)))][:LINES]
     text = "\n".join(lines)
