@@ -94,8 +94,8 @@ def _recorded(path: Path) -> tuple[list[str], list[str]]:
         check_format(path, record["hydra"].get("callbacks", {}).get("table", {}).get("format", 0))
         given, place = record["hydra"]["overrides"], Path(record["hydra"]["runtime"]["cwd"])
         task, own = ([str(one) for one in given[key]] for key in ("task", "hydra"))
-        sources = record["hydra"]["runtime"]["config_sources"]
-    if place.is_dir():
-        os.chdir(place)
+        if place.is_dir():
+            os.chdir(place)
+        folders = users_folders(record["hydra"]["runtime"]["config_sources"])
     kept = [one for one in own if not one.startswith(PLACES)]
-    return task, [*kept, *users_folders(sources)]
+    return task, [*kept, *folders]

@@ -325,6 +325,7 @@ def test_a_checkpoint_that_cannot_be_read_is_refused(cli, here, dying, capsys, d
         ("origin.json", lambda text: text.replace("rounds=8", "rounds=9")),
         ("origin.json", None),
         (".hydra/hydra.yaml", lambda text: ""),
+        (".hydra/hydra.yaml", lambda text: text[: text.index("  provider:")]),
         ("summary.json", lambda text: ""),
         ("metrics.csv", None),
     ],
