@@ -71,7 +71,7 @@ def assert_runs_or_is_refused(*args) -> None:
         assert Path(place).relative_to(CONF.parent).parts[0] in ("fedlocal", "strategies"), refusal
         return
     assert all(math.isfinite(row["train_loss"]) for row in rows)
-    assert rows[-1]["uplink_bytes"] > 0
+    assert rows[-1]["uplink_bytes"] > 0 or args[0].strategy._target_.endswith("local_only")
 
 
 @pytest.mark.slow
