@@ -8,7 +8,6 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.cli.provenance import (
     BOUND,
     FILE,
@@ -22,8 +21,6 @@ from fedlocal.cli.provenance import (
 )
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.own_clients import TABLE
-from fedlocal.data.tables.preparation import PREPARATION, read_preparation
-from fedlocal.rounds.checkpoints.checkpoint import has_checkpoint
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import BROUGHT, READING
 
@@ -76,6 +73,11 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
 
     A run that has no round yet reads the table anew, and so does one of format 3.
     """
+    # Help and completion import this file, and need no torch.
+    from fedlocal.api.local_run import CHECKPOINT
+    from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+    from fedlocal.rounds.checkpoints.checkpoint import has_checkpoint
+
     path = folder / PREPARATION
     if cfg.dataset.get(TARGET) != TABLE or not has_checkpoint(folder / CHECKPOINT):
         return None
