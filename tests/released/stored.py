@@ -1,6 +1,6 @@
 """Small folders that a released state stores.
 
-Runs are interrupted, finished, in a sweep, from Python, and on a table.
+Runs are interrupted, finished, in a sweep, from Python, on a table, and on text.
 """
 
 import json
@@ -10,9 +10,11 @@ import signal
 import subprocess
 import sys
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import sleep
+from typing import Any
 from unicodedata import normalize
 
 import numpy as np
@@ -53,6 +55,34 @@ TABLE = (
 )  # fmt: skip
 # Numbers of patients, which 0.3 took as an input.
 MISREAD = f"dataset=csv dataset.path=files/numbered.csv model=logistic rounds=2 {DATA_LENGTH}"
+# Runs that are interrupted with state on the clients or the server, or that read text.
+_SYNTHETIC = "dataset=synthetic model=logistic K=4 strategy.lr=0.01"
+_TOKENS = "dataset=tokens dataset.context=8 K=2 model.layers=1 model.heads=2 model.width=4"
+INTERRUPTED_RUNS = {
+    # Version 0.4 stores the momentum of each client, although every round resets it.
+    "fedavg_momentum": f"{_SYNTHETIC} strategy=fedavg strategy.momentum=0.9",
+    "scaffold_partial": f"{_SYNTHETIC} strategy=scaffold strategy.momentum=0.5 participation=0.5",
+    "vrl_sgd_momentum": f"{_SYNTHETIC} strategy=vrl_sgd strategy.momentum=0.5",
+    "diloco": f"{_SYNTHETIC} strategy=diloco",
+    "error_feedback_partial": (
+        f"{_SYNTHETIC} strategy=fedavg strategy.momentum=0.9 participation=0.5 uplink=topk"
+        " uplink.error_feedback=true uplink.compressor.ratio=0.1"
+    ),
+    "tokens": f"{_TOKENS} dataset.path=text/all.bin dataset.test_windows=2 strategy=diloco",
+    "tokens_start": f"{_TOKENS} dataset.path=text/split/train.bin dataset.max_tokens=200",
+    "characters_start": f"{_TOKENS} dataset.path=text/input.txt dataset.max_tokens=200",
+    # Most of each example is padding, and the model and its adapters have dropout.
+    "instructions": (
+        "dataset=instructions dataset.path=text/chats.jsonl dataset.client=site dataset.context=48"
+        " model=causal_lm model.name=text/model model.lora.r=2 model.lora.dropout=0.1"
+        " strategy=fedavg"
+    ),
+}
+INTERRUPTED_LENGTH = (
+    "H=2 batch_size=4 rounds=16 dtype=float64 device=cpu evaluate.every=16 checkpoint.every=1"
+)
+# Results that rounding cannot change. The size of a language model shows that of its vocabulary.
+EXACT_ENDS = ("tokens", "num_parameters", "data_sha256")
 ANSWER = """
 import fedlocal
 answers = fedlocal.predict("table/finished", "files/patients.csv", client="Ost")
@@ -88,8 +118,7 @@ def store(target: Path, tree: Path) -> None:
         here, ends = Path(place), {}
         for strategy in ("scaffold", "vrl_sgd"):
             _finish(_start(tree, here, *RUN, f"strategy={strategy}", "hydra.run.dir=whole"))
-            summary = json.loads((here / "whole/summary.json").read_text())
-            ends[strategy] = {key: summary[key] for key in ENDS}
+            ends[strategy] = end_of(here / "whole")
             shutil.rmtree(here / "whole")
         run = _start(tree, here, *RUN, "strategy=scaffold", "hydra.run.dir=interrupted")
         _interrupt(run, here / "interrupted")
@@ -105,6 +134,8 @@ def store(target: Path, tree: Path) -> None:
         if (tree / "conf/dataset/csv.yaml").exists():
             store_table_runs(tree, here)
         shutil.rmtree(here / "files")
+        if (tree / "conf/dataset/tokens.yaml").exists():
+            ends |= store_interrupted_runs(tree, here)
         (here / "ends.json").write_text(json.dumps(ends, indent=1) + "\n")
         for picture in PICTURES:
             for path in here.rglob(picture):
@@ -124,8 +155,7 @@ def store_data_runs(tree: Path, here: Path) -> dict[str, dict[str, float]]:
                 f"hydra.run.dir={folder}",
             )
             _finish(_start(tree, here, *run))
-        summary = json.loads((here / "whole/summary.json").read_text())
-        ends[name] = {key: summary[key] for key in ENDS}
+        ends[name] = end_of(here / "whole")
         shutil.rmtree(here / "whole")
     return ends
 
@@ -137,6 +167,26 @@ def store_table_runs(tree: Path, here: Path) -> None:
     _finish(_python(tree, here, ANSWER))
     _interrupt(_start(tree, here, *TABLE, interrupted), here / "table/interrupted")
     _finish(_start(tree, here, *MISREAD.split(), "hydra.run.dir=table/numbered"))
+
+
+def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
+    """Store `INTERRUPTED_RUNS` with their data, and return the ends of uninterrupted runs."""
+    write_token_files(here / "text")
+    write_chats_and_model(here / "text")
+    ends = {}
+    for name, settings in INTERRUPTED_RUNS.items():
+        run, folder = f"{settings} {INTERRUPTED_LENGTH}".split(), f"unfinished/{name}"
+        _finish(_start(tree, here, *run, "hydra.run.dir=whole"))
+        ends[folder] = end_of(here / "whole", (*ENDS, *EXACT_ENDS))
+        shutil.rmtree(here / "whole")
+        _interrupt(_start(tree, here, *run, f"hydra.run.dir={folder}"), here / folder)
+    return ends
+
+
+def end_of(run: Path, keys: Sequence[str] = ENDS) -> dict[str, Any]:
+    """Return some values of a finished run's summary; None for those that it does not have."""
+    summary = json.loads((run / "summary.json").read_text())
+    return {key: summary.get(key) for key in keys}
 
 
 def write_files(folder: Path) -> None:
@@ -177,6 +227,43 @@ def write_files(folder: Path) -> None:
         for number in range(6):
             picture = (rng.random((8, 8, 3)) * 200 + 40 * shade).astype(np.uint8)
             Image.fromarray(picture).save(place / f"{number}.png")
+
+
+def write_token_files(folder: Path) -> None:
+    """Write tokens whose vocabulary depends on which part of a file is scanned."""
+    (folder / "split").mkdir(parents=True)
+    tokens = np.random.default_rng(1).integers(0, 11, 403).astype("<u2")
+    # Token 12 is in a window of the test part that `test_windows` skips, and sets the vocabulary.
+    # Token 20 follows the last training window and does not count. Both are beyond `max_tokens`.
+    tokens[400], tokens[361] = 12, 20
+    tokens.tofile(folder / "all.bin")
+    tokens.tofile(folder / "split/train.bin")
+    tokens[250:300].tofile(folder / "split/val.bin")
+    # The alphabet includes the characters beyond `max_tokens`, which shift the others' numbers.
+    text = "the sea sees the shore. " * 10 + "A QUIZ!"
+    (folder / "input.txt").write_text(text, encoding="utf-8")
+
+
+def write_chats_and_model(folder: Path) -> None:
+    """Write conversations of several lengths, and a tiny GPT-2 with a tokenizer of words."""
+    import torch
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+
+    words = ["</s>", "###", "User", "Assistant", ":", "count", "one", "two", "three"]
+    chats = (
+        {"site": "ab"[i % 2], "instruction": "count", "output": " ".join((words[6:] * 6)[: i + 1])}
+        for i in range(18)
+    )
+    (folder / "chats.jsonl").write_text("".join(f"{json.dumps(chat)}\n" for chat in chats))
+    core = Tokenizer(models.WordLevel({word: at for at, word in enumerate(words)}, "</s>"))
+    core.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=core, eos_token="</s>")
+    tokenizer.save_pretrained(folder / "model")
+    sizes = {"n_positions": 48, "n_embd": 8, "n_layer": 1, "n_head": 2, "initializer_range": 0.3}
+    torch.manual_seed(2)
+    config = GPT2Config(vocab_size=len(words), bos_token_id=0, eos_token_id=0, **sizes)
+    GPT2LMHeadModel(config).save_pretrained(folder / "model")
 
 
 def _start(tree: Path, folder: Path, *arguments: str) -> subprocess.Popen[bytes]:

@@ -2,9 +2,12 @@
 
 `tests/released/add.py` writes it for a released state, and `test_surface.py` looks for all of it in
 today's tree. Names are those of the README, the pages of `docs/`, the API reference and `__all__`.
+NamedTuples are listed whether they are documented or not, because checkpoints and users' extensions
+hold them.
 """
 
 import argparse
+import ast
 import csv
 import inspect
 import json
@@ -23,7 +26,8 @@ from unittest import mock
 
 import yaml
 
-OURS = r"(?:fedlocal|strategies|partitions)"
+PACKAGES = ("fedlocal", "strategies", "partitions")
+OURS = f"(?:{'|'.join(PACKAGES)})"
 RUN = ("rounds=1", "H=1", "K=2", "device=cpu", "hydra.run.dir=run")
 
 
@@ -32,6 +36,7 @@ def surface(tree: Path) -> dict[str, Any]:
     found = {name: find(name) for name in sorted(documented(tree))}
     return {
         "names": {name: described(one) for name, one in found.items() if one is not None},
+        "tuples": tuples_of(tree),
         "conf": conf_of(tree),
         "flags": flags_of(tree),
         "files": files_of(tree),
@@ -40,7 +45,7 @@ def surface(tree: Path) -> dict[str, Any]:
 
 def documented(tree: Path) -> set[str]:
     """Return the dotted names that a tree documents or exports; some may be no names of its own."""
-    names, listed = set[str](), {"fedlocal", "strategies", "partitions"}
+    names, listed = set[str](), set[str](PACKAGES)
     pages = [tree / "README.md", *(tree / "docs").rglob("*.md"), *(tree / "docs").glob("*.ipynb")]
     for page in pages:
         if "decisions" in page.parts:
@@ -100,6 +105,27 @@ def parameters(value: Any) -> list[str] | None:
     except (TypeError, ValueError):
         return None
     return [f"{'*' * (one.kind is one.KEYWORD_ONLY)}{one.name}" for one in given]
+
+
+def tuples_of(tree: Path) -> dict[str, list[str]]:
+    """Return the fields of every NamedTuple of a tree, by its dotted name.
+
+    The sources are parsed, because some modules have side effects when they are imported.
+    """
+    found = {}
+    for path in sorted(path for package in PACKAGES for path in (tree / package).rglob("*.py")):
+        module = ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__init__")
+        source = path.read_text(encoding="utf-8")
+        for node in ast.walk(ast.parse(source)) if "NamedTuple" in source else ():
+            if _is_named_tuple(node):
+                fields = [line.target for line in node.body if isinstance(line, ast.AnnAssign)]
+                found[f"{module}.{node.name}"] = [*map(ast.unparse, fields)]
+    return found
+
+
+def _is_named_tuple(node: ast.AST) -> bool:
+    bases = node.bases if isinstance(node, ast.ClassDef) else ()
+    return any(ast.unparse(base) in ("NamedTuple", "typing.NamedTuple") for base in bases)
 
 
 def conf_of(tree: Path) -> dict[str, dict[str, Any]]:

@@ -18,9 +18,18 @@ from fedlocal.rounds.results.result_files import write_summary
 from fedlocal.utils.formats import FORMAT, with_former_settings
 from partitions import storage
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
-from tests.released.stored import DATA_LENGTH, DATA_RUNS, ENDS, SIMULATE, write_files
+from tests.released.stored import (
+    DATA_LENGTH,
+    DATA_RUNS,
+    ENDS,
+    EXACT_ENDS,
+    SIMULATE,
+    end_of,
+    write_files,
+)
 
 STATES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/folders"))
+UNFINISHED = sorted(Path(__file__).parent.glob("*/folders/unfinished/*"))
 
 
 @pytest.fixture(params=STATES)
@@ -35,11 +44,6 @@ def digests(folder: Path) -> dict[str, str]:
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def end(folder: Path) -> dict[str, float]:
-    summary = json.loads((folder / "summary.json").read_text())
-    return {key: summary[key] for key in ENDS}
-
-
 def expected(here: Path, strategy: str):  # noqa: F811
     """The end of a run of that state. On another processor its own code rounds otherwise: by 8e-12
     after 40 rounds in float64, and by 2e-7 in the float32 of the runs on files."""
@@ -50,15 +54,32 @@ def expected(here: Path, strategy: str):  # noqa: F811
 def test_an_interrupted_run_goes_on(stored, cli):  # noqa: F811
     outcome = cli("resume=interrupted")
     assert outcome.code == 0 and "was begun with fedlocal 0." in outcome.err
-    assert end(stored / "interrupted") == expected(stored, "scaffold")
+    assert end_of(stored / "interrupted") == expected(stored, "scaffold")
     # It is one of today's from here on.
     assert "was begun" not in cli("resume=interrupted").err
+
+
+@pytest.mark.parametrize("run", UNFINISHED, ids=lambda path: f"{path.parts[-4]}-{path.name}")
+def test_a_run_resumes_with_its_states_and_data(here, cli, run):  # noqa: F811
+    if run.name == "instructions":
+        pytest.importorskip("peft")
+    folders, name = run.parents[1], f"unfinished/{run.name}"
+    shutil.copytree(run, here / name)
+    shutil.copytree(folders / "text", here / "text")
+    outcome = cli(f"resume={name}")
+    assert outcome.code == 0, outcome.err
+    then = json.loads((folders / "ends.json").read_text())[name]
+    assert end_of(here / name) == pytest.approx({key: then[key] for key in ENDS}, rel=1e-10)
+    assert end_of(here / name, EXACT_ENDS) == {key: then[key] for key in EXACT_ENDS}
+    # A run that started again would end alike, but with other wall times in its first rounds.
+    first, now = (pd.read_csv(folder / "metrics.csv", nrows=2) for folder in (run, here / name))
+    assert now.wall_seconds.tolist() == first.wall_seconds.tolist()
 
 
 def test_a_sweep_goes_on(stored, cli):  # noqa: F811
     before = digests(stored / "sweep/0")
     assert cli("resume=sweep").code == 0 and not (stored / "sweep/failed.txt").exists()
-    assert end(stored / "sweep/1") == expected(stored, "vrl_sgd")
+    assert end_of(stored / "sweep/1") == expected(stored, "vrl_sgd")
     assert digests(stored / "sweep/0") == before
 
 
@@ -76,7 +97,7 @@ def test_a_finished_run_becomes_longer(stored, cli):  # noqa: F811
     assert cli("resume=finished", "rounds=5").code == 0
     whole = (*load_origin(stored / "finished").overrides, "hydra.run.dir=whole")
     assert cli(*whole).code == 0
-    assert end(stored / "finished") == pytest.approx(end(stored / "whole"), rel=1e-12)
+    assert end_of(stored / "finished") == pytest.approx(end_of(stored / "whole"), rel=1e-12)
 
 
 @pytest.mark.parametrize("data", DATA_RUNS)
@@ -88,7 +109,7 @@ def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):  # noqa: F811
     outcome = cli(f"resume=data/{data}", "rounds=4")
     assert outcome.code == 0
     assert ("keeps dataset.reading=1, as it began" in outcome.out) is (reading == 1)
-    assert end(stored / "data" / data) == expected(stored, data)
+    assert end_of(stored / "data" / data) == expected(stored, data)
     # Also when it is one of today's.
     assert cli(f"resume=data/{data}", "rounds=5").code == 0
 
@@ -98,9 +119,9 @@ def test_a_run_on_a_table_goes_on_and_answers(stored, cli):  # noqa: F811
         pytest.skip("this state reads no tables")
     write_files(stored / "files")
     assert cli("resume=table/interrupted").code == 0
-    then, whole = pd.read_csv("table/answers.csv"), end(stored / "table/finished")
+    then, whole = pd.read_csv("table/answers.csv"), end_of(stored / "table/finished")
     for name in ("finished", "interrupted"):
-        assert end(stored / "table" / name) == pytest.approx(whole, rel=1e-12)
+        assert end_of(stored / "table" / name) == pytest.approx(whole, rel=1e-12)
         answers = fedlocal.predict(f"table/{name}", "files/patients.csv", client="Ost")
         # Answers are computed in float32, whose last bit depends on the version of PyTorch.
         pd.testing.assert_frame_equal(answers, then, rtol=1e-6)

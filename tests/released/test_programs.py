@@ -17,6 +17,8 @@ NUMBER = re.compile(r"-?\d+\.\d+(?:e[-+]?\d+)?")
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parts[-3]}-{path.stem}")
 def test_program(program, capsys, monkeypatch, tmp_path):
+    if "from peft import" in program.read_text():
+        pytest.importorskip("peft")
     monkeypatch.chdir(tmp_path)
     with warnings.catch_warnings(action="ignore"):
         runpy.run_path(str(program), run_name="__main__")

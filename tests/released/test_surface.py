@@ -13,6 +13,7 @@ import pytest
 
 from fedlocal.slots import Component
 from fedlocal.utils.former_names import ARGUMENTS, MEMBERS
+from fedlocal.utils.former_paths import present_name
 from tests.released import surface
 
 ROOT = Path(__file__).parents[2]
@@ -96,6 +97,40 @@ def lost(name, was, function, former):
             found = place < len(now) and (former is None or now[place] == former.get(key, key))
         if not found:
             yield f"{name}({key}=)"
+
+
+@pytest.mark.parametrize("state", [state for state in STATES if "tuples" in released(state)])
+def test_released_tuples_gain_no_fields(state):
+    gained = [*gained_fields(released(state)["tuples"], surface.tuples_of(ROOT))]
+    assert not gained, f"released tuples gain no fields; use a new type for {', '.join(gained)}"
+
+
+def gained_fields(then, now):
+    """Yield the fields that released tuples have today and did not have in the release.
+
+    A tuple is followed through `former_names.py`, or else to a new module by its class name. An
+    undocumented tuple may be removed; `test_names` checks that the documented ones still exist.
+    """
+    for name, fields in then.items():
+        present, ending = present_name(name) or name, f".{name.rpartition('.')[2]}"
+        moved = [other for other in now if other.endswith(ending) and other not in then]
+        for home in [present] if present in now else moved:
+            known = {MEMBERS.get(home, {}).get(field, field) for field in fields}
+            yield from (f"{home}.{field}" for field in now[home] if field not in known)
+
+
+@pytest.mark.parametrize(
+    ("module", "fields", "gained"),
+    [
+        ("old", "x: int", []),
+        ("old", "x: int; y: int = 0", ["fedlocal.old.Pair.y"]),
+        ("moved", "x: int; y: int = 0", ["fedlocal.moved.Pair.y"]),
+    ],
+)
+def test_a_gained_field_is_found(tmp_path, module, fields, gained):
+    (tmp_path / "fedlocal").mkdir()
+    (tmp_path / f"fedlocal/{module}.py").write_text(f"class Pair(NamedTuple): {fields}")
+    assert [*gained_fields({"fedlocal.old.Pair": ["x"]}, surface.tuples_of(tmp_path))] == gained
 
 
 @pytest.mark.parametrize("state", STATES)
