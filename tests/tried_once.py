@@ -16,6 +16,7 @@ from fedlocal import models
 from fedlocal.models import convex
 from fedlocal.objective import construction
 from fedlocal.objective.objective import Objective
+from fedlocal.objective.trimming import TrimmedGradient
 from fedlocal.rounds import simulation
 from fedlocal.rounds.client import Client
 from fedlocal.runtime import execution_plan
@@ -85,8 +86,8 @@ def _of_padding(objective: Objective, x: Any, own: Any, widths: Any, _: Any) -> 
 
 
 def _of_vmap(client: Any, states: Any, broadcast: Any, work: Any) -> tuple[Hashable, ...]:
-    if not isinstance(client, Client):
-        # Clients of several runs.
+    if not isinstance(client, Client) or isinstance(client.gradients.step, TrimmedGradient):
+        # Clients of several runs, or a language model.
         return (None,)
     strategy = client.strategy
     kinds = tuple(type(part) for part in vars(strategy).values())

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
 from numbers import Real
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -17,6 +17,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.target_check import check_indices, check_targets
 from fedlocal.objective.accumulation_check import check_accumulation
 from fedlocal.objective.accuracy import function_of, ignored_target
+from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
 from fedlocal.objective.criteria import Criterion
@@ -47,6 +48,8 @@ from fedlocal.objective.model_traits import Traits, inspect
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers, ModelOptions, StepOptions
 from fedlocal.objective.rowwise_check import WIDTHS, is_rowwise
+from fedlocal.objective.trimming import Trimming
+from fedlocal.objective.trimming_check import trimming_of
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
@@ -103,25 +106,27 @@ def objective_of(
     check_kept(like.dtype)
     x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
+    placed: Any = None if loss is None else on_device(loss, like)
+    is_plain = exchanged is None and steps.augment == NoAugment()
+    trimming = trimming_of(model, placed, x, y) if is_plain else None
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
         ids = torch.from_numpy(rows).to(x.device)
-        return x[ids] if scale is None else scale.numbers(x[ids]), y[ids]
+        return _trimmed(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
 
     def tried(rows: IntArray) -> tuple[Tensor, Tensor]:
         return examples(rows[: _trial_size(steps.accumulate)])
 
     steps.augment.check(examples(np.arange(1))[0])
     few = np.arange(min(len(x), _trial_size(steps.accumulate)))
-    if loss is None:
-        loss = _usual_loss(model, examples(few)[0], y)
-        y = y[:, None] if loss is squared_error and y.dim() == 1 else y
-    placed = on_device(loss, like)
+    if placed is None:
+        placed = _usual_loss(model, examples(few)[0], y)
+        y = y[:, None] if placed is squared_error and y.dim() == 1 else y
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
     first = DryRun(deep_copy(model).eval(), criterion, *examples(few))
     with torch.no_grad():
-        _check_targets(criterion, first.output(), y)
+        _check_all_targets(criterion, first, y)
     traits, still = _tried(model, criterion, clients, batch_size, tried, options.buffers)
     _check_real(traits.changed, model)
     # Outputs that are drawn at random depend on the batch as well.
@@ -150,6 +155,7 @@ def objective_of(
         unkeyed=traits.unkeyed,
         rowwise=rowwise,
         in_context=in_context,
+        trimming=trimming if rowwise and not traits.changed and not traits.unkeyed else None,
     )
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
@@ -168,6 +174,14 @@ def objective_of(
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
         check_accumulation(*start, torch.from_numpy(_spread(clients, len(few))).to(x.device))
     return start if objective.in_context is None else _tried_in_context(start, *examples(few))
+
+
+def _trimmed(trimming: Trimming | None, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the examples of a trial, without the padding that they all have."""
+    if trimming is None:
+        return inputs, targets
+    length = trimming.length_of(targets)
+    return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 
 def _trial_size(accumulate: int) -> int:
@@ -251,19 +265,30 @@ def check_test(start: Start, x: Tensor, y: Tensor, name: str = "test") -> None:
     """
     objective, loss = start.objective, start.objective.loss
     model, count = deep_copy(objective.evaluated), _trial_size(objective.accumulate)
-    dry_run = DryRun(model, loss, objective.normalise(x[:count]), y[:count])
+    first = _trimmed(objective.trimming, objective.normalise(x[:count]), y[:count])
+    dry_run = DryRun(model, loss, *first)
     try:
         with torch.no_grad():
-            output = dry_run.output()
             # A copy: balanced weights are those of the training examples.
-            _check_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, output, y)
+            _check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
         dry_run.trial()
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from error
 
 
+def _check_all_targets(loss: Loss, dry_run: DryRun, targets: Tensor) -> None:
+    """Check all targets of a set, in windows as long as the trial's examples if it trims."""
+    output = dry_run.output()
+    if dry_run.targets.shape[1:] == targets.shape[1:]:
+        _check_targets(loss, output, targets)
+        return
+    length, context = dry_run.targets.shape[1], targets.shape[1]
+    for first in range(0, context, length):
+        _check_targets(loss, output, targets.narrow(1, min(first, context - length), length))
+
+
 def _check_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
-    """Check all targets against the model's output, for losses whose targets are known."""
+    """Check targets against the model's output, for losses whose targets are known."""
     if isinstance(loss, Criterion):
         loss.fit(output, targets)
     elif loss is cross_entropy:

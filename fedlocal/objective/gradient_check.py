@@ -85,9 +85,9 @@ def _by_backward(
     for spec, part in ((layout.personal, parts.personal), (layout.buffers, parts.buffers)):
         if part != ():
             assign(model, part, spec)
-    with torch.enable_grad(), objective.drawn_from(key):
-        output = model(objective.normalise(objective.x[rows]))
-        objective.loss(output, objective.y[rows]).backward()
+    inputs, targets = objective.examples(Batch(rows))
+    with torch.enable_grad(), objective.drawn_from(key, inputs):
+        objective.loss(model(inputs), targets).backward()
     trained = {*layout.shared.names, *layout.personal.names} - layout.shared.held
     return {
         name: torch.zeros_like(p) if p.grad is None else p.grad

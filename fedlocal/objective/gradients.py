@@ -33,6 +33,8 @@ class Batch(NamedTuple):
     both. drawn: Number of examples of a batch whose size is random, the first of `indices`, and its
     expectation, [2]; () elsewhere. known: Tensors of the client for a loss in context
     (`loss_context.Known`); () elsewhere.
+
+    Where padded sequences are trimmed, `draws` may hold the positions to keep (`trimming.py`).
     """
 
     indices: Tensor

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.random_ops import COMPOSED, DRAWS
-from fedlocal.objective.random_stream import Stream
+from fedlocal.objective.random_stream import Stream, TrimmedStream
 from fedlocal.objective.seeded_random import refuse_generator
 
 
@@ -23,11 +23,12 @@ class Keyed(TorchFunctionMode):
 
     Args:
         key: Key, int64 [].
+        trimmed: Length of trimmed sequences, and the length whose random numbers they keep.
     """
 
-    def __init__(self, key: Tensor) -> None:
+    def __init__(self, key: Tensor, trimmed: tuple[int, int] | None = None) -> None:
         super().__init__()
-        self._stream = Stream(key)
+        self._stream = Stream(key) if trimmed is None else TrimmedStream(key, *trimmed)
 
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None

@@ -29,7 +29,7 @@ class Stream:
         https://doi.org/10.1145/2660193.2660195
         """
         self._calls += 1
-        index = torch.arange(math.prod(shape), device=self._key.device).reshape(shape)
+        index = self._elements(shape)
         stream = mix_bits(self._key + wrap_to_int64(self._calls * GOLDEN))
         return _shifted(mix_bits(stream + (index + 1) * GOLDEN), 11)
 
@@ -56,6 +56,42 @@ class Stream:
     def zeros_per_client(self, t: Tensor) -> Tensor:
         """Return zeros like `t`, to be filled in place, that vmap treats as one per client."""
         return torch.zeros_like(t) + (self._key & 0).to(t.dtype)
+
+    def _elements(self, shape: Shape) -> Tensor:
+        """Return the number of each element of a draw, int64 [*shape]."""
+        return torch.arange(math.prod(shape), device=self._key.device).reshape(shape)
+
+
+class TrimmedStream(Stream):
+    """Draws for trimmed sequences the numbers that `Stream` draws at their untrimmed positions.
+
+    An axis runs over positions if its size is a multiple of `length`; it may merge batch and
+    positions. A prime length divides a product, such as batch size times heads, only if it divides
+    a factor. A trial rules that out for the model's sizes, and the objective for the batch size.
+
+    Args:
+        key: int64, [].
+        length: Length of the trimmed sequences, a prime.
+        context: Length of the untrimmed sequences.
+
+    >>> key = torch.tensor(1)
+    >>> torch.equal(TrimmedStream(key, 3, 8).bits((2, 3, 4)), Stream(key).bits((2, 8, 4))[:, :3])
+    True
+    """
+
+    def __init__(self, key: Tensor, length: int, context: int) -> None:
+        super().__init__(key)
+        self._length, self._context = length, context
+
+    def _elements(self, shape: Shape) -> Tensor:
+        elements = torch.zeros((), dtype=torch.int64, device=self._key.device)
+        for size in shape:
+            places = torch.arange(size, device=self._key.device)
+            if size % self._length == 0:
+                places = places // self._length * self._context + places % self._length
+                size = size // self._length * self._context
+            elements = elements[..., None] * size + places
+        return elements
 
 
 def precise(dtype: torch.dtype) -> torch.dtype:

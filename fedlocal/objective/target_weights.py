@@ -1,13 +1,44 @@
 """Weights of the targets in a loss that is their mean."""
 
 from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal.objective.accuracy import ignored_target
-from fedlocal.objective.class_criteria import NOTHING, Classes
+from fedlocal.objective.class_criteria import NLL, NOTHING, Classes, CrossEntropy
+from fedlocal.objective.losses import cross_entropy
+from fedlocal.utils.torch_private import has_forward_hook
+
+_FUNCTIONS = (cross_entropy, F.cross_entropy, F.nll_loss)
+_CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
+
+
+def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
+    """Return whether examples have several classes each, and the loss is their plain mean."""
+    if targets.dim() < 2 or targets.is_floating_point():
+        return False
+    if type(loss) not in _CLASSES:
+        return any(loss is function for function in _FUNCTIONS)
+    return not [*loss.buffers()] and getattr(loss, "reduction", "mean") == "mean"
+
+
+def padding_target(loss: Any, targets: Tensor) -> int | None:
+    """Return the target whose positions a loss is known not to read; None if there is none.
+
+    >>> targets = torch.zeros(2, 8, dtype=torch.int64)
+    >>> padding_target(nn.CrossEntropyLoss(), targets), padding_target(cross_entropy, targets)
+    (-100, None)
+    """
+    if not is_mean_over_tokens(loss, targets) or loss is cross_entropy:
+        return None
+    if not isinstance(loss, nn.Module):
+        return NOTHING
+    # Balanced weights are no buffer yet.
+    weighted = isinstance(loss, Classes) and getattr(loss, "class_weights", None) is not None
+    return None if weighted or has_forward_hook(loss) else ignored_target(loss)
 
 
 def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:

@@ -4,29 +4,16 @@ A language model has a score for every word at every place: 200 MB for a text of
 """
 
 from collections.abc import Iterator
-from typing import Any
 
-from torch import Tensor, nn
-from torch.nn import functional as F
+from torch import Tensor
 
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.losses import NLL, CrossEntropy, cross_entropy
 from fedlocal.objective.rowwise_check import agree
+from fedlocal.objective.target_weights import is_mean_over_tokens
 
 # Numbers in the outputs of one part, unless a single example has more.
 NUMBERS = 1 << 24
-FUNCTIONS = (cross_entropy, F.cross_entropy, F.nll_loss)
-CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
-
-
-def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
-    """Return whether examples have several classes each, and the loss is their plain mean."""
-    if targets.dim() < 2 or targets.is_floating_point():
-        return False
-    if type(loss) not in CLASSES:
-        return any(loss is function for function in FUNCTIONS)
-    return not [*loss.buffers()] and getattr(loss, "reduction", "mean") == "mean"
 
 
 def has_perplexity(objective: Objective) -> bool:

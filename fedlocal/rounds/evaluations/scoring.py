@@ -107,8 +107,9 @@ def score(
     """Evaluate a model on a whole set of examples: loss, accuracy, `metrics`, and r2 of numbers.
 
     The loss is computed once on all outputs, without the l2 term, so it does not depend on
-    `batch_size` for any loss. The same holds for the metrics. Only very many outputs are scored in
-    parts, where that is the same up to rounding.
+    `batch_size` for any loss. The same holds for the metrics. Very many outputs, and padded
+    sequences, are scored in parts where that is the same up to rounding. Metrics always get the
+    outputs of the whole set, with its padding.
 
     Args:
         objective: Model and loss.
@@ -137,21 +138,38 @@ def score_in_parts(
 
     None also where the loss needs all outputs at once. See `score` and `score_outputs`.
     """
-    slices = parts_of(objective, x, parts, examples.x, batch_size)
-    if slices is None:
+    trimmed = _trimmed(objective, examples)
+    groups = trimmed or [examples]
+    slices = [parts_of(objective, x, parts, group.x, batch_size) for group in groups]
+    if not trimmed and slices[0] is None:
         return None
 
-    def scored(rows: slice) -> tuple[Scores, Count]:
-        output = outputs(objective, x, parts, examples.x[rows], batch_size)
-        evaluated = evaluated_on(objective, output, examples.y[rows])
+    def scored(group: Examples, rows: slice) -> tuple[Scores, Count]:
+        output = outputs(objective, x, parts, group.x[rows], batch_size)
+        evaluated = evaluated_on(objective, output, group.y[rows])
         return score_outputs(objective, evaluated, NO_METRICS, "", 0)
 
-    each = [*map(scored, slices)]
+    each = [
+        scored(group, rows)
+        for group, of_group in zip(groups, slices, strict=True)
+        for rows in of_group or [slice(None)]
+    ]
     total = Count(sum(one.right for _, one in each), sum(one.counted for _, one in each))
     if total.counted == 0:
         return each[0]
     loss = sum((values["loss"] or 0.0) * one.counted for values, one in each if one.counted)
     return {"loss": loss / total.counted, "accuracy": total.right / total.counted}, total
+
+
+def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
+    """Return padded sequences in groups that are trimmed to one length; [] if none is trimmed."""
+    trimming, (x, y) = objective.trimming, examples
+    if trimming is None:
+        return []
+    groups = [*trimming.groups(y)]
+    if all(length == trimming.context for _, length in groups):
+        return []
+    return [Examples(x[:, :length][rows], y[:, :length][rows]) for rows, length in groups]
 
 
 def _r2(evaluated: Evaluated) -> float | None:

@@ -1,0 +1,115 @@
+"""Check whether padded token sequences may be trimmed, and to which lengths.
+
+The loss must be known to leave out ignored targets. The model must give equal outputs in a trial.
+The trial reads no example, so a server and its nodes come to the same result.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.dry_run import KEY, deep_copy
+from fedlocal.objective.keyed_random import Keyed
+from fedlocal.objective.precision import comparable
+from fedlocal.objective.seeded_random import seeded
+from fedlocal.objective.target_weights import padding_target
+from fedlocal.objective.trimming import Trimming
+
+log = logging.getLogger(__name__)
+
+# The first prime after each power of two; `TrimmedStream` explains why they are primes.
+LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)
+# Standard deviation of the change of the trained parameters: a layer that starts at zero would
+# hide what it reads.
+_MOVED = 0.02
+# Largest magnitude with which a score enters the tolerance: an excluded class may have -1e9.
+_LARGEST_SCORE = 100.0
+
+
+def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
+    """Return the lengths to which sequences may be trimmed; None if there are none.
+
+    Args:
+        model: The model; it is not changed.
+        loss: The loss of the run.
+        x: All inputs, of which only shape, dtype and device are read.
+        y: All targets, likewise.
+    """
+    are_tokens = x.dim() == 2 and x.shape == y.shape and x.dtype in (torch.int32, torch.int64)
+    ignored = padding_target(loss, y) if are_tokens else None
+    if ignored is None or x.shape[1] <= LENGTHS[0]:
+        return None
+    lengths: tuple[int, ...] = ()
+    # The trials that follow report a model that also fails on the run's own examples.
+    with suppress(Exception):
+        lengths = _equal_lengths(deep_copy(model), loss, _tokens(model, x))
+    if not lengths:
+        log.info("padding is not trimmed: the model's outputs depend on it")
+    return Trimming(lengths, x.shape[1], ignored) if lengths else None
+
+
+def _tokens(model: nn.Module, like: Tensor) -> Tensor:
+    """Draw two sequences of tokens that every embedding of the model has, [2, context]."""
+    sizes = [layer.num_embeddings for layer in model.modules() if isinstance(layer, nn.Embedding)]
+    count, generator = max(2, min(sizes, default=2)), torch.Generator().manual_seed(KEY)
+    return torch.randint(count, (2, like.shape[1]), generator=generator).to(like.device, like.dtype)
+
+
+@comparable()
+@torch.no_grad()
+def _equal_lengths(
+    model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor
+) -> tuple[int, ...]:
+    """Return the lengths at which a model, which is changed, gives the untrimmed outputs."""
+    generator, context = torch.Generator().manual_seed(KEY), tokens.shape[1]
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            parameter += _MOVED * torch.randn(parameter.shape, generator=generator).to(parameter)
+    lengths = [length for length in LENGTHS if length < context]
+    # Two examples in train mode: the dropout mask of the second depends on the first one's length.
+    for training, inputs in ((False, tokens[:1]), (True, tokens)):
+        model.train(training)
+        if not lengths or not _is_causal(model, tokens[:, : lengths[0]]):
+            return ()
+        whole = _output(model, inputs)
+        lengths = [each for each in lengths if _is_equal(model, loss, inputs, each, whole)]
+    return tuple(lengths)
+
+
+def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
+    """Compute the output with the random numbers of sequences of `context` tokens."""
+    key = torch.tensor(KEY, device=inputs.device)
+    with seeded(key), Keyed(key, None if context is None else (inputs.shape[1], context)):
+        return model(inputs.clone())
+
+
+def _is_causal(model: nn.Module, tokens: Tensor) -> bool:
+    """Return whether other tokens in the second half leave every bit of the first half's outputs.
+
+    This finds a dependence that is still below the tolerance of `_is_equal`, and may grow.
+    """
+    length = tokens.shape[1]
+    other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)
+    changed = _output(model, tokens) != _output(model, other)
+    # Classes are along the last axis or, as in torch, along the second.
+    return not changed.narrow(1 if changed.shape[1] == length else 2, 0, length // 2).any()
+
+
+def _is_equal(
+    model: nn.Module, loss: Callable[..., Tensor], inputs: Tensor, length: int, whole: Tensor
+) -> bool:
+    """Return whether trimmed inputs give the start of `whole`, in a shape that the loss takes."""
+    try:
+        output = _output(model, inputs[:, :length], inputs.shape[1])
+        loss(output, torch.zeros_like(inputs[:, :length], dtype=torch.int64))
+    except Exception:
+        # A model may need one length, or multiples of a block size.
+        return False
+    expected = whole[tuple(map(slice, output.shape))]
+    tolerance = torch.finfo(output.dtype).eps ** 0.5
+    scale = float(expected.abs().clamp(max=_LARGEST_SCORE).mean())
+    return torch.allclose(output, expected, rtol=tolerance, atol=tolerance * scale)
