@@ -2,7 +2,10 @@
 
 import pandas as pd
 import pytest
+import torch
+from safetensors.torch import load_file
 
+from fedlocal.models.decoder import GPT
 from tests.chats import TURNS, chat, save_tokenizer, write
 
 pytest.importorskip("transformers")
@@ -32,3 +35,21 @@ def test_answers_are_learnt_by_the_named_clients(cli, here):
 def test_without_named_clients_they_are_alike_and_folds_are_allowed(cli):
     done = cli(*RUN, "rounds=1", "K=2", "dataset.folds=3", "dataset.fold=0")
     assert done.code == 0 and "2 clients by iid" in done.out and "20 test windows" in done.out
+
+
+def test_padding_is_trimmed_with_equal_bits_on_flower(cli, here, monkeypatch):
+    from fedlocal.flower import client_app, server_app
+    from fedlocal.flower.inprocess import run_in_process
+
+    seen, forward = [], GPT.forward
+    monkeypatch.setattr(GPT, "forward", lambda self, x: seen.append(x.shape[1]) or forward(self, x))
+    write(here / "b.jsonl", [chat("a" * i, "yes", site="ab"[i % 2]) for i in range(1, 25)])
+    own = "dataset.path=b.jsonl dataset.context=256 dataset.client=site H=2 rounds=2 runtime=loop"
+    line = [*RUN[:1], RUN[2], *RUN[4:6], "batch_size=1", *own.split()]
+    assert cli(*line, "hydra.run.dir=run").code == 0
+    assert seen.count(256) == 2 and seen.count(37) > 4 and seen.count(67) > 4
+    assert pd.read_csv(here / "run/metrics.csv").tokens.iloc[-1] == 2 * 2 * 2 * 256
+    config = {"overrides": " ".join(line), "folder": str(here / "flower"), "sweep": ""}
+    run_in_process(server_app.app, client_app.app, 2, config)
+    ours, theirs = (load_file(here / name / "model.safetensors") for name in ("run", "flower"))
+    assert all(torch.equal(value, theirs[name]) for name, value in ours.items())
