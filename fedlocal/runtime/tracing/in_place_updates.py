@@ -1,0 +1,80 @@
+"""In-place updates of a large model's state between consecutive local steps.
+
+Components stay pure functions. The first step of a scan allocates the results of its update, and
+each later step overwrites them. Tensors that the scan was given are never written to.
+"""
+
+from typing import Any
+
+from torch import Tensor
+from torch.fx import GraphModule, Node
+from torch.fx.node import map_arg
+
+from fedlocal.runtime.tracing.graph_passes import aliases
+from fedlocal.runtime.tracing.large_updates import InBlocks
+
+
+def reuse_state(graph: GraphModule) -> bool:
+    """Let each result of an `InBlocks` overwrite its previous value, where that is safe.
+
+    The graph is a step: output i is the next value of input i. If it has an update in blocks, it
+    gains a last argument that switches overwriting on; see `OverwritingStep`.
+
+    Returns:
+        Whether the graph has this argument.
+    """
+    calls = [node for node in graph.graph.nodes if node.op == "call_module"]
+    if not calls:
+        return False
+    inputs = graph.graph.find_nodes(op="placeholder")
+    with graph.graph.inserting_after(inputs[-1]):
+        in_place = graph.graph.placeholder("in_place")
+    # All are found first: as an argument of one call, an input would count as read by it.
+    found = [_reusable(graph, call, inputs) for call in calls]
+    for call, reusable in zip(calls, found, strict=True):
+        call.args = (*call.args, reusable, in_place)
+    graph.recompile()
+    return True
+
+
+def _reusable(graph: GraphModule, call: Node, inputs: list[Node]) -> list[Node | None]:
+    """Return for each result of an update the input that it may overwrite, or None."""
+    blocks: Any = graph.get_submodule(str(call.target))
+    reusable: list[Node | None] = [None] * len(blocks.dtypes)
+    for result in call.users:
+        index: Any = result.args[1]
+        old = _previous_value(result, inputs)
+        if old is not None and _may_overwrite(old, call, blocks, index):
+            reusable[index] = old
+    return reusable
+
+
+def _previous_value(result: Node, inputs: list[Node]) -> Node | None:
+    """Return the input that holds this result in the next step; None unless exactly one does."""
+    outputs: Any = result.graph.output_node().args[0]
+    views = aliases(result)
+    holders = [old for old, new in zip(inputs, outputs, strict=False) if new in views]
+    return holders[0] if len(holders) == 1 else None
+
+
+def _may_overwrite(old: Node, call: Node, blocks: InBlocks, index: int) -> bool:
+    """Return whether no entry of an input is read after result `index` has overwritten it."""
+    if not _is_whole(old, blocks.size) or old.meta["val"].dtype != blocks.dtypes[index]:
+        return False
+    parts, vectors, numbers = call.args
+    views, nodes = aliases(old), list(call.graph.nodes)
+    # A factor of a gradient's product may be a parameter, and every block reads it.
+    read: list[Node] = []
+    map_arg((parts, numbers), read.append)
+    read += [one for node in nodes[nodes.index(call) + 1 :] for one in node.all_input_nodes]
+    return views.isdisjoint(read) and all(
+        _is_whole(vector, blocks.size) and place not in blocks.read_after[index]
+        for place, vector in enumerate(vectors)  # type: ignore[arg-type]
+        if vector in views
+    )
+
+
+def _is_whole(node: Node, size: int) -> bool:
+    """Return whether a node holds `size` entries in order, without gaps or repetitions."""
+    value: Tensor = node.meta["val"]
+    return value.numel() == size and value.is_contiguous()
