@@ -3,17 +3,15 @@
 from collections.abc import Callable, Sequence
 from math import ceil
 from operator import getitem
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
-from torch.utils.flop_counter import FlopCounterMode
 
 from fedlocal.runtime.tracing.graph_passes import VIEWS
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.torch_private import call_without_compiler
 
 Executor = Literal["auto", "vectorised", "chunked", "sequential"]
 EXECUTORS = ("auto", "vectorised", "chunked", "sequential")
@@ -141,14 +139,3 @@ def _is_part(node: Node) -> bool:
 def _nbytes(node: Node) -> int:
     value = node.meta.get("val")
     return value.numel() * value.element_size() if isinstance(value, Tensor) else 0
-
-
-def count_flops(function: Callable[[], Any]) -> int:
-    """Call a pure function; return its multiplications and additions in products, convolutions."""
-
-    def count() -> int:
-        with FlopCounterMode(display=False) as counter:
-            function()
-        return counter.get_total_flops()
-
-    return call_without_compiler(count)

@@ -1,0 +1,90 @@
+"""One client's first local step, traced or counted on demand for planning."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.fx import GraphModule
+
+from fedlocal.rounds.client import batch
+from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
+from fedlocal.rounds.runtime_interface import ClientParts, CohortWork
+from fedlocal.runtime.padded import pad_work
+from fedlocal.runtime.round_parts import begin_of_many, by_step, step_of_many
+from fedlocal.runtime.tracing import trace
+from fedlocal.runtime.tracing.flop_count import count_flops
+from fedlocal.runtime.vmap_trial import UNBATCHED
+from fedlocal.vectors.trees import Tree, take, tree_map
+
+
+@dataclass(frozen=True, eq=False)
+class StepProbe:
+    """The step of the cohort's client with the largest batch.
+
+    Attributes:
+        client: The client's part of a round.
+        states, broadcast, plan: The arguments of `Runner.run`.
+        pads: Returns whether batches of different sizes may be padded.
+        recordings: Receives the trace of `single`, which the run can use.
+    """
+
+    client: ClientParts
+    states: ClientState
+    broadcast: Broadcast
+    plan: CohortWork
+    pads: Callable[[], bool]
+    recordings: trace.Recordings = field(default_factory=dict)
+
+    @property
+    def batch_size(self) -> int:
+        """Number of examples in the step."""
+        return self._round[2].batches.indices.shape[-1]
+
+    def gradient_flops(self) -> int:
+        """Compute the step's gradient, and return its multiplications and additions."""
+        state, broadcast, work = self._round
+        points = broadcast.model, self.client.parts(state, broadcast), batch(work, 0)
+        return count_flops(lambda: self.client.gradients.step(*take(points, 0)))
+
+    @cached_property
+    def single(self) -> GraphModule | None:
+        """The operations of the step in a group of one; None if it cannot be traced."""
+        _, broadcast, work = self._round
+        at_start, local = self._begun
+        shared = at_start, work.mask, broadcast.correction
+        arguments = tree_map(Tensor.contiguous, local), take(by_step(work), 0), shared
+        recording = _recording(step_of_many(self.client), arguments)
+        if recording is None:
+            return None
+        self.recordings[trace.shapes(arguments)] = recording
+        return recording[0]
+
+    @cached_property
+    def vmapped(self) -> GraphModule | None:
+        """The operations of the step under vmap, which are more; None if they cannot be traced."""
+        _, broadcast, work = self._round
+        at_start, local = self._begun
+        arguments = local, at_start, batch(work, 0), broadcast.correction, work.rates[0]
+        recording = _recording(torch.vmap(self.client.step), arguments)
+        return None if recording is None else recording[0]
+
+    @cached_property
+    def _round(self) -> tuple[ClientState, Broadcast, PaddedWork]:
+        """The client's state, broadcast and work, as a group of one."""
+        row = int(np.argmax([indices.shape[1] for indices in self.plan.indices]))
+        state, broadcast = take((self.states, self.broadcast), slice(row, row + 1))
+        return state, broadcast, pad_work(self.plan, np.array([row]), broadcast.model, self.pads)
+
+    @cached_property
+    def _begun(self) -> Tree:
+        return begin_of_many(self.client)(*self._round)
+
+
+def _recording(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:
+    try:
+        return trace.record(step, arguments)
+    except (trace.NotTraceable, *UNBATCHED):
+        return None

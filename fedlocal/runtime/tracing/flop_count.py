@@ -1,0 +1,34 @@
+"""Number of multiplications and additions in matrix products and convolutions."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.fx import GraphModule, Node
+from torch.utils.flop_counter import FlopCounterMode
+
+from fedlocal.runtime.tracing.graph_passes import result_of
+from fedlocal.utils.torch_private import call_without_compiler, returns_new
+
+
+def count_flops(function: Callable[[], Any]) -> int:
+    """Call a pure function and return its count."""
+
+    def count() -> int:
+        with FlopCounterMode(display=False) as counter:
+            function()
+        return counter.get_total_flops()
+
+    return call_without_compiler(count)
+
+
+def graph_flops(graph: GraphModule) -> int:
+    """Return the count of a recorded graph from its shapes, without computing any value."""
+    nodes: list[Any] = [node for node in graph.graph.nodes if _may_count(node)]
+    return count_flops(lambda: [result_of(node.target, node) for node in nodes])
+
+
+def _may_count(node: Node) -> bool:
+    """Return whether a node computes from tensors, and is no view and not elementwise."""
+    is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
+    return returns_new(node.target) and bool(node.all_input_nodes) and not is_pointwise
