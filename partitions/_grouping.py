@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ._counting import client_numbers
 from .partition import IntArray
 
 
@@ -16,6 +17,14 @@ def shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntAr
     """
     shuffled = rng.permutation(len(keys))
     return shuffled[np.argsort(keys[shuffled], kind="stable")]
+
+
+def deal_at_random(sizes: IntArray, rng: np.random.Generator) -> NDArray[Any]:
+    """Return the client of each example, [n], where clients of these sizes [K] choose at random."""
+    in_order = np.repeat(client_numbers(len(sizes)), sizes)
+    owners = np.empty_like(in_order)
+    owners[rng.permutation(len(owners))] = in_order
+    return owners
 
 
 def deal(codes: IntArray, counts: IntArray, rng: np.random.Generator) -> IntArray:

@@ -38,6 +38,8 @@ def repair(
     check_at_least("min_size", min_size, 0)
     sizes = np.bincount(owners, minlength=num_clients)
     missing = np.maximum(min(min_size, len(owners) // num_clients) - sizes, 0)
+    if not missing.any():
+        return Partition.from_owners(owners, num_clients)
     kept = level_down(sizes, len(owners) - missing.sum())
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     moved = shuffle_within_groups(owners, rng)[rank >= np.repeat(kept, sizes)]

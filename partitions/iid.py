@@ -3,10 +3,10 @@
 Every client holds a uniformly random subset of the data, so clients differ only by sampling.
 """
 
-import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly
+from ._grouping import deal_at_random
 from ._repair import repair
 from ._validation import check_arguments
 from .partition import Partition
@@ -34,7 +34,5 @@ def iid(labels: ArrayLike, num_clients: int, seed: int, min_size: int = 10) -> P
     Partition(2 clients, sizes 3 to 4)
     """
     column, rng = check_arguments(labels, num_clients, seed)
-    owners = np.empty(len(column), dtype=np.int64)
-    sizes = split_evenly(len(column), num_clients)
-    owners[rng.permutation(len(column))] = np.repeat(np.arange(num_clients), sizes)
+    owners = deal_at_random(split_evenly(len(column), num_clients), rng)
     return repair(owners, num_clients, min_size, rng)

@@ -9,6 +9,7 @@ import heapq
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ._counting import blocks, client_numbers, count_distinct
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
 
@@ -39,14 +40,18 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
     """
     column, rng = check_arguments(client_ids, num_clients, seed, kinds="iuUS")
     check_at_least("min_size", min_size, 0)
-    _, codes, id_sizes = np.unique(column, return_inverse=True, return_counts=True)
+    ids, id_sizes = count_distinct(column)
     if len(id_sizes) < num_clients:
         raise ValueError(
             f"num_clients must be at most the number of client ids, got {num_clients} clients for "
             f"{len(id_sizes)} ids; use fewer clients or a scheme that splits by label:"
             f" num_clients={len(id_sizes)} gives each id a client"
         )
-    return Partition.from_owners(_group(id_sizes, num_clients, rng)[codes], num_clients)
+    client_of_id = client_numbers(num_clients)[_group(id_sizes, num_clients, rng)]
+    owners = np.empty(len(column), dtype=client_of_id.dtype)
+    for part in blocks(len(column)):
+        owners[part] = client_of_id[ids.searchsorted(column[part])]
+    return Partition.from_owners(owners, num_clients)
 
 
 def _group(id_sizes: IntArray, num_clients: int, rng: np.random.Generator) -> IntArray:

@@ -79,9 +79,9 @@ class Partition(tuple[IntArray, ...]):
         >>> [held.tolist() for held in Partition.from_owners(np.array([1, 0, 1]), 3)]
         [[1], [0, 2], []]
         """
+        ends = np.cumsum(np.bincount(owners, minlength=num_clients)).tolist()
         # A stable sort leaves the indices of one client in increasing order.
         order = np.argsort(owners, kind="stable")
-        ends = np.cumsum(np.bincount(owners, minlength=num_clients)).tolist()
         # Without the checks of the constructor, which take a second for 100,000 clients.
         self = super().__new__(cls, (order[low:high] for low, high in pairwise([0, *ends])))
         self.chunks = tuple(zip(self, strict=True))

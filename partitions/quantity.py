@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_proportionally
+from ._grouping import deal_at_random
 from ._repair import repair
 from ._validation import check_alpha, check_arguments
 from .partition import Partition
@@ -48,9 +49,7 @@ def quantity(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     shares = _shares(law, alpha, sigma, num_clients, rng)
-    owners = np.empty(len(column), dtype=np.int64)
-    sizes = split_proportionally(len(column), shares)
-    owners[rng.permutation(len(column))] = np.repeat(np.arange(num_clients), sizes)
+    owners = deal_at_random(split_proportionally(len(column), shares), rng)
     return repair(owners, num_clients, min_size, rng)
 
 

@@ -10,13 +10,11 @@ from operator import itemgetter
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from ._counting import BLOCK, blocks, count_distinct
 from .partition import IntArray, Partition
 
 # Examples per matrix product; counts of that size are exact in float32, which is fast.
 _BLOCK = 8192
-# Examples that are counted at a time. One client at a time would be slow for a million of them, and
-# all at once would take much memory where they share examples.
-_EXAMPLES = 1 << 18
 
 
 def sizes(partition: Partition) -> IntArray:
@@ -41,16 +39,17 @@ def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
     >>> label_histogram(Partition([[0, 2], [1, 3]]), [5, 5, 7, 7]).tolist()
     [[1, 1], [1, 1]]
     """
-    values, codes = np.unique(np.asarray(labels), return_inverse=True)
+    column = np.asarray(labels)
+    values, _ = count_distinct(column)
     extent = _extent(partition)
-    if extent > len(codes):
+    if extent > len(column):
         raise ValueError(
-            f"the partition needs at least {extent} labels, got {len(codes)}; "
+            f"the partition needs at least {extent} labels, got {len(column)}; "
             "pass the labels it was made from"
         )
     counts = np.zeros(len(partition) * len(values), dtype=np.int64)
     for clients, held in _examples(partition):
-        np.add.at(counts, clients * len(values) + codes[held], 1)
+        np.add.at(counts, clients * len(values) + values.searchsorted(column[held]), 1)
     return counts.reshape(len(partition), len(values))
 
 
@@ -71,7 +70,7 @@ def earth_movers_distance(partition: Partition, labels: ArrayLike) -> NDArray[np
 
 def distances(counts: IntArray, labels: ArrayLike) -> NDArray[np.float64]:
     """Return the `earth_movers_distance` of clients with these counts of each class, [K, C]."""
-    _, overall = np.unique(np.asarray(labels), return_counts=True)
+    _, overall = count_distinct(np.asarray(labels))
     totals = counts.sum(axis=1, keepdims=True)
     apart = np.abs(counts / np.maximum(totals, 1) - overall / overall.sum()).sum(axis=1)
     return np.where(totals[:, 0] > 0, apart, np.nan)
@@ -86,11 +85,13 @@ def overlap_matrix(partition: Partition) -> IntArray:
     # Only examples with several holders matter; without overlap there are none.
     holders = multiplicity(partition)
     several = holders > 1
+    if not several.any():
+        return np.diag(sizes(partition))
     holders = holders[several]
     place = np.cumsum(several) - 1
     shared = [place[held[several[held]]] for held in partition]
     # Counting one pair costs about as much as 500 multiplications of the product.
-    few = len(holders) > 0 and holders.mean() * holders.max() * 500 < len(partition) ** 2
+    few = holders.mean() * holders.max() * 500 < len(partition) ** 2
     overlap = _count_by_pairs(shared, holders) if few else _count_by_product(shared, len(holders))
     np.fill_diagonal(overlap, sizes(partition))
     return overlap
@@ -161,10 +162,18 @@ def _extent(partition: Partition) -> int:
 
 
 def _examples(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
-    """Yield the examples of some clients at a time, and the client of each, [m]."""
+    """Yield a block of the clients' examples at a time, [m], after the client of each.
+
+    One client at a time would be slow for a million of them. All at once, or all of a large client,
+    would take much memory.
+    """
     numbers = sizes(partition)
-    part = np.cumsum(numbers) // _EXAMPLES
+    part = np.cumsum(numbers) // BLOCK
+    # Only the first client of a part can have more examples than a block.
     cuts = np.flatnonzero(np.diff(part, prepend=-1, append=-1))
     for low, high in pairwise(cuts.tolist()):
-        clients = np.repeat(np.arange(low, high), numbers[low:high])
-        yield clients, np.concatenate(partition[low:high])
+        for held in (partition[low][block] for block in blocks(numbers[low])):
+            yield np.full(len(held), low), held
+        if others := partition[low + 1 : high]:
+            clients = np.repeat(np.arange(low + 1, high), numbers[low + 1 : high])
+            yield clients, np.concatenate(others)

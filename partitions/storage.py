@@ -36,7 +36,7 @@ def digest(partition: Partition) -> str:
     num_clients = np.array([len(partition)], dtype=np.int64)
     hasher = hashlib.sha256()
     for array in (num_clients, chunk_counts, chunk_sizes, *_all_chunks(partition)):
-        hasher.update(array.astype("<i8", copy=False).tobytes())
+        hasher.update(np.ascontiguousarray(array, "<i8").data)
     return hasher.hexdigest()
 
 
@@ -53,6 +53,7 @@ def save_npz(
             more than 1000 clients share nothing, since it would be large and diagonal.
     """
     chunk_counts, chunk_sizes = _structure(partition)
+    statistics = {} if labels is None else _statistics(partition, labels)
     indices = np.concatenate([np.empty(0, dtype=np.int64), *_all_chunks(partition)])
     with open(path, "wb") as file:
         np.savez(
@@ -61,7 +62,7 @@ def save_npz(
             indices=indices,
             chunk_offsets=_offsets(chunk_sizes),
             client_offsets=_offsets(chunk_counts),
-            **({} if labels is None else _statistics(partition, labels)),
+            **statistics,
         )
 
 

@@ -80,7 +80,7 @@ def test_counts_of_several_parts(monkeypatch):
     split, labels = redundant(np.zeros(90, dtype=int), 9, 0, mu=0.3), np.arange(90) % 4
     expected = [statistic(split, labels) for statistic in (label_histogram, earth_movers_distance)]
     holders, weights = multiplicity(split), credit(split)
-    monkeypatch.setattr("partitions.statistics._EXAMPLES", 7)
+    monkeypatch.setattr("partitions.statistics.BLOCK", 7)
     assert label_histogram(split, labels).tolist() == expected[0].tolist()
     assert earth_movers_distance(split, labels).tolist() == expected[1].tolist()
     assert multiplicity(split).tolist() == holders.tolist()

@@ -1,0 +1,36 @@
+"""Counts and lookups in a column of any length, without the copies that `numpy.unique` makes."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .partition import IntArray
+
+# Number of examples that are handled at a time.
+BLOCK = 1 << 18
+
+
+def blocks(count: int) -> Iterator[slice]:
+    """Yield consecutive parts of 0..count-1."""
+    return (slice(first, first + BLOCK) for first in range(0, count, BLOCK))
+
+
+def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
+    """Return the distinct values of a column [n] in increasing order, and how often each occurs.
+
+    >>> [each.tolist() for each in count_distinct(np.array([7, 5, 7]))]
+    [[5, 7], [1, 2]]
+    """
+    parts = [np.unique(column[part], return_counts=True) for part in blocks(max(len(column), 1))]
+    found, counts = map(np.concatenate, zip(*parts, strict=True))
+    values, places = np.unique(found, return_inverse=True)
+    totals = np.zeros(len(values), dtype=np.int64)
+    np.add.at(totals, places, counts)
+    return values, totals
+
+
+def client_numbers(num_clients: int) -> NDArray[Any]:
+    """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example."""
+    return np.arange(num_clients, dtype=np.min_scalar_type(-int(num_clients)))
