@@ -1,7 +1,7 @@
 """Number of classes of a data set, and checks that its targets suit a loss of classes."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,6 +11,9 @@ from torch import Tensor
 from fedlocal.data.arrays import short
 
 log = logging.getLogger(__name__)
+
+# Number of targets that are looked at together.
+_BLOCK = 1 << 18
 
 
 def count_classes(labels: ArrayLike, where: str) -> int:
@@ -139,9 +142,29 @@ def check_indices(
             f"{name} is {short(targets.dtype)}, and the loss takes class indices: pass"
             f" {name}.long()"
         )
+    if are_classes(targets, outputs[0]):
+        return
     counted = targets[targets != ignored]
     if len(counted):
         _check_range(counted, outputs[0], outputs[0], name, "give the loss ignore_index={}")
+
+
+def are_classes(targets: Tensor, classes: int) -> bool:
+    """Return whether all targets are in 0..classes-1, without a copy of them."""
+    return targets.numel() == 0 or 0 <= int(targets.amin()) <= int(targets.amax()) < classes
+
+
+def contains(targets: Tensor, value: int) -> bool:
+    """Return whether any target has this value, without a copy of all targets."""
+    if targets.numel() == 0 or value < targets.amin().item() or value > targets.amax().item():
+        return False
+    return any((block == value).any() for block in blocks_of(targets))
+
+
+def blocks_of(targets: Tensor) -> Iterator[Tensor]:
+    """Yield some rows of the targets [n, ...] at a time; those of a token file may be billions."""
+    step = max(1, _BLOCK // max(1, targets.shape[1:].numel()))
+    return (targets[first : first + step] for first in range(0, len(targets), step))
 
 
 def _check_range(targets: Tensor, outputs: int, classes: int, name: str, skip: str) -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from fedlocal.data.target_check import blocks_of
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
@@ -68,7 +69,7 @@ def _smooths_weightless(objective: Objective) -> bool:
     settings = getattr(loss, "keywords", {})
     if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
         return False
-    return bool(((target_weights(loss, y) == 0) & (y >= 0)).any())
+    return any(((target_weights(loss, part) == 0) & (part >= 0)).any() for part in blocks_of(y))
 
 
 @comparable()

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from fedlocal.data.target_check import are_classes
 from fedlocal.objective.criteria import Criterion
 from fedlocal.utils.device import in_float64
 
@@ -102,6 +103,8 @@ class Classes(Criterion, ABC):
                 "needs a score for each of two or more classes, and the model has one output; use"
                 " loss=bce, which takes one logit"
             )
+        if are_classes(targets, classes):
+            return
         counted = targets[targets != self.ignore_index]
         if len(counted) and not 0 <= int(counted.min()) <= int(counted.max()) < classes:
             low, high = int(counted.min()), int(counted.max())

@@ -191,7 +191,8 @@ def _trial_size(accumulate: int) -> int:
 
 def _spread(clients: Clients, count: int) -> IntArray:
     """Return examples from the first client in this process to the last; one's own may be alike."""
-    held = np.concatenate([clients.examples(k) for k in clients.present] or [np.zeros(1, int)])
+    chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
+    held = np.concatenate(chunks or [np.zeros(1, int)])
     return held[np.linspace(0, len(held) - 1, count).astype(int)]
 
 
@@ -316,7 +317,7 @@ def _tried(
     here = clients.present
     widths = clients.widths(batch_size)[here]
     rows = (
-        clients.examples(here[widths.argmax()])[:NUM_TRIAL_EXAMPLES]
+        clients.examples(here[widths.argmax()])[:NUM_TRIAL_EXAMPLES].copy()
         if len(here)
         else np.zeros(NUM_TRIAL_EXAMPLES, int)
     )

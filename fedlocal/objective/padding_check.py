@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fedlocal.data.target_check import contains
 from fedlocal.objective.accuracy import ignored_target
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import (
@@ -68,7 +69,7 @@ def is_mean(loss: Any, targets: Tensor) -> bool:
     elif not any(loss is function for function in FUNCTIONS):
         return False
     ignored = ignored_target(loss)
-    return not bool((targets == (IGNORED if ignored is None else ignored)).any())
+    return not contains(targets, IGNORED if ignored is None else ignored)
 
 
 @comparable()
