@@ -12,7 +12,7 @@ dataset:
   test_fraction: 0.1  # without such a file: share at the end of each file
   tokenizer: null     # characters, bytes, a name on Hugging Face or a tokenizer.json; null: characters
   vocabulary: null    # number of different tokens; null: the tokenizer's, or the largest token plus 1
-  max_tokens: null    # of each file, from its start; a token takes 8 bytes of memory
+  max_tokens: null    # of each file, from its start; null: all
   test_windows: 256   # at most so many are tested on, evenly spaced; null: all
   num_clients: ${K}   # consecutive parts of a single file
 

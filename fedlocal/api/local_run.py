@@ -79,7 +79,7 @@ def resumed(sim: Simulation, folder: Path) -> Progress:
     saved = load_checkpoint(folder / CHECKPOINT, sim.start.device)
     if saved is None:
         return initial_progress(sim)
-    now = identity_of(sim)
+    now = identity_of(sim, saved.identity)
     if difference := saved.identity.difference(now):
         other = saved.identity.version != now.version
         hint = "; loaders of fedlocal.data may need reading=1, 2 or 3, see docs/formats.md" * other

@@ -205,7 +205,7 @@ def resumable_progress(
             f"{folder} holds this run, finished after {len(rows)} rounds, and no checkpoint to go"
             " on from; checkpoint.keep=true would have kept it"
         )
-    now = identity_of(job.simulation)
+    now = identity_of(job.simulation, saved.identity)
     difference = saved.identity.difference(now)
     if not saved.identity.data and digest(load_npz(folder / PARTITION)) != digest(job.partition):
         difference = "the partition"

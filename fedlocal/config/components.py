@@ -15,7 +15,7 @@ from fedlocal.config.errors import OURS, made
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.target_lookup import function_of, locate
-from fedlocal.data.dataset import NO_TOKEN, Dataset
+from fedlocal.data.dataset import NO_TOKEN, Dataset, owners_of
 from fedlocal.data.held_out import HeldOut
 from fedlocal.objective import Loss
 from fedlocal.objective.context_argument import BY_NAME, without_context
@@ -338,7 +338,7 @@ def client_test_of(cfg: DictConfig, dataset: Dataset, partition: Partition) -> H
     if not (cfg.evaluate.clients and natural) or owners is None or ids is None:
         return None
     assert dataset.x_test is not None and dataset.y_test is not None
-    own = [np.unique(owners[held]) for held in partition]
+    own = [owners_of(owners, held) for held in partition]
     rows = tuple(np.flatnonzero(np.isin(ids, names)) for names in own)
     return HeldOut(dataset.x_test, dataset.y_test, rows)
 

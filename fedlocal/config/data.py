@@ -21,7 +21,7 @@ from fedlocal.config.errors import made
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import takes
 from fedlocal.data.clients import Clients
-from fedlocal.data.dataset import Dataset
+from fedlocal.data.dataset import Dataset, owners_of
 from fedlocal.data.folds import Fold, Site, tested_on
 from fedlocal.data.held_out import hold_out
 from fedlocal.data.stratified_split import limited, split_validation
@@ -214,7 +214,7 @@ def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
     names, ids = dataset.client_names, dataset.client_ids
     if names is None or ids is None:
         return None
-    owners: list[list[int]] = [np.unique(ids[own]).tolist() for own, *_ in partition.chunks]
+    owners: list[list[int]] = [owners_of(ids, own).tolist() for own, *_ in partition.chunks]
     if len({owner for each in owners for owner in each}) < sum(map(len, owners)):
         return None
     return tuple(", ".join(names[owner] for owner in each) for each in owners)

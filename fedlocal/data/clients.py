@@ -137,9 +137,9 @@ class Clients:
         every = [chunk for chunks in self.chunks for chunk in chunks]
         return np.concatenate([*dict(zip(map(id, every), every, strict=True)).values()])
 
-    @cached_property
+    @property
     def held(self) -> IntArray:
-        """Indices of the examples that anyone holds, sorted."""
+        """Indices of the examples that anyone holds, sorted; not kept, as they may be very many."""
         # Marking is faster than sorting, and many may be held by several.
         marked = np.zeros(len(self.x), dtype=bool)
         marked[self._indices()] = True

@@ -332,10 +332,16 @@ def of_fields(given: object, source: str) -> Dataset:
     return Dataset(str(getattr(given, "name", source)), **needed, **optional)
 
 
+def owners_of(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return the distinct owners of some examples, sorted, without a copy of all their ids."""
+    parts = np.array_split(rows, 1 + (len(rows) >> 18))
+    return np.unique(np.concatenate([np.unique(ids[part]) for part in parts]))
+
+
 def _as_ids(name: str, field: str, ids: NDArray[np.int64] | Tensor) -> NDArray[np.int64]:
     array = ids.cpu().numpy() if isinstance(ids, Tensor) else np.asarray(ids)
     if array.ndim != 1 or array.dtype.kind not in "iu":
         raise ValueError(
             f"dataset {name}: {field} must be integers [n], got {array.dtype} {list(array.shape)}"
         )
-    return array.astype(np.int64)
+    return array.astype(np.int64, copy=False)

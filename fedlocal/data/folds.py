@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole, did_you_mean
 
@@ -126,12 +127,12 @@ def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
         log.warning("the %d test examples of %s are not used", len(dataset.y_test), dataset.name)
     return replace(
         dataset,
-        x_train=dataset.x_train[train],
-        y_train=dataset.y_train[train],
+        x_train=subset_of(dataset.x_train, train),
+        y_train=subset_of(dataset.y_train, train),
         client_ids=None if ids is None else ids[train],
         ties=None if ties is None else ties.take(train),
-        x_test=dataset.x_train[rows],
-        y_test=dataset.y_train[rows],
+        x_test=subset_of(dataset.x_train, rows),
+        y_test=subset_of(dataset.y_train, rows),
         test_client_ids=ids[rows] if by_clients and ids is not None else None,
         set_aside=(*dict.fromkeys([*dataset.set_aside, "test"]),),
         # It is that of the whole set.

@@ -10,13 +10,14 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
+from fedlocal.data.lazy_windows import lazy_examples
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.token_files import NUMBERS, Stream, read_streams
+from fedlocal.data.token_files import NUMBERS, read_streams
+from fedlocal.data.window_source import Span, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.memory import free_memory
@@ -26,6 +27,8 @@ _CONTENT = "a .bin or .npy of tokens, or a text,"
 _NOT_TRAINED = ("val", "valid", "validation", "test")
 # A larger number is no token of a file that names no vocabulary.
 _MOST_TOKENS = 1 << 21
+# Bytes that a run takes for each window: its owner, and its place in the partition.
+_WINDOW_BYTES = 32
 
 
 def tokens(
@@ -39,7 +42,9 @@ def tokens(
     num_clients: int | None = None,
     test_windows: int | None = 256,
 ) -> Dataset:
-    """Read tokens as windows for a language model; a token takes 8 bytes of memory.
+    """Read tokens as windows for a language model; files of numbers stay on the disk.
+
+    A .bin or .npy is memory-mapped, and must not be overwritten while the dataset is in use.
 
     Args:
         path: A .bin of uint16 as nanoGPT or llm.c write it, a .npy of integers [n], or a text in
@@ -57,12 +62,13 @@ def tokens(
         test_windows: Largest number of test windows, which are evenly spaced; None for all.
 
     Returns:
-        Inputs and targets, int64 [n, context], which share their memory.
+        Inputs and targets, int64 [n, context], which share their memory. Indexing reads the
+        windows that it selects; an operation on all of them loads them, at 8 bytes a token.
 
     Raises:
         FileNotFoundError: No file at `path` or `test`.
         ImportError: The tokenizer needs the package tokenizers.
-        ValueError: A token outside the vocabulary, a context longer than a file, more tokens than
+        ValueError: A token outside the vocabulary, a context longer than a file, more windows than
             the memory holds, a file that cannot be read, a setting out of range.
     """
     check_whole("dataset.context", context, 1)
@@ -73,27 +79,30 @@ def tokens(
             check_whole(f"dataset.{key}", value, 2)
     files, tested = _files(Path(path).expanduser(), test)
     streams, size = read_streams([*files, *tested], tokenizer, max_tokens)
-    _check_memory(path, streams, context)
-    named = [*zip(map(str, [*files, *tested]), streams, strict=True)]
-    train, tests = named[: len(files)], named[len(files) :]
+    spans = [
+        Span(str(file), stream, 0, len(stream.tokens))
+        for file, stream in zip([*files, *tested], streams, strict=True)
+    ]
+    starts, ends = spans[: len(files)], spans[len(files) :]
+    _check_memory(path, starts, context)
     if not tested and test_fraction:
-        train, tests = _ends_apart(train, test_fraction)
-    rows, counts = _windows(train, context, vocabulary or size)
-    test_rows, test_counts = _windows(tests, context, vocabulary or size)
-    count = vocabulary or size or 1 + max(int(one.amax()) for one in (rows, test_rows) if len(one))
-    several, owners = len(files) > 1, np.arange(len(files))
-    spaced = evenly_spaced(len(test_rows), test_windows)
-    test_rows = test_rows[spaced]
+        starts, ends = _ends_apart(starts, test_fraction)
+    train, tests = (_windows(each, context, vocabulary or size) for each in (starts, ends))
+    every = range(context + 1)
+    count = vocabulary or size or 1 + max(one.extremes(every)[1] for one in (train, tests) if one)
+    several = len(files) > 1
+    test_rows = np.arange(len(tests))[evenly_spaced(len(tests), test_windows)]
     is_known = tokenizer not in (None, "characters") or (vocabulary and size is None)
     return Dataset(
         "tokens",
-        *(rows[:, :-1], rows[:, 1:], test_rows[:, :-1], test_rows[:, 1:]),
+        *lazy_examples(train),
+        *(lazy_examples(tests) if tests and test_windows is None else _read(tests, test_rows)),
         num_classes=count,
         num_tokens=count,
-        client_ids=np.repeat(owners, counts) if several else _parts(len(rows), num_clients, path),
-        test_client_ids=np.repeat(owners, test_counts)[spaced]
-        if several and tests and not tested
-        else None,
+        client_ids=np.repeat(np.arange(len(files)), train.counts)
+        if several
+        else _parts(len(train), num_clients, path),
+        test_client_ids=tests.spans_of(test_rows) if several and tests and not tested else None,
         client_names=[file.name for file in files] if several else None,
         learnt=() if is_known else ("the vocabulary of the texts",),
         set_aside=() if tested else ("test",),
@@ -127,40 +136,39 @@ def _listed(path: Path) -> list[Path]:
     raise FileNotFoundError(f"dataset tokens: {path} has no .bin, .npy or .txt to train on")
 
 
-def _check_memory(path: str | Path, streams: Sequence[Stream], context: int) -> None:
-    """Refuse tokens that would take more than half of the free memory; the model needs some."""
-    count, each = sum(map(len, streams)), 8 * (context + 1) / context
-    if count * each > (free := free_memory()) / 2:
+def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None:
+    """Refuse more windows than the free memory can keep track of."""
+    count = sum(len(span.tokens) // context for span in spans)
+    if count * _WINDOW_BYTES > (free := free_memory()):
+        fitting = free // 2 // _WINDOW_BYTES * context // len(spans)
         raise ValueError(
-            f"{path}: {count:,} tokens take {count * each / 1e9:.3g} GB, more than half of the"
-            f" {free / 1e9:.3g} GB that are free; take the start of each file:"
-            f" dataset.max_tokens={int(free / 3 / each / len(streams))}"
+            f"{path}: the indices of {count:,} windows take {count * _WINDOW_BYTES / 1e9:.3g} GB,"
+            f" and {free / 1e9:.3g} GB are free; give a larger dataset.context, or take the start"
+            f" of each file: dataset.max_tokens={fitting}"
         )
 
 
-def _ends_apart(
-    named: Sequence[tuple[str, Stream]], fraction: float
-) -> tuple[list[tuple[str, Stream]], list[tuple[str, Stream]]]:
-    """Return the start and the end of each stream, with their names in messages."""
+def _ends_apart(spans: Sequence[Span], fraction: float) -> tuple[list[Span], list[Span]]:
+    """Return the start and the end of each whole stream."""
     starts, ends = [], []
-    for name, stream in named:
-        cut = len(stream) - math.ceil(fraction * len(stream))
-        starts.append((f"the training part of {name}", stream[:cut]))
-        ends.append((f"the test part of {name} (dataset.test_fraction={fraction})", stream[cut:]))
+    for name, stream, _, stop in spans:
+        cut = stop - math.ceil(fraction * stop)
+        starts.append(Span(f"the training part of {name}", stream, 0, cut))
+        tested = f"the test part of {name} (dataset.test_fraction={fraction})"
+        ends.append(Span(tested, stream, cut, stop))
     return starts, ends
 
 
-def _windows(
-    named: Sequence[tuple[str, Stream]], context: int, size: int | None
-) -> tuple[Tensor, list[int]]:
-    """Return the windows with their last targets, [n, context + 1], and each stream's count."""
-    for name, stream in named:
-        _check(name, stream, context, size)
-    views = [sliding_window_view(stream, context + 1)[::context] for _, stream in named]
-    rows = np.empty((sum(map(len, views)), context + 1), np.int64)
-    if views:
-        np.concatenate(views, out=rows, casting="unsafe")
-    return torch.from_numpy(rows), [*map(len, views)]
+def _windows(spans: Sequence[Span], context: int, size: int | None) -> WindowSource:
+    for span in spans:
+        _check(span, context, size)
+    return WindowSource(tuple(spans), context)
+
+
+def _read(source: WindowSource, rows: IntArray) -> tuple[Tensor, Tensor]:
+    """Return the inputs and the targets of some windows as ordinary tensors."""
+    windows = torch.from_numpy(source.read(rows, range(source.context + 1)))
+    return windows[:, :-1], windows[:, 1:]
 
 
 def evenly_spaced(count: int, most: int | None) -> slice | list[int]:
@@ -170,17 +178,19 @@ def evenly_spaced(count: int, most: int | None) -> slice | list[int]:
     )
 
 
-def _check(name: str, stream: Stream, context: int, size: int | None) -> None:
+def _check(span: Span, context: int, size: int | None) -> None:
+    name, stream = span.name, span.tokens
     if len(stream) <= context:
         raise ValueError(
             f"{name} has {len(stream)} tokens, and dataset.context={context} needs {context + 1};"
             " give a smaller context, or more text"
         )
-    if (low := int(stream.min())) < 0:
-        raise ValueError(f"{name} has the token {low} at {stream.argmin()}; tokens count from 0")
-    if (high := int(stream.max())) >= (size or _MOST_TOKENS):
+    low, high = span.stream.extremes(span.start, span.stop)
+    if low < 0:
+        raise ValueError(f"{name} has the token {low} at {span.find(low)}; tokens count from 0")
+    if high >= (size or _MOST_TOKENS):
         raise ValueError(
-            f"{name} has the token {high} at {stream.argmax()}, above the vocabulary of"
+            f"{name} has the token {high} at {span.find(high)}, above the vocabulary of"
             f" {size or f'at most {_MOST_TOKENS}'}; if that is right, give"
             f" dataset.vocabulary={high + 1}"
         )
@@ -195,4 +205,6 @@ def _parts(count: int, num_clients: int | None, path: str | Path) -> IntArray:
             f"{path} has {count} windows to train on, too few for K={parts} clients; give a smaller"
             " K or dataset.context"
         )
-    return np.arange(count) * parts // count
+    # Window i belongs to part i * parts // count.
+    starts = -(-np.arange(parts + 1) * count // parts)
+    return np.repeat(np.arange(parts), np.diff(starts))

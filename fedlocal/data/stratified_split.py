@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)
@@ -126,12 +127,12 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         raise ValueError(f"dataset.validation_fraction={fraction} leaves no example to train on")
     return replace(
         dataset,
-        x_train=dataset.x_train[train],
-        y_train=dataset.y_train[train],
+        x_train=subset_of(dataset.x_train, train),
+        y_train=subset_of(dataset.y_train, train),
         client_ids=None if ids is None else ids[train],
         ties=None if ties is None else ties.take(train),
-        x_val=dataset.x_train[validation],
-        y_val=dataset.y_train[validation],
+        x_val=subset_of(dataset.x_train, validation),
+        y_val=subset_of(dataset.y_train, validation),
         set_aside=(*dataset.set_aside, "validation"),
         # Of the whole set only.
         optimum=None,
@@ -187,7 +188,8 @@ def limited(
             classes = y.numpy(force=True)
         groups = classes if ids is None else ids
         rows = rows[_some(groups[rows], max(1, round(limit * len(y) / total)), rng)]
-        changed |= {f"x_{part}": getattr(dataset, f"x_{part}")[rows], f"y_{part}": y[rows]}
+        for name in (f"x_{part}", f"y_{part}"):
+            changed[name] = subset_of(getattr(dataset, name), rows)
         if part == "train" and dataset.ties is not None:
             changed["ties"] = dataset.ties.take(rows)
         if ids is not None:

@@ -1,16 +1,16 @@
 """Streams of tokens in files: numbers in .bin and .npy, or text that a tokenizer cuts."""
 
 from collections.abc import Sequence
+from errno import ENOMEM
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
+from fedlocal.data.token_stream import Tokens, TokenStream, mapped_stream
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_text
-
-Stream = NDArray[np.integer[Any]]
 
 NUMBERS = (".bin", ".npy")
 # First int32 of the files of llm.c, whose header has 1024 bytes, and the type of their tokens.
@@ -21,7 +21,7 @@ _OWN_BYTES, _TOKENIZER_BYTES = 16, 250
 
 def read_streams(
     paths: Sequence[Path], tokenizer: str | None, most: int | None
-) -> tuple[list[Stream], int | None]:
+) -> tuple[list[TokenStream], int | None]:
     """Return the tokens [n] of each file, and the size of the vocabulary if a tokenizer tells it.
 
     Files of numbers are mapped and not read.
@@ -46,14 +46,17 @@ def read_streams(
             " made these, or give all files in one form"
         )
     else:
-        cut, size = _by_characters(texts) if texts else ([], None)
-    of_text = dict(zip(texts, cut, strict=True))
-    return [(of_text[path] if path in of_text else _mapped(path))[:most] for path in paths], size
+        cut, size = _by_characters(texts, most) if texts else ([], None)
+    of_text = {path: TokenStream(tokens[:most]) for path, tokens in zip(texts, cut, strict=True)}
+    return [of_text[path] if path in of_text else _mapped(path, most) for path in paths], size
 
 
-def _mapped(path: Path) -> Stream:
-    if path.suffix == ".bin":
-        return _binary(path)
+def _mapped(path: Path, most: int | None) -> TokenStream:
+    map_file = partial(_binary, path, most) if path.suffix == ".bin" else partial(_npy, path)
+    return mapped_stream(path, most, map_file)
+
+
+def _npy(path: Path) -> np.memmap[Any, Any]:
     with parsing(path, "a .npy of tokens", "write it with numpy.save"):
         stream = np.lib.format.open_memmap(path, mode="r")
     if stream.ndim != 1 or stream.dtype.kind not in "iu":
@@ -63,12 +66,12 @@ def _mapped(path: Path) -> Stream:
     return stream
 
 
-def _binary(path: Path) -> Stream:
+def _binary(path: Path, most: int | None) -> np.memmap[Any, Any]:
     with parsing(path, "tokens of uint16", "write it with tokens.astype('uint16').tofile(PATH)"):
         start = np.fromfile(path, "<u2", 4096)
         if len(start) > 512 and (kind := _HEADERS.get(int(start[:2].view("<i4")[0]))):
-            return np.memmap(path, kind, "r", offset=1024)
-        stream = np.memmap(path, "<u2", "r")
+            return _map_start(path, np.dtype(kind), 1024, most)
+        stream = _map_start(path, np.dtype("<u2"), 0, most)
     # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
     if len(start) >= 64 and start[1::2].max() < 4 and start[::2].max() >= 16:
         raise FileRefused(
@@ -78,26 +81,47 @@ def _binary(path: Path) -> Stream:
     return stream
 
 
-def _text(path: Path, bytes_each: int) -> str:
-    text = read_text(path)
-    if (needed := bytes_each * len(text)) > (free := free_memory()):
+def _map_start(
+    path: Path, dtype: np.dtype[Any], offset: int, most: int | None
+) -> np.memmap[Any, Any]:
+    """Map no more than the first `most` tokens, since `ulimit -v` counts all that is mapped."""
+    count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
+    if rest:
+        raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")
+    try:
+        return np.memmap(path, dtype, "r", offset, (min(count, most or count),))
+    except OSError as error:
+        if error.errno != ENOMEM:
+            raise
         raise FileRefused(
-            f"{path}: cutting {len(text):,} characters into tokens takes {needed / 1e9:.3g} GB, and"
+            f"{path}: mapping {min(count, most or count):,} tokens needs more address space than"
+            " this process has; raise `ulimit -v`, or take the start with dataset.max_tokens"
+        ) from error
+
+
+def _text(path: Path, bytes_each: int, most: int | None = None) -> str:
+    """Return a whole text, if the memory suffices to cut its first `most` characters."""
+    text = read_text(path)
+    count = min(len(text), most or len(text))
+    if (needed := bytes_each * count) > (free := free_memory()):
+        raise FileRefused(
+            f"{path}: cutting {count:,} characters into tokens takes {needed / 1e9:.3g} GB, and"
             f" {free / 1e9:.3g} GB are free; give a .bin or .npy of its tokens"
         )
     return text
 
 
-def _by_characters(paths: Sequence[Path]) -> tuple[list[Stream], int]:
-    """Give the characters of all texts numbers in the order of their code points."""
-    texts = [_text(path, _OWN_BYTES) for path in paths]
+def _by_characters(paths: Sequence[Path], most: int | None) -> tuple[list[Tokens], int]:
+    """Number the characters of the whole texts by their code points; encode the first `most`."""
+    texts = [_text(path, _OWN_BYTES, most) for path in paths]
     alphabet = sorted(map(ord, set[str]().union(*texts)))
     index = np.zeros(0x110000, np.min_scalar_type(len(alphabet)))
     index[alphabet] = np.arange(len(alphabet))
-    return [index[np.frombuffer(text.encode("utf-32-le"), "<u4")] for text in texts], len(alphabet)
+    points = (np.frombuffer(text[:most].encode("utf-32-le"), "<u4") for text in texts)
+    return [index[each] for each in points], len(alphabet)
 
 
-def _by_tokenizer(paths: Sequence[Path], name: str) -> tuple[list[Stream], int]:
+def _by_tokenizer(paths: Sequence[Path], name: str) -> tuple[list[Tokens], int]:
     tokenizer = _tokenizer(name)
     cut = (
         tokenizer.encode(_text(path, _TOKENIZER_BYTES), add_special_tokens=False) for path in paths

@@ -1,9 +1,11 @@
 """Windows of tokens from every kind of file, and targets at every position."""
 
+import errno
 import gzip
 import json
+import mmap
 import sys
-import tracemalloc
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -86,21 +88,34 @@ def test_a_missing_package_is_named(monkeypatch):
         tokens("train.bin", tokenizer="gpt2")
 
 
-def test_a_token_takes_eight_bytes():
-    np.full(1 << 20, 9, "<u2").tofile("train.bin")
-    tracemalloc.start()
-    tokens("train.bin", 256)
-    peak = tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
-    assert peak < 8.5 * (1 << 20)
+def test_max_tokens_maps_and_reads_only_the_start(monkeypatch):
+    lengths, original = [], mmap.mmap
+    monkeypatch.setattr(
+        mmap, "mmap", lambda fd, length, **kw: lengths.append(length) or original(fd, length, **kw)
+    )
+    data = tokens("train.bin", 4, test_fraction=0, max_tokens=41)
+    assert lengths == [82] and data.num_tokens == 41
 
 
-def test_too_many_tokens_are_refused_with_a_number_that_fits(monkeypatch, tmp_path):
-    for module in (next_token, token_files):
-        monkeypatch.setattr(module, "free_memory", lambda: 1800)
-    with pytest.raises(ValueError, match=r"100 tokens take .* dataset.max_tokens=60$"):
+def test_a_file_beyond_the_address_space_names_both_remedies(monkeypatch):
+    monkeypatch.setattr(mmap, "mmap", Mock(side_effect=OSError(errno.ENOMEM, "no memory")))
+    with pytest.raises(ValueError, match=r"mapping 100 tokens .*ulimit -v.*dataset\.max_tokens"):
         tokens("train.bin", 4)
-    tokens("train.bin", 4, max_tokens=60)
+
+
+def test_max_tokens_of_a_text_keeps_the_alphabet_of_the_whole(monkeypatch, tmp_path):
+    monkeypatch.setattr(token_files, "free_memory", lambda: 1000)
+    (tmp_path / "a.txt").write_text("bd" * 100 + "ac")
+    data = tokens("a.txt", 2, test_fraction=0, max_tokens=3)
+    assert (data.x_train.tolist(), data.num_tokens) == ([[1, 3]], 4)
+
+
+def test_too_many_windows_are_refused_with_a_number_that_fits(monkeypatch, tmp_path):
+    for module in (next_token, token_files):
+        monkeypatch.setattr(module, "free_memory", lambda: 1500)
+    with pytest.raises(ValueError, match=r"indices of 50 windows take .* dataset.max_tokens=46$"):
+        tokens("train.bin", 2)
+    tokens("train.bin", 2, max_tokens=46)
     (tmp_path / "a.txt").write_text("ab" * 100)
     with pytest.raises(ValueError, match="cutting 200 characters into tokens takes"):
         tokens("a.txt")
@@ -118,6 +133,7 @@ def test_too_many_tokens_are_refused_with_a_number_that_fits(monkeypatch, tmp_pa
         ({"test": "a.txt"}, "a.txt is text and another file has numbers"),
         ({"path": "wide.bin"}, "as if its tokens had 32 or 64 bits"),
         ({"path": "odd.bin"}, "cannot read odd.bin as tokens of uint16"),
+        ({"path": "odd.bin", "max_tokens": 2}, "its size is no multiple of 2 bytes"),
         ({"path": "empty.bin"}, "cannot read empty.bin as tokens of uint16"),
         ({"path": "rows.npy"}, r"has float64 \[9, 9\]; tokens are one row of integers"),
         ({"path": "below.npy"}, "has the token -1 at 0; tokens count from 0"),

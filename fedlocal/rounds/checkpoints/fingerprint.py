@@ -1,8 +1,11 @@
 """SHA-256 digests of a parameter vector and of a run."""
 
 import hashlib
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from importlib.metadata import version
+from itertools import chain
+from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,15 +14,19 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedlocal.data.clients import LARGE_POOL, Clients
+from fedlocal.data.lazy_windows import LazyWindows, fingerprint_of
+from fedlocal.data.scan_cache import cached
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import PowerOfChoice
-from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import leaves
 
-_ROWS = 4096
+# Number of values that are hashed at a time.
+_BLOCK = 1 << 18
+# Start of a digest of data that has the scans of token files in place of their windows.
+_SCANNED = "scanned:"
 
 
 def params_sha256(params: Tensor) -> str:
@@ -76,8 +83,14 @@ def other_draws(saved: Identity, sim: Simulation) -> str:
     return told
 
 
-def identity_of(sim: Simulation) -> Identity:
-    """Return the identity of a run. It reads all examples."""
+def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
+    """Return the identity of a run. It reads all examples, except for windows of token files.
+
+    Args:
+        sim: The run.
+        saved: The identity that it will be compared with. If that has a digest of all windows, as
+            fedlocal 0.4 wrote it, the result has one too.
+    """
     # The place of an object in memory is another one in each process.
     plain = [describe_loss(e) if type(e).__repr__ is object.__repr__ else e for e in sim.extensions]
     around = (
@@ -86,7 +99,8 @@ def identity_of(sim: Simulation) -> Identity:
         [each for each in plain if not isinstance(each, Diagnostics)],
     )
     run = hashlib.sha256(f"{run_digest(sim)} {around!r}".encode()).hexdigest()
-    return Identity(run, _data_digest(sim), torch.get_num_threads(), version("fedlocal"))
+    data = _data_digest(sim, by_scans=saved is None or saved.data.startswith(_SCANNED))
+    return Identity(run, data, torch.get_num_threads(), version("fedlocal"))
 
 
 def shared_digest(sim: Simulation) -> str:
@@ -97,18 +111,11 @@ def shared_digest(sim: Simulation) -> str:
     clients = sim.clients
     if clients.here is not None:
         return run_digest(sim)
-    data = examples_digest(clients.x, clients.y, _held(clients))
+    data = _digest_with_partition([clients.x, clients.y], clients, by_scans=True)
     return hashlib.sha256(f"{run_digest(sim)} {data}".encode()).hexdigest()
 
 
-def _held(clients: Clients) -> IntArray:
-    """Return the examples of all clients, with the length of each chunk before it."""
-    chunks = [chunk for own in clients.chunks for chunk in own]
-    lengths = np.array([len(chunk) for chunk in chunks])
-    return np.insert(np.concatenate(chunks), np.cumsum(lengths) - lengths, lengths)
-
-
-def _data_digest(sim: Simulation) -> str:
+def _data_digest(sim: Simulation, by_scans: bool) -> str:
     clients = sim.clients
     server = sim.find(ServerTrains)
     sets = [sim.test, sim.validation, None if server is None else server.root]
@@ -118,19 +125,68 @@ def _data_digest(sim: Simulation) -> str:
     if sim.client_test is not None and clients.here is None:
         x, y, rows = sim.client_test
         arrays += [x, y, *rows]
-    return examples_digest(*arrays, _held(clients))
+    return _digest_with_partition(arrays, clients, by_scans)
+
+
+def _digest_with_partition(
+    arrays: Sequence[Tensor | NDArray[Any]], clients: Clients, by_scans: bool
+) -> str:
+    """Return the digest of arrays and of the examples that each client holds.
+
+    With `by_scans`, fingerprints stand for the clients' windows of token files, so that another
+    partition needs no further pass over the files.
+    """
+    pool = [*map(fingerprint_of, arrays[:2])] if by_scans and clients.here is None else [None]
+    if not all(pool):
+        return _sha256(chain(*map(_bytes_of, arrays), _bytes_of_partition(clients)))
+    described = f"{pool} {examples_digest(*arrays[2:])}".encode()
+    return _SCANNED + _sha256(chain([described], _bytes_of_partition(clients)))
 
 
 def examples_digest(*arrays: Tensor | NDArray[Any]) -> str:
     """Return the digest of values, shapes and dtypes of arrays, in their order."""
-    found = hashlib.sha256()
-    for array in arrays:
-        values = _as_numpy(array.detach().cpu()) if isinstance(array, Tensor) else array
-        found.update(f"{values.dtype}{values.shape}".encode())
-        # Some rows at a time: windows of a text share their memory, and a copy would not fit.
-        for first in range(0, len(values), _ROWS):
-            found.update(np.ascontiguousarray(values[first : first + _ROWS]).data)
-    return found.hexdigest()
+
+    def compute() -> str:
+        return _sha256(chain(*map(_bytes_of, arrays)))
+
+    lazy = sum(array.numel() for array in arrays if isinstance(array, LazyWindows))
+    if not lazy:
+        return compute()
+    each = [fingerprint_of(array) or _sha256(_bytes_of(array)) for array in arrays]
+    return cached(f"digest of {each}", lazy, compute)
+
+
+def _sha256(parts: Iterable[bytes | memoryview]) -> str:
+    digest = hashlib.sha256()
+    for part in parts:
+        digest.update(part)
+    return digest.hexdigest()
+
+
+def _bytes_of(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
+    """Yield the dtype and shape of an array, and then its values, some rows at a time.
+
+    Windows of a text share their memory or stay in their file, and a copy would not fit.
+    """
+
+    def rows(start: int, stop: int) -> NDArray[Any]:
+        part = array[start:stop]
+        return _as_numpy(part.detach().cpu()) if isinstance(part, Tensor) else part
+
+    yield f"{rows(0, 0).dtype}{tuple(array.shape)}".encode()
+    step = max(1, _BLOCK // max(1, prod(array.shape[1:])))
+    for first in range(0, len(array), step):
+        yield np.ascontiguousarray(rows(first, first + step)).data
+
+
+def _bytes_of_partition(clients: Clients) -> Iterator[bytes | memoryview]:
+    """Yield the `_bytes_of` one array of all chunks, with the length of each chunk before it."""
+    chunks = [chunk for own in clients.chunks for chunk in own]
+    dtype = np.result_type(*{chunk.dtype for chunk in chunks})
+    yield f"{dtype}{(len(chunks) + sum(map(len, chunks)),)}".encode()
+    for chunk in chunks:
+        yield dtype.type(len(chunk)).tobytes()
+        yield np.ascontiguousarray(chunk, dtype).data
 
 
 def run_digest(sim: Simulation) -> str:

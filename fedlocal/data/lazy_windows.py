@@ -1,0 +1,215 @@
+"""Tensors of token windows that hold no values, and read the rows that an operation needs.
+
+A `LazyWindows` is a strided view of a `WindowTable`. Every operation gives what it
+gives on that table as an int64 tensor:
+
+- `x[rows]` reads these rows into an ordinary tensor, also under vmap and in a trace;
+- a view, such as a slice, is lazy again, and an operation on it reads the rows that it spans;
+- the smallest and the largest token come from the scans of the files;
+- an operation that needs all rows, or writes, loads the table, which all its views then share.
+"""
+
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.fx.node import map_aggregate
+
+from fedlocal.data.window_source import WindowSource
+from fedlocal.data.window_table import LARGE_READ, WindowTable
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.torch_private import (
+    TO_COPY,
+    TensorWithoutMemory,
+    change_layout,
+    in_simpler_operations,
+    is_view,
+    returns_new,
+    writes,
+)
+
+aten = torch.ops.aten
+# Operations that return the smallest (0) or the largest (1) value.
+_EXTREMES: dict[Any, int] = {
+    aten.amin.default: 0,
+    aten.min.default: 0,
+    aten.amax.default: 1,
+    aten.max.default: 1,
+}
+# Bytes of windows up to which `to` copies them to a GPU, where steps can then be CUDA graphs.
+COPIED_TO_DEVICE = 1 << 28
+
+
+class LazyWindows(TensorWithoutMemory):
+    """An int64 tensor of tokens that are read from their files when an operation needs them."""
+
+    _table: WindowTable
+
+    @staticmethod
+    def _of(table: WindowTable, layout: Tensor | None = None) -> "LazyWindows":
+        """Return a whole table, or its view with the shape, strides and offset of `layout`."""
+        view = LazyWindows.laid_out_like(_empty(table) if layout is None else layout, table.device)
+        view._table = table
+        return view
+
+    def __getitem__(self, index: Any) -> Tensor:
+        # Before torch's dispatch, where a trace would record this tensor as a constant.
+        if _is_rows(index) and (columns := self._columns()) is not None:
+            return self._table.gather(index, columns)
+        return super().__getitem__(index)
+
+    @classmethod
+    def __torch_dispatch__(  # pyright: ignore[reportIncompatibleMethodOverride]
+        cls, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        kwargs, first = kwargs or {}, args[0] if args else None
+        if (result := in_simpler_operations(func, args, kwargs)) is not NotImplemented:
+            return result
+        if isinstance(first, cls) and torch.Tag.inplace_view in func.tags:
+            return change_layout(func, args, kwargs)
+        if isinstance(first, cls) and first._table.loaded is None:
+            result = first._without_loading(func, args[1:], kwargs)
+            if result is not NotImplemented:
+                return result
+        shares = writes(func) or not returns_new(func)
+
+        def ordinary(value: Any) -> Any:
+            if not isinstance(value, cls):
+                return value
+            return value._shared() if shares else value._values()
+
+        args, kwargs = map_aggregate((args, kwargs), ordinary)
+        return func(*args, **kwargs)
+
+    def _without_loading(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of an operation on this tensor if it has a shortcut."""
+        table, columns = self._table, self._columns()
+        if is_view(func) and func is not aten.view.dtype:
+            views = func(self._laid_over(_empty(table)), *args, **kwargs)
+            if isinstance(views, Tensor):
+                return self._of(table, views)
+            return [self._of(table, view) for view in views]
+        if columns is None:
+            return NotImplemented
+        if func is aten.index.Tensor and len(args[0]) == 1 and _is_rows(args[0][0]):
+            return table.gather(args[0][0], columns)
+        if func is aten.index_select.default and args[0] == 0 and args[1].dim() == 1:
+            return table.gather(args[1], columns)
+        has_context = len(columns) >= table.source.context
+        if func in _EXTREMES and has_context and not any((*args, *kwargs.values())):
+            return torch.tensor(table.source.extremes(columns)[_EXTREMES[func]]).to(self.device)
+        if func is aten.equal.default:
+            return self._equals(*args, columns=columns)
+        device = kwargs.get("device") or self.device
+        if func is TO_COPY and kwargs.get("dtype") in (None, self.dtype) and device != self.device:
+            moved = WindowTable(table.source, columns, torch.empty(0, device=device).device)
+            return moved.load() if self.nbytes <= COPIED_TO_DEVICE else self._of(moved)
+        return NotImplemented
+
+    def _equals(self, other: Tensor, columns: range) -> bool:
+        if self.shape != other.shape or fingerprint_of(self) == fingerprint_of(other):
+            return self.shape == other.shape
+        blocks = self._table.source.blocks(range(len(self)), columns)
+        return all(torch.from_numpy(block).equal(other[place].cpu()) for place, block in blocks)
+
+    def _columns(self) -> range | None:
+        """Return the source's columns if this view has all rows of a table that is not loaded."""
+        table, first = self._table, int(self.storage_offset())
+        has_all_rows = self.stride() == (table.width, 1) and len(self) == len(table.source)
+        if table.loaded is not None or not has_all_rows or first + self.shape[1] > table.width:
+            return None
+        return table.columns[first : first + self.shape[1]]
+
+    def _rows(self) -> range:
+        """Return the rows of the table that this view spans."""
+        first, width = int(self.storage_offset()), self._table.width
+        extent = sum((n - 1) * step for n, step in zip(self.shape, self.stride(), strict=True))
+        return range(first // width, (first + extent) // width + 1) if self.numel() else range(0)
+
+    def _laid_over(self, rows: Tensor, first: int = 0) -> Tensor:
+        """Return this view of a tensor that holds the rows of the table from `first` on."""
+        offset = self.storage_offset() - first * self._table.width
+        return rows.as_strided(self.shape, self.stride(), offset)
+
+    def _shared(self) -> Tensor:
+        """Return this view as an ordinary one of the loaded table."""
+        return self._laid_over(self._table.load())
+
+    def _is_copied(self) -> bool:
+        """Return whether `_values` is a copy."""
+        return self._table.loaded is None and len(self._rows()) < len(self._table.source)
+
+    def _values(self) -> Tensor:
+        """Return the values as an ordinary tensor with the same strides, for reading only."""
+        if not self._is_copied():
+            return self._shared()
+        rows = self._rows()
+        return self._laid_over(self._table.read(rows), rows.start)
+
+    # Torch does not dispatch the following methods, which access a tensor's memory.
+
+    def numpy(self, *, force: bool = False) -> NDArray[Any]:
+        """Return the values; those of a part of the rows are a copy, and so are read-only."""
+        is_copied, array = self._is_copied(), self._values().numpy(force=force)
+        if is_copied:
+            array.flags.writeable = False
+        return array
+
+    def tolist(self) -> Any:
+        return self._values().tolist()
+
+    def data_ptr(self) -> int:
+        return self._shared().data_ptr()
+
+    def untyped_storage(self) -> Any:
+        return self._shared().untyped_storage()
+
+    def __dlpack__(self, **options: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self._shared().__dlpack__(**options)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
+        return self.clone()
+
+    def __reduce_ex__(self, protocol: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self._values().__reduce_ex__(protocol)
+
+    def __format__(self, format_spec: str) -> str:
+        return format(self.item() if self.dim() == 0 else repr(self), format_spec)
+
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
+        if self._table.loaded is None and 8 * len(self._rows()) * self._table.width > LARGE_READ:
+            return f"LazyWindows(size={tuple(self.shape)}, device='{self.device}')"
+        return repr(self._values())
+
+
+def _is_rows(index: Any) -> bool:
+    return isinstance(index, Tensor) and index.dtype in (torch.int32, torch.int64)
+
+
+def _empty(table: WindowTable) -> Tensor:
+    return torch.empty((len(table.source), table.width), dtype=torch.int64, device="meta")
+
+
+def lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
+    """Return the inputs and the targets of a source, int64 [n, context], as views of one table."""
+    windows = LazyWindows._of(WindowTable(source, range(source.context + 1), torch.device("cpu")))
+    return windows[:, :-1], windows[:, 1:]
+
+
+def subset_of(values: Tensor, rows: IntArray) -> Tensor:
+    """Return `values[rows]` for rows in 0..n-1; it is lazy if `values` is lazy."""
+    if not isinstance(values, LazyWindows) or not len(rows) or not (columns := values._columns()):
+        return values[rows]
+    return LazyWindows._of(WindowTable(values._table.source.subset(rows), columns, values.device))
+
+
+def fingerprint_of(values: Tensor | NDArray[Any]) -> str | None:
+    """Return a digest of lazy windows that takes no pass over their files; None for other arrays.
+
+    Equal fingerprints mean equal values. Equal values may have different fingerprints.
+    """
+    if not isinstance(values, LazyWindows) or not (table := values._table).equals_source():
+        return None
+    layout = [*values.shape], [*values.stride()], values.storage_offset()
+    return f"{table.source.fingerprint} {table.columns} {layout}"

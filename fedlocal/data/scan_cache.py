@@ -1,0 +1,47 @@
+"""Results of passes over large files, which later processes read from the user's cache folder."""
+
+import hashlib
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fedlocal.utils.atomic import write_atomically
+
+# A pass over fewer tokens takes milliseconds, and leaves no file.
+LARGE = 1 << 20
+
+
+def cached(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
+    """Return the stored result of a pass, or compute and store it.
+
+    A damaged entry is computed again. A folder that cannot be written only costs time.
+
+    Args:
+        key: Everything that the result depends on.
+        num_tokens: Number of tokens that the pass reads.
+        compute: Makes the pass, and returns a value that JSON preserves.
+    """
+    if num_tokens < LARGE:
+        return compute()
+    # `Path.home` raises RuntimeError for a user without a home folder, as in some containers.
+    with suppress(OSError, RuntimeError, ValueError, TypeError):
+        result, checksum = json.loads(_entry(key).read_bytes())
+        if checksum == _sha256(key, result):
+            return result
+    result = compute()
+    with suppress(OSError, RuntimeError):
+        _entry(key).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomically(_entry(key), json.dumps([result, _sha256(key, result)]))
+    return result
+
+
+def _entry(key: str) -> Path:
+    root = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    return Path(root, "fedlocal", "scans", f"{_sha256(key)}.json")
+
+
+def _sha256(*values: Any) -> str:
+    return hashlib.sha256(json.dumps(values).encode()).hexdigest()

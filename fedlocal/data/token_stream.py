@@ -1,0 +1,147 @@
+"""The tokens of one file, and the scan that finds their range and their digest."""
+
+import hashlib
+import mmap
+import time
+from collections.abc import Callable
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.scan_cache import cached
+from fedlocal.utils.reading import FileRefused
+
+Tokens = NDArray[np.integer[Any]]
+
+# Number of tokens that a pass reads at a time.
+BLOCK = 1 << 18
+# Resolution of file times in seconds: usually, and where a file system keeps whole seconds.
+_TICK, _COARSE_TICK = 0.02, 2.0
+
+
+class Stamp(NamedTuple):
+    """What tells one version of a file from another. Times are in nanoseconds."""
+
+    inode: int
+    size: int
+    modified: int
+    changed: int
+
+    @classmethod
+    def of(cls, path: Path) -> "Stamp":
+        """Return the present stamp of a file."""
+        stat = path.stat()
+        return cls(stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+
+
+class Scan(NamedTuple):
+    """The digest of all tokens, and the smallest and the largest token of each block."""
+
+    digest: str
+    lows: list[int]
+    highs: list[int]
+
+
+class TokenStream:
+    """Tokens [n] in memory.
+
+    Attributes:
+        tokens: The tokens, of any integer type.
+    """
+
+    def __init__(self, tokens: Tokens) -> None:
+        self.tokens = tokens
+
+    @cached_property
+    def scan(self) -> Scan:
+        """The result of one pass over all tokens."""
+        return self._scanned()
+
+    def _scanned(self) -> Scan:
+        digest, lows, highs = hashlib.sha256(self.tokens.dtype.str.encode()), [], []
+        for start in range(0, len(self.tokens), BLOCK):
+            block = self.tokens[start : start + BLOCK]
+            self.check_unchanged()
+            digest.update(block.data)
+            lows.append(int(block.min()))
+            highs.append(int(block.max()))
+            self.release_pages()
+        self.check_unchanged()
+        return Scan(digest.hexdigest(), lows, highs)
+
+    def extremes(self, start: int, stop: int) -> tuple[int, int]:
+        """Return the smallest and the largest of tokens[start:stop], reading two blocks at most."""
+        first, last = -(-start // BLOCK), stop // BLOCK
+        found = [*self.scan.lows[first:last], *self.scan.highs[first:last]]
+        self.check_unchanged()
+        for edge in (start, min(first * BLOCK, stop)), (max(last * BLOCK, start), stop):
+            if len(tokens := self.tokens[slice(*edge)]):
+                found += int(tokens.min()), int(tokens.max())
+        return min(found), max(found)
+
+    def check_unchanged(self) -> None:
+        """Raise FileRefused if the tokens may differ from those that were scanned."""
+
+    def release_pages(self) -> None:
+        """Give back what a long read has made resident."""
+
+
+class MappedStream(TokenStream):
+    """Tokens [n] in a memory-mapped file, whose scan is kept for later processes."""
+
+    def __init__(
+        self, mapped: np.memmap[Any, Any], most: int | None, path: Path, stamp: Stamp
+    ) -> None:
+        """Take the first `most` tokens of the map of a file that had this stamp before."""
+        super().__init__(np.asarray(mapped)[:most])
+        self._map: Any = mapped.base
+        self._path, self._stamp = path, stamp
+
+    def _scanned(self) -> Scan:
+        key = f"scan of {len(self.tokens)} tokens by {BLOCK} in {self._path}, {self._stamp}"
+        return Scan(*cached(key, len(self.tokens), super()._scanned))
+
+    def check_unchanged(self) -> None:
+        """Raise FileRefused if the file was written to; a map outlives deletion and renaming."""
+        try:
+            now, before = Stamp.of(self._path), self._stamp
+        except FileNotFoundError:
+            return
+        if now.inode == before.inode and (now.size, now.modified) != (before.size, before.modified):
+            raise FileRefused(
+                f"{self._path} has changed while its tokens were in use; restore it and resume the"
+                " run, or start a new run"
+            )
+
+    def release_pages(self) -> None:
+        """Leave the pages to the system's cache; job schedulers count them as the process's own."""
+        if hasattr(mmap, "MADV_DONTNEED"):
+            self._map.madvise(mmap.MADV_DONTNEED)
+
+
+# A map holds a file descriptor, so the jobs of a sweep share it.
+_MAPPED: WeakValueDictionary[tuple[Path, Stamp, int | None], MappedStream] = WeakValueDictionary()
+
+
+def mapped_stream(
+    path: Path, most: int | None, map_file: Callable[[], np.memmap[Any, Any]]
+) -> MappedStream:
+    """Return the first `most` tokens of a file, which `map_file` maps unless it is mapped."""
+    path = path.resolve()
+    stamp = Stamp.of(path)
+    stream = _MAPPED.get((path, stamp, most))
+    if stream is None:
+        _wait_for_next_tick(stamp)
+        stream = _MAPPED[path, stamp, most] = MappedStream(map_file(), most, path, stamp)
+    return stream
+
+
+def _wait_for_next_tick(stamp: Stamp) -> None:
+    """Wait until a further write would give a file that was just written another stamp."""
+    tick = _TICK if stamp.changed % 10**9 else _COARSE_TICK
+    if abs(age := (time.time_ns() - stamp.changed) / 1e9) < tick:
+        time.sleep(tick - age)

@@ -1,0 +1,131 @@
+"""Windows of token streams, which are read by their row numbers."""
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+from fedlocal.data.scan_cache import cached
+from fedlocal.data.token_stream import BLOCK, Tokens, TokenStream
+from fedlocal.utils.arrays import IntArray
+
+
+class Span(NamedTuple):
+    """The tokens start..stop-1 of a stream, and their name in messages."""
+
+    name: str
+    stream: TokenStream
+    start: int
+    stop: int
+
+    @property
+    def tokens(self) -> Tokens:
+        """A view of the tokens, [stop - start]."""
+        return self.stream.tokens[self.start : self.stop]
+
+    def find(self, token: int) -> int:
+        """Return the first position of a token that occurs in the span."""
+        firsts = range(0, len(self.tokens), BLOCK)
+        found = (first + np.flatnonzero(self.tokens[first:][:BLOCK] == token) for first in firsts)
+        return int(next(filter(len, found))[0])
+
+
+@dataclass(frozen=True, eq=False)
+class WindowSource:
+    """A table [n, context + 1] of windows, each followed by its last target.
+
+    Attributes:
+        spans: Where the windows are, in their order. Each has more than `context` tokens.
+        context: Number of tokens from one window to the next.
+        chosen: The windows that are the rows of the table, [n]; None for all.
+    """
+
+    spans: tuple[Span, ...]
+    context: int
+    chosen: IntArray | None = None
+
+    @cached_property
+    def _views(self) -> list[Tokens]:
+        width, step = self.context + 1, self.context
+        return [sliding_window_view(span.tokens, width)[::step] for span in self.spans]
+
+    @cached_property
+    def counts(self) -> list[int]:
+        """Number of windows in each span, whether chosen or not."""
+        return [*map(len, self._views)]
+
+    @cached_property
+    def _starts(self) -> IntArray:
+        return np.cumsum([0, *self.counts])
+
+    def __len__(self) -> int:
+        return int(self._starts[-1]) if self.chosen is None else len(self.chosen)
+
+    def subset(self, rows: IntArray) -> "WindowSource":
+        """Return the table of some rows, without reading them."""
+        return replace(self, chosen=rows if self.chosen is None else self.chosen[rows])
+
+    def spans_of(self, rows: IntArray) -> IntArray:
+        """Return the index of the span of each of these rows, [m]."""
+        return self._starts.searchsorted(self._windows(rows), "right") - 1
+
+    def _windows(self, rows: IntArray) -> IntArray:
+        return rows if self.chosen is None else self.chosen[rows]
+
+    def read(self, rows: IntArray, columns: range) -> IntArray:
+        """Return some columns of the rows [m], which are in 0..n-1, as a new array [m, columns].
+
+        Raises:
+            FileRefused: A file has changed.
+        """
+        windows, spans = self._windows(rows), self.spans_of(rows)
+        result = np.empty((len(rows), len(columns)), np.int64)
+        for index in set(spans.tolist()):
+            stream, here = self.spans[index].stream, spans == index
+            # Before the read, since reading a truncated map ends the process; and after it.
+            stream.check_unchanged()
+            view = self._views[index][:, columns.start : columns.stop]
+            result[here] = view[windows[here] - self._starts[index]]
+            stream.check_unchanged()
+            if result.size > BLOCK // 2:
+                stream.release_pages()
+        return result
+
+    def blocks(self, rows: range, columns: range) -> Iterator[tuple[slice, IntArray]]:
+        """Yield consecutive parts of these rows, each with its place among them."""
+        step = max(1, BLOCK // self.context)
+        for first in range(0, len(rows), step):
+            part = rows[first : first + step]
+            yield slice(first, first + step), self.read(np.arange(part.start, part.stop), columns)
+
+    def extremes(self, columns: range) -> tuple[int, int]:
+        """Return the smallest and the largest token in `context` or more adjacent columns."""
+        if self.chosen is None:
+            each = [
+                stream.extremes(
+                    start + columns.start, start + (n - 1) * self.context + columns.stop
+                )
+                for (_, stream, start, _), n in zip(self.spans, self.counts, strict=True)
+            ]
+            return min(low for low, _ in each), max(high for _, high in each)
+
+        def compute() -> list[int]:
+            each = [(part.min(), part.max()) for _, part in self.blocks(range(len(self)), columns)]
+            return [int(np.min(each)), int(np.max(each))]
+
+        key = f"extremes of columns {columns} in {self.fingerprint}"
+        low, high = cached(key, len(self) * self.context, compute)
+        return low, high
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """A digest that changes with the rows, made from the scans of the streams."""
+        spans = [(stream.scan.digest, start, stop) for _, stream, start, stop in self.spans]
+        digest = hashlib.sha256(repr((spans, self.context, len(self))).encode())
+        if self.chosen is not None:
+            digest.update(np.ascontiguousarray(self.chosen, "<i8").data)
+        return digest.hexdigest()

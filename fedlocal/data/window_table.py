@@ -1,0 +1,121 @@
+"""Windows as a tensor [n, width] on a device, whose rows are read until all of them are loaded."""
+
+from collections.abc import Sequence
+from itertools import count
+from typing import Any
+from weakref import WeakValueDictionary
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.window_source import WindowSource
+from fedlocal.utils.memory import free_memory
+
+# Bytes from which a read is compared with the free memory.
+LARGE_READ = 1 << 26
+
+
+class WindowTable:
+    """Adjacent columns of the rows of a source.
+
+    Attributes:
+        source: The rows.
+        columns: The columns of the source that the table has.
+        device: Where rows are returned.
+        width: Number of columns.
+        loaded: All rows, int64 [n, width], once they were needed; they may be written to.
+    """
+
+    def __init__(self, source: WindowSource, columns: range, device: torch.device) -> None:
+        self.source, self.columns, self.device = source, columns, device
+        self.width = len(columns)
+        self.loaded: Tensor | None = None
+        number = next(_NUMBERS)
+        _TABLES[number] = self
+        # Stands for the table in a trace, whose constants are tensors.
+        self._handle = torch.tensor([number]).to(device)
+
+    def gather(self, rows: Tensor, columns: range) -> Tensor:
+        """Return columns of the source in the rows [...]; vmap, traces and compilers accept it."""
+        rows = rows.to(self.device, torch.int64)
+        return READ_WINDOWS(self._handle, rows, columns.start, columns.stop)
+
+    def _gathered(self, rows: Tensor, columns: range) -> Tensor:
+        if self.loaded is not None:
+            first = columns.start - self.columns.start
+            return self.loaded.narrow(1, first, len(columns))[rows]
+        flat, total = rows.numpy(force=True).reshape(-1), len(self.source)
+        if len(outside := flat[(flat < -total) | (flat >= total)]):
+            raise IndexError(
+                f"index {outside[0]} is out of bounds for dimension 0 with size {total}"
+            )
+        self._check_memory(len(flat))
+        values = self.source.read(flat % total, columns)
+        return torch.from_numpy(values.reshape(*rows.shape, len(columns))).to(rows.device)
+
+    def read(self, rows: range) -> Tensor:
+        """Return consecutive rows of the source in new memory, [rows, width]."""
+        if self.device.type == "cpu":
+            self._check_memory(len(rows))
+        values = torch.empty((len(rows), self.width), dtype=torch.int64, device=self.device)
+        for place, block in self.source.blocks(rows, self.columns):
+            values[place] = torch.from_numpy(block)
+        return values
+
+    def load(self) -> Tensor:
+        """Return all rows, [n, width], which are kept from now on."""
+        if self.loaded is None:
+            with torch.inference_mode(False):
+                self.loaded = self.read(range(len(self.source)))
+        return self.loaded
+
+    def equals_source(self) -> bool:
+        """Return whether no value was overwritten."""
+        if (loaded := self.loaded) is None:
+            return True
+        blocks = self.source.blocks(range(len(loaded)), self.columns)
+        return all(np.array_equal(loaded[place].cpu().numpy(), block) for place, block in blocks)
+
+    def _check_memory(self, rows: int) -> None:
+        """Refuse a read of more than half of the free memory; the model needs some."""
+        needed, source = 8 * rows * self.width, self.source
+        if needed > LARGE_READ and needed > (free := free_memory()) / 2:
+            fitting = int(free / 3 / needed * len(source) * source.context / len(source.spans))
+            raise ValueError(
+                f"{source.spans[0].name}: {rows:,} windows are needed at once and take"
+                f" {needed / 1e9:.3g} GB, more than half of the {free / 1e9:.3g} GB that are free;"
+                f" take the start of each file: dataset.max_tokens={fitting}"
+            )
+
+
+_NUMBERS = count()
+_TABLES: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
+
+
+def reads_on_host(device: torch.device) -> bool:
+    """Return whether batches for a device are read by the host, which a CUDA graph cannot do."""
+    return any(table.device == device and table.loaded is None for table in _TABLES.values())
+
+
+def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
+    return _TABLES[int(handle)]._gathered(rows, range(first, stop))
+
+
+def _shape_of_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
+    return rows.new_empty((*rows.shape, stop - first))
+
+
+def _windows_of_many(
+    info: Any, dims: Sequence[int | None], handle: Tensor, rows: Tensor, first: int, stop: int
+) -> tuple[Tensor, int]:
+    return READ_WINDOWS(handle, rows.movedim(dims[1] or 0, 0), first, stop), 0
+
+
+# The read is an operation of its own, which torch's compiler calls and does not look into.
+_LIBRARY = torch.library.Library("fedlocal", "FRAGMENT")
+_LIBRARY.define("read_windows(Tensor handle, Tensor rows, int first, int stop) -> Tensor")
+_LIBRARY.impl("read_windows", _read_windows, "CompositeExplicitAutograd")
+READ_WINDOWS = torch.ops.fedlocal.read_windows.default
+torch.library.register_fake(READ_WINDOWS, _shape_of_windows, lib=_LIBRARY)
+torch.library.register_vmap(READ_WINDOWS, _windows_of_many, lib=_LIBRARY)
