@@ -96,8 +96,7 @@ class LazyWindows(TensorWithoutMemory):
             return table.gather(args[0][0], columns)
         if func is aten.index_select.default and args[0] == 0 and args[1].dim() == 1:
             return table.gather(args[1], columns)
-        has_context = len(columns) >= table.source.context
-        if func in _EXTREMES and has_context and not any((*args, *kwargs.values())):
+        if func in _EXTREMES and columns and not any((*args, *kwargs.values())):
             return torch.tensor(table.source.extremes(columns)[_EXTREMES[func]]).to(self.device)
         if func is aten.equal.default:
             return self._equals(*args, columns=columns)

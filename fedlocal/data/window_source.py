@@ -103,8 +103,9 @@ class WindowSource:
             yield slice(first, first + step), self.read(np.arange(part.start, part.stop), columns)
 
     def extremes(self, columns: range) -> tuple[int, int]:
-        """Return the smallest and the largest token in `context` or more adjacent columns."""
-        if self.chosen is None:
+        """Return the smallest and the largest token in some columns of all rows."""
+        # Then these columns cover each span without gaps.
+        if self.chosen is None and len(columns) >= self.context:
             each = [
                 stream.extremes(
                     start + columns.start, start + (n - 1) * self.context + columns.stop

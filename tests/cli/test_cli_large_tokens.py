@@ -78,7 +78,7 @@ def simulation(more=""):
         "runtime=loop",
         "runtime.program=recorded strategy=diloco partition=iid",
         "accumulate=2 loss=cross_entropy loss.label_smoothing=0.1",
-        "loss=cross_entropy loss.ignore_index=3 partition=quantity batch_size=3",
+        "loss=cross_entropy loss.ignore_index=3 partition=quantity dataset.context=24",
         "loss=own loss._target_=own_loss.loss",
         "dataset.validation_fraction=0.001 dataset.train_limit=70000",
         pytest.param("runtime.program=compiled", marks=pytest.mark.slow),
