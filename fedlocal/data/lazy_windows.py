@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.fx.node import map_aggregate
 
 from fedlocal.data.window_source import WindowSource
-from fedlocal.data.window_table import LARGE_READ, WindowTable
+from fedlocal.data.window_table import WindowTable
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.torch_private import (
     TO_COPY,
@@ -39,6 +39,8 @@ _EXTREMES: dict[Any, int] = {
 }
 # Bytes of windows up to which `to` copies them to a GPU, where steps can then be CUDA graphs.
 COPIED_TO_DEVICE = 1 << 28
+# Number of rows up to which `repr` reads the values; vmap calls it on what a function holds.
+_SHOWN_ROWS = 16
 
 
 class LazyWindows(TensorWithoutMemory):
@@ -177,7 +179,7 @@ class LazyWindows(TensorWithoutMemory):
         return format(self.item() if self.dim() == 0 else repr(self), format_spec)
 
     def __repr__(self, *, tensor_contents: Any = None) -> str:
-        if self._table.loaded is None and 8 * len(self._rows()) * self._table.width > LARGE_READ:
+        if self._table.loaded is None and len(self._rows()) > _SHOWN_ROWS:
             return f"LazyWindows(size={tuple(self.shape)}, device='{self.device}')"
         return repr(self._values())
 

@@ -13,7 +13,7 @@ from fedlocal.data.window_source import WindowSource
 from fedlocal.utils.memory import free_memory
 
 # Bytes from which a read is compared with the free memory.
-LARGE_READ = 1 << 26
+_LARGE_READ = 1 << 26
 
 
 class WindowTable:
@@ -80,7 +80,7 @@ class WindowTable:
     def _check_memory(self, rows: int) -> None:
         """Refuse a read of more than half of the free memory; the model needs some."""
         needed, source = 8 * rows * self.width, self.source
-        if needed > LARGE_READ and needed > (free := free_memory()) / 2:
+        if needed > _LARGE_READ and needed > (free := free_memory()) / 2:
             fitting = int(free / 3 / needed * len(source) * source.context / len(source.spans))
             raise ValueError(
                 f"{source.spans[0].name}: {rows:,} windows are needed at once and take"

@@ -48,13 +48,10 @@ def file(here, monkeypatch):
 
 @pytest.fixture
 def never_loaded(monkeypatch):
-    load = WindowTable.load
-
-    def small_only(table):
-        assert len(table.source) < WINDOWS / 10
-        return load(table)
-
-    monkeypatch.setattr(WindowTable, "load", small_only)
+    sizes, load = [0], WindowTable.load
+    monkeypatch.setattr(WindowTable, "load", lambda it: sizes.append(len(it.source)) or load(it))
+    yield
+    assert max(sizes) < WINDOWS / 10
 
 
 def in_memory(source):

@@ -155,6 +155,11 @@ def test_an_operation_gives_what_it_gives_in_memory_and_reads_what_it_needs(name
         assert sum(read) == rows
 
 
+def test_the_repr_of_many_windows_reads_none(read):
+    x, _ = lazy(context=2)
+    assert repr(x) == "LazyWindows(size=(32, 2), device='cpu')" and not sum(read)
+
+
 def test_a_batch_is_contiguous_and_rows_outside_are_refused():
     _, y = lazy()
     assert y[ROWS].is_contiguous()
@@ -256,7 +261,7 @@ def test_few_windows_are_copied_to_a_device_and_many_are_read_on_the_host(monkey
 
 
 def test_too_many_windows_at_once_are_refused_with_a_number_that_fits(monkeypatch):
-    monkeypatch.setattr(window_table, "LARGE_READ", 0)
+    monkeypatch.setattr(window_table, "_LARGE_READ", 0)
     monkeypatch.setattr(window_table, "free_memory", lambda: 600)
     x, _ = lazy("a.bin")
     assert x[ROWS % 10].shape == (2, 2, CONTEXT)
