@@ -16,7 +16,8 @@ from fedlocal.rounds.simulation import initial_state
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends as program
 from fedlocal.runtime.tracing import large_updates
-from fedlocal.runtime.tracing.backends import close, compile_graph
+from fedlocal.runtime.tracing.backends import compile_graph
+from fedlocal.runtime.tracing.rounding import close
 from fedlocal.runtime.tracing.trace import record
 from fedlocal.slots import Correction
 from fedlocal.vectors.trees import leaves
