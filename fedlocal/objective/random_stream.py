@@ -91,7 +91,9 @@ class TrimmedStream(Stream):
                 places = places // self._length * self._context + places % self._length
                 size = size // self._length * self._context
             elements = elements[..., None] * size + places
-        return elements
+        # Without a bitwise operation, torch's compiler multiplies the sizes with GOLDEN as
+        # unbounded integers, and then fails to convert them to int64.
+        return elements | 0
 
 
 def precise(dtype: torch.dtype) -> torch.dtype:

@@ -147,6 +147,14 @@ def test_results_equal_the_untrimmed_ones(options, untrimmed):
     assert_close(trimmed, untrimmed(**options))
 
 
+@pytest.mark.slow  # a compiler works for half a minute
+def test_trimmed_dropout_can_be_compiled():
+    options = {"lengths": ((5, 9, 12, 7), (16, 4, 8, 11))}
+    compiled = run(runtime=Vmapped(program="compiled"), **options)
+    assert "local steps compiled" in compiled.executor
+    assert_close(compiled, run(runtime=Loop(), **options))
+
+
 def test_examples_that_fill_the_context_stay_whole(untrimmed):
     lengths = ((5, CONTEXT, 9, 12), (68, 4, 17, 8))
     trimmed = run(lengths=lengths)
