@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule
 
+from fedlocal.objective.trimming import TrimmedGradient, with_length
 from fedlocal.rounds.client import batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientParts, CohortWork
@@ -54,6 +55,8 @@ class StepProbe:
         """The operations of the step in a group of one; None if it cannot be traced."""
         _, broadcast, work = self._round
         at_start, local = self._begun
+        if isinstance(gradient := self.client.gradients.step, TrimmedGradient):
+            work = work._replace(batches=with_length(work.batches, gradient.longest))
         shared = at_start, work.mask, broadcast.correction
         arguments = tree_map(Tensor.contiguous, local), take(by_step(work), 0), shared
         recording = _recording(step_of_many(self.client), arguments)

@@ -18,7 +18,7 @@ from fedlocal.objective.losses import CrossEntropy, cross_entropy
 from fedlocal.objective.trimming_check import LENGTHS, trimming_of
 from fedlocal.rounds.evaluations import in_parts
 from fedlocal.rounds.evaluations.scoring import score
-from fedlocal.runtime import Loop, Vmapped
+from fedlocal.runtime import Loop, Vmapped, execution_plan
 from fedlocal.runtime.tracing import trace
 from strategies import fedavg, mime, per_fedavg
 from tests.runs import final
@@ -195,7 +195,9 @@ def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
     assert set(expected) == {17, 37, 67}
 
 
-def test_a_step_is_traced_once_for_each_length(monkeypatch):
+@pytest.mark.parametrize("heavy", [execution_plan.HEAVY, 0], ids=["light", "traced by planning"])
+def test_a_step_is_traced_once_for_each_length(monkeypatch, heavy):
+    monkeypatch.setattr(execution_plan, "HEAVY", heavy)
     sim = prepared(MIXED, Vmapped(1, program="recorded"), rounds=4)
     record, traced = trace.record, []
 
