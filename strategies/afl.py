@@ -15,11 +15,12 @@ from typing import ClassVar, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round
+from fedlocal.slots import Guarantee, Mixing, Period, Rate, ReadsSums, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.vectors.trees import weighted_mean
 
 Ascent = Literal["projected", "exponentiated"]
 
@@ -34,7 +35,7 @@ class MixtureState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class WorstMixture(Mixing):
+class WorstMixture(Mixing, ReadsSums):
     """The mean with weights that grow with the clients' losses F.
 
     ascent: "projected" takes the point of the simplex next to lambda + gamma F, and needs every
@@ -69,6 +70,9 @@ class WorstMixture(Mixing):
     def init(self, x: Tensor, num_clients: int) -> MixtureState:
         return MixtureState(x.new_full((num_clients,), 1 / num_clients))
 
+    def sum_weights(self, state: MixtureState, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (_shares(state.weights[clients]),)
+
     def mix(
         self, state: MixtureState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, MixtureState]:
@@ -78,7 +82,7 @@ class WorstMixture(Mixing):
         else:
             raised = own.sum() * _shares(own * torch.exp(gain - gain.max()))
         weights = state.weights.index_copy(0, clients, raised)
-        return (_shares(own) @ received).unsqueeze(0), MixtureState(weights)
+        return weighted_mean(received, _shares(own)).unsqueeze(0), MixtureState(weights)
 
 
 def _shares(weights: Tensor) -> Tensor:

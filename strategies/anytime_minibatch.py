@@ -21,14 +21,15 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Correction, Guarantee, Mixing, OuterOptimiser, Round, View
+from fedlocal.slots import Correction, Guarantee, Mixing, OuterOptimiser, ReadsSums, Round, View
 from fedlocal.slots.correction import with_decay
 from fedlocal.slots.inner.base import SGD, check_weight_decay
 from fedlocal.slots.inner.sgd import check_without
 from fedlocal.slots.period import FixedTime
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.trees import Tree, weighted_mean
+from fedlocal.vectors.quotients import Quotients
+from fedlocal.vectors.trees import Tree
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,7 @@ class GradientAtStart(Correction):
 
 
 @dataclass(frozen=True)
-class MeanGradient(Mixing):
+class MeanGradient(Mixing, ReadsSums):
     """The negative mean of the mini-batch gradients of all clients, each counted once."""
 
     @property
@@ -64,11 +65,13 @@ class MeanGradient(Mixing):
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
         return steps / steps.sum()
 
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (Quotients.of(info.weights, info.step_sums).weights,)
+
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        per_step = received / info.step_sums.unsqueeze(1)
-        return weighted_mean(per_step, info.weights).unsqueeze(0), state
+        return Quotients.of(info.weights, info.step_sums).sum(received).unsqueeze(0), state
 
 
 class DualState(NamedTuple):

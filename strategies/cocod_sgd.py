@@ -20,7 +20,7 @@ from typing import ClassVar, NamedTuple
 
 from torch import Tensor, zeros_like
 
-from fedlocal.slots import Compressor, Period, Rate, Round, Switches, Timing
+from fedlocal.slots import Compressor, Period, Rate, ReadsSums, Round, Switches, Timing
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import OwnModels
@@ -40,7 +40,7 @@ class OwnProgress(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MeanOfStarts(OwnModels):
+class MeanOfStarts(OwnModels, ReadsSums):
     """Delayed averaging: x_i <- mean_j (x_j at the last round's start) + progress of client i."""
 
     switches: ClassVar[Switches] = Switches(waits=False)

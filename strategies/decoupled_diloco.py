@@ -22,7 +22,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Compressor, Guarantee, Rate, Round
+from fedlocal.slots import Compressor, Guarantee, Rate, ReadsSums, Round
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.compress.masked import Fragments
 from fedlocal.slots.inner.adamw import Decayed
@@ -45,7 +45,7 @@ class Unmerged(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class MeanByTokens(PartialMean):
+class MeanByTokens(PartialMean, ReadsSums):
     """The mean of a fragment with weights tokens^2 / steps, which is steps x (batch size)^2."""
 
     mask: Fragments
@@ -58,16 +58,22 @@ class MeanByTokens(PartialMean):
     def init(self, x: Tensor, num_clients: int) -> Unmerged:
         return Unmerged(x.new_zeros(self.mask.count, num_clients))
 
+    def sum_weights(self, state: Unmerged, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (self._by_tokens(state, clients, info),)
+
     def mix(
         self, state: Unmerged, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Unmerged]:
-        fragment = info.round_index % self.mask.count
-        sent = state.steps[fragment, clients] + (info.steps - self.delay).clamp(min=0)
-        shares = sent * info.batch_sizes**2
-        weights = torch.where(shares.sum() > 0, shares / shares.sum(), info.weights)
+        weights = self._by_tokens(state, clients, info)
         steps = state.steps.index_add(1, clients, info.steps.expand(self.mask.count, -1))
-        steps[fragment] = 0
+        steps[info.round_index % self.mask.count] = 0
         return weighted_mean(received, weights).unsqueeze(0), Unmerged(steps)
+
+    def _by_tokens(self, state: Unmerged, clients: Tensor, info: Round) -> Tensor:
+        """Return the weights [S] of the round's fragment."""
+        unmerged = state.steps[info.round_index % self.mask.count, clients]
+        shares = (unmerged + (info.steps - self.delay).clamp(min=0)) * info.batch_sizes**2
+        return torch.where(shares.sum() > 0, shares / shares.sum(), info.weights)
 
 
 def decoupled_diloco(

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Compressor, Mixing, Rate, Round
+from fedlocal.slots import Compressor, Mixing, Rate, ReadsSums, Round
 from fedlocal.slots.compress import DCT, ChunkedTopK, decayed_feedback
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.base import SGD, check_weight_decay
@@ -33,7 +33,7 @@ STRONGEST = DCT(ChunkedTopK(k=32))
 
 
 @dataclass(frozen=True)
-class SignOfMean(Mixing):
+class SignOfMean(Mixing, ReadsSums):
     """Every coordinate decays, and moves by lr in the direction of the messages' mean."""
 
     weight_decay: float = 0.0

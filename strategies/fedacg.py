@@ -18,7 +18,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Period, Rate, Round
+from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.correction import Proximal
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
@@ -37,7 +37,7 @@ class ServerMomentum(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MeanAhead(WeightedMean):
+class MeanAhead(WeightedMean, ReadsSums):
     """The mean of the cohort's models is theta, and the anchor is theta + server_momentum m."""
 
     server_momentum: float = 0.85

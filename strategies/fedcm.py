@@ -18,14 +18,15 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Correction, Guarantee, Period, Rate, Round, View
+from fedlocal.slots import Correction, Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.correction import with_decay
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.trees import Tree, weighted_mean
+from fedlocal.vectors.quotients import Quotients
+from fedlocal.vectors.trees import Tree
 
 
 class ServerDirection(NamedTuple):
@@ -38,7 +39,7 @@ class ServerDirection(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ClientLevelMomentum(Correction):
+class ClientLevelMomentum(Correction, ReadsSums):
     """Step along alpha g + (1 - alpha) Delta; Delta is the mean direction of the last round."""
 
     alpha: float
@@ -61,13 +62,16 @@ class ClientLevelMomentum(Correction):
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
         return self.alpha * grad + (1 - self.alpha) * view.control.direction
 
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (Quotients.of(info.weights, info.step_sums).weights,)
+
     def combine(
         self, control: ServerDirection, reports: Tree, received: Tensor, info: Round
     ) -> ServerDirection:
-        sums = info.step_sums.unsqueeze(1)
-        # Steps of size 0 tell nothing.
-        directions = torch.where(sums > 0, -received / sums, control.direction)
-        return ServerDirection(weighted_mean(directions, info.weights))
+        # Steps of size 0 tell nothing, so their client repeats the last direction.
+        idle = torch.where(info.step_sums > 0, 0.0, info.weights).sum()
+        per_step = Quotients.of(info.weights, info.step_sums).sum(received)
+        return ServerDirection(idle * control.direction - per_step)
 
 
 def fedcm(

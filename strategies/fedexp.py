@@ -16,12 +16,13 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Period, Rate, Round
+from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import weighted_mean
 
 
@@ -35,7 +36,7 @@ class LastAnchor(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Extrapolation(WeightedMean):
+class Extrapolation(WeightedMean, ReadsSums):
     """The mean change d, times mean |d_i|^2 / (2 (|d|^2 + eps)) where that is more than 1."""
 
     eps: float = 1e-3
@@ -70,7 +71,7 @@ class Extrapolation(WeightedMean):
         self, state: LastAnchor, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, LastAnchor]:
         mean = weighted_mean(received, info.weights)
-        lengths = weighted_mean(received.square().sum(1), info.weights)
+        lengths = weighted_mean(length(received).square(), info.weights)
         factor = lengths / (2 * (mean.square().sum() + self.eps))
         return (factor.clamp(min=1) * mean).unsqueeze(0), LastAnchor(anchor[0])
 

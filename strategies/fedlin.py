@@ -19,7 +19,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Correction, Period, Rate, View
+from fedlocal.slots import Correction, Period, Rate, ReadsSums, View
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
@@ -37,7 +37,7 @@ class MeanGradient(NamedTuple):
 
 
 @dataclass(frozen=True)
-class GradientsAtStart(Correction):
+class GradientsAtStart(Correction, ReadsSums):
     """Step along g - g_i + their mean, with g_i the full gradient at the start of the round."""
 
     reads_all_data: ClassVar[bool] = True

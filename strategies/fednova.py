@@ -22,18 +22,19 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Period, Rate, Round
+from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.correction.proximal import Proximal
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer import SlowMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.trees import Tree, weighted_mean
+from fedlocal.vectors.quotients import Quotients
+from fedlocal.vectors.trees import Tree
 
 
 @dataclass(frozen=True)
-class NormalisedMean(WeightedMean):
+class NormalisedMean(WeightedMean, ReadsSums):
     """The weighted mean of normalised changes, times the cohort's mean length.
 
     A client's length is |a_i|_1 times its step sizes, exact under any schedule. With the proximal
@@ -59,18 +60,23 @@ class NormalisedMean(WeightedMean):
         """Return the plain mean as well: changes are rescaled before they are averaged."""
         return super().breaks | {Guarantee.PLAIN_MEAN}
 
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (self._normalized(info).weights,)
+
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        common = info.weights @ info.step_sums
+        move = self._normalized(info).sum(received) * (info.weights @ info.step_sums)
+        return move.unsqueeze(0), state
+
+    def _normalized(self, info: Round) -> Quotients:
+        """Return the weighted mean of the changes, each divided by its client's length."""
         lengths = info.lengths
         if lengths == ():
             rates = info.step_sums / self.reach(info.steps, torch.zeros_like(info.steps))
             lengths = rates * self.reach(info.steps, self.mu * rates)
         # A client whose steps have size 0 has not moved.
-        lengths = torch.where(lengths > 0, lengths, 1.0)
-        move = weighted_mean(received / lengths.unsqueeze(1), info.weights) * common
-        return move.unsqueeze(0), state
+        return Quotients.of(info.weights, torch.where(lengths > 0, lengths, 1.0))
 
     def reach(self, steps: Tensor, pull: Tensor) -> Tensor:
         """Compute |a_i|_1, [S], the distance of local steps along a constant gradient of 1.

@@ -20,7 +20,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Period, Rate, Round, View
+from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.correction import SharpnessAware, with_decay
 from fedlocal.slots.correction.sharpness import gradient_away, unit
 from fedlocal.slots.inner import sgd
@@ -51,7 +51,7 @@ class Perturbation(NamedTuple):
 
 
 @dataclass(frozen=True)
-class JointlySharpnessAware(SharpnessAware):
+class JointlySharpnessAware(SharpnessAware, ReadsSums):
     """Step along the gradient at x + e, with e of length rho along g - mu_i - s; mu_i += e - s."""
 
     updates_state: ClassVar[bool] = True

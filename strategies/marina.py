@@ -22,7 +22,7 @@ from typing import ClassVar, NamedTuple, Self
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Compressor, Correction, Field, Guarantee, Rate, Round, View
+from fedlocal.slots import Compressor, Correction, Field, Guarantee, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD, OptionalField
 from fedlocal.slots.compress.shifted import ShiftState, check_share, unbiased
 from fedlocal.slots.compress.steered import Order, Steered
@@ -73,7 +73,7 @@ class Points(NamedTuple):
 
 
 @dataclass(frozen=True)
-class GradientChange(Correction):
+class GradientChange(Correction, ReadsSums):
     """Step along the full gradient where the coin is 1, else along the change of the batch's.
 
     Attributes:

@@ -23,7 +23,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Correction, Period, Rate, Round, View
+from fedlocal.slots import Correction, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.inner.base import SGD, check_weight_decay
 from fedlocal.slots.inner.sgd import check_momentum, check_without
 from fedlocal.slots.mixing import WeightedMean, Weights
@@ -45,7 +45,7 @@ class ServerStatistics(NamedTuple):
 
 
 @dataclass(frozen=True)
-class FrozenMomentum(Correction):
+class FrozenMomentum(Correction, ReadsSums):
     """MimeLite: step along (1 - beta) g + beta s; full gradients are uploaded with the change."""
 
     momentum: float
@@ -96,7 +96,7 @@ class FrozenMomentum(Correction):
 
 
 @dataclass(frozen=True)
-class VarianceReducedFrozenMomentum(FrozenMomentum):
+class VarianceReducedFrozenMomentum(FrozenMomentum, ReadsSums):
     """Mime: MimeLite with g(y) - g(x) + c in place of each mini-batch gradient g(y).
 
     c comes from a gradient exchange at the round's start. A step takes two gradients.

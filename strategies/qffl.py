@@ -17,19 +17,20 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round
+from fedlocal.slots import Guarantee, Mixing, Period, Rate, ReadsSums, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.lengths import length
+from fedlocal.vectors.trees import Tree, weighted_mean
 
 # Added to each loss, as the authors do: a power of 0 may be infinite.
 SMALLEST = 1e-10
 
 
 @dataclass(frozen=True)
-class FairMean(Mixing):
+class FairMean(Mixing, ReadsSums):
     """The sum of F^q d over the sum of F^q + q F^(q - 1) |d|^2 / lr, with F the clients' losses."""
 
     q: float
@@ -50,16 +51,23 @@ class FairMean(Mixing):
         """Return the plain mean."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (self._powers(info.losses + SMALLEST),)
+
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
         losses = info.losses + SMALLEST
-        # The largest loss cancels; without it a power may overflow.
-        powers = (losses / losses.max()) ** self.q
+        powers = self._powers(losses)
         # Steps of size 0 move nobody.
-        lengths = torch.where(info.lr > 0, received.square().sum(1) / info.lr, 0.0)
+        lengths = torch.where(info.lr > 0, length(received).square() / info.lr, 0.0)
         total = (powers * (1 + self.q * lengths / losses)).sum()
-        return (powers @ received / total).unsqueeze(0), state
+        return (weighted_mean(received, powers) / total).unsqueeze(0), state
+
+    def _powers(self, losses: Tensor) -> Tensor:
+        """Return F^q up to a common factor, [S]."""
+        # The largest loss cancels; without it a power may overflow.
+        return (losses / losses.max()) ** self.q
 
 
 def qffl(

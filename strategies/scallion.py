@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Compressor, Correction, Guarantee, Period, Rate, Round, View
+from fedlocal.slots import Compressor, Correction, Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.compress.shifted import ShiftState, unbiased
 from fedlocal.slots.compress.steered import Order, Steered
@@ -55,7 +55,7 @@ class Increments(Steered):
 
 
 @dataclass(frozen=True)
-class SentVariates(Correction):
+class SentVariates(Correction, ReadsSums):
     """Step along g - c_i + c; both follow the decoded messages."""
 
     @property
@@ -76,6 +76,9 @@ class SentVariates(Correction):
         self, state: Tensor, start: Tensor, public_copy: Tensor, step_sum: Tensor, control: Tree
     ) -> tuple[Tensor, Tree]:
         return state + (start - public_copy), ()
+
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return (torch.ones_like(info.weights),)
 
     def combine(self, control: Order, reports: Tree, received: Tensor, info: Round) -> Order:
         return Order(control.value - info.fraction * received.mean(0))

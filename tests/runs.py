@@ -1,6 +1,6 @@
 """Runs round by round, and how far two of them are apart."""
 
-from fedlocal.rounds.population import ClientTable
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state

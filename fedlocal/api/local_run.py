@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.rounds.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
-from fedlocal.rounds.callbacks.progress_checks import Duration, progress_checks
+from fedlocal.rounds.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
 from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
 from fedlocal.rounds.extensions.guard import guard_of
@@ -55,7 +55,7 @@ def run_to_result(
         running = Callbacks(sim, progress, [*followers, StopAtSignal(held)])
         try:
             with running:
-                run(sim, progress, running.after_round)
+                run(sim, progress, running.after_round, release=not snapshot_keepers(callbacks))
         except Interrupted as stop:
             print(
                 f"fedlocal: interrupted {stop}; the result is that of this round", file=sys.stderr

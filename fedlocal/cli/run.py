@@ -27,7 +27,12 @@ from fedlocal.report.runs import read_rows
 from fedlocal.report.tracking import Tracking
 from fedlocal.rounds.callbacks import Callbacks, Checkpoints, MetricsFile, StopAtSignal
 from fedlocal.rounds.callbacks.progress_bar import progress_display
-from fedlocal.rounds.callbacks.progress_checks import ChangeCheck, Duration, progress_checks
+from fedlocal.rounds.callbacks.progress_checks import (
+    ChangeCheck,
+    Duration,
+    progress_checks,
+    snapshot_keepers,
+)
 from fedlocal.rounds.checkpoints.checkpoint import has_checkpoint, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
 from fedlocal.rounds.extensions.guard import guard_of
@@ -145,7 +150,8 @@ def _run(
         StopAtSignal(held, folder),
     ]
     with Callbacks(job.simulation, progress, followers) as callbacks:
-        progress = run(job.simulation, progress, callbacks.after_round)
+        release = not snapshot_keepers(job.callbacks)
+        progress = run(job.simulation, progress, callbacks.after_round, release)
         result = result_of(job.simulation, progress)
         tracking.summary = write_outcome(job, result, origin, about, folder, sweep is None)
     _remove_checkpoint(job, folder)

@@ -1,16 +1,22 @@
 """The first lines that a run prints."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from math import ceil
 
 from fedlocal.config.build import Job
 from fedlocal.rounds.attacks import Attack, NoAttack
+from fedlocal.rounds.callbacks.progress_checks import snapshot_keepers
 from fedlocal.rounds.extensions.attack import attack_of
+from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.retained import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.slots import Period
 from fedlocal.slots.period import ConstantPeriod, SwitchPeriod
 from fedlocal.slots.period.around import Around, Grace
 from fedlocal.slots.period.divided import Divided
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.outputs import NOTICES
+from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.trees import leaves
 
 PERSONAL = (
     "; test acc is the mean over the clients' own models, each on the data of all;"
@@ -20,7 +26,8 @@ PERSONAL = (
 
 def print_first_lines(job: Job, choices: Mapping[str, str]) -> None:
     """Print what was done to a table, and what the run trains; see `headline`."""
-    for line in (*_prepared(job), headline(job, choices), *_evaluations(job, choices)):
+    notes = *_evaluations(job, choices), *_memory(job, choices)
+    for line in (*_prepared(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
 
 
@@ -50,6 +57,36 @@ def _evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
         f" {sum(y.numel() for y in sizes.values()):,} tokens each: {windows} windows"
         " (evaluate.every, evaluate.train_examples, dataset.test_windows)",
     )
+
+
+def _memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
+    """Yield lines on the parts of a large run that keep every update or old states in memory."""
+    from rich.filesize import decimal
+
+    sim = job.simulation
+    members = ceil(sim.participation * len(sim.clients))
+    if not is_large(members, len(sim.start)):
+        return
+    runtime = (
+        [] if job.engine is None and trains_in_groups(sim) else [f"runtime={choices['runtime']}"]
+    )
+    if not has_cohorts(sim):
+        readers, runtime = ["timing=asynchronous"], []
+    else:
+        readers = single_update_readers(sim) + runtime
+    if readers:
+        yield (
+            f"memory: a round holds the updates of all {members:,} clients"
+            f" ({decimal(members * sim.start.nbytes)} and copies), for {', '.join(readers)}"
+        )
+    best = [] if sim.keep_best is None else ["checkpoint.best"]
+    callbacks = [f"the callback {name}" for name in snapshot_keepers(job.callbacks)]
+    state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    if state and (readers := old_state_readers(sim) + callbacks + best + runtime):
+        yield (
+            f"memory: a round also holds earlier states of its clients"
+            f" ({decimal(members * state)}), for {', '.join(readers)}"
+        )
 
 
 def headline(job: Job, choices: Mapping[str, str]) -> str:

@@ -33,10 +33,11 @@ from fedlocal.flower.records import (
 from fedlocal.rounds.checkpoints.fingerprint import shared_digest
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
+from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.reading import FileRefused
-from fedlocal.vectors.trees import take
+from fedlocal.vectors.trees import leaves, take
 
 
 def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
@@ -92,7 +93,7 @@ def answer_as(node: Node, digest: str, node_request: NodeRequest) -> tuple[Recor
     try:
         train_request = read_train_request(node_request.content)
         file = Path(node_request.state) / f"{train_request.run}.npz" if node_request.state else None
-        state = read_state(load_records(file) if file else kept, train_request.run, node.init())
+        state = _stored_state(node, load_records(file) if file else kept, train_request.run)
         if train_request.delivery.plan.scores:
             scores = node.scores(state, train_request.delivery)
             return write_answer([write_score(score) for score in scores]), kept
@@ -184,6 +185,17 @@ def _held(sim: Simulation, client: int) -> int:
     """Count the examples of a client, those that it holds out included."""
     held_out = 0 if sim.client_test is None else len(sim.client_test.rows[client])
     return len(sim.clients.examples(client)) + held_out
+
+
+def _stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
+    """Read a node's state; version 0.4 also stored optimizer buffers that every round resets."""
+    like, sim = node.init(), node.sim
+    stored = len(records.array_records.get("kept", ()))
+    if stored <= len([*leaves((like.states, like.anchor))]) or not are_reset(sim.strategy):
+        return read_state(records, run, like)
+    states = all_with_buffers(like.states, sim.strategy, sim.start, like.rounds.size)
+    state = read_state(records, run, like._replace(states=states))
+    return state._replace(states=without_buffers(state.states))
 
 
 def _trained(

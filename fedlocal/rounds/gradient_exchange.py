@@ -1,12 +1,23 @@
 """Gradients that members send before their local steps, where the correction needs them."""
 
 import torch
+from torch import Tensor
 
 from fedlocal.rounds.extensions.guard import LEAVES_OUT, guard_of, reason
+from fedlocal.rounds.population import InProcess, in_parts
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.server import round_info
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.sum_readers import stack_readers
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.later_members import ours
+from fedlocal.vectors.lengths import length
+from fedlocal.vectors.running_sums import (
+    Rows,
+    consecutive_blocks,
+    is_large,
+)
+from fedlocal.vectors.stacking import summed
 
 
 def exchange_gradients(
@@ -21,20 +32,38 @@ def exchange_gradients(
     correction = sim.strategy.correction
     if len(plan.members) == 0:
         return state, plan
-    members, gradients = sim.population.gradients(sim, state, plan)
+    members, gradients = _gradients(sim, state, plan)
     plan = plan._replace(members=members, steps=plan.steps_of(members))
     if len(members) == 0:
         return state, plan
     mode = guard_of(sim).mode
-    bad = ~gradients.norm(dim=1).isfinite().cpu().numpy() & (mode != "off")
+    bad = ~length(gradients).isfinite().cpu().numpy() & (mode != "off")
     if bad.any() and mode not in LEAVES_OUT:
         state = state._replace(divergence=reason(sim, members, bad, "gradient"))
     elif bad.any():
+        assert isinstance(gradients, Tensor), "a guard that leaves updates out reads the stack"
         good = torch.as_tensor(~bad, device=gradients.device)
         members, gradients = members[~bad], gradients[good]
     if len(members) == 0:
         return state, plan
     info = round_info(sim, state, plan, members)
+    if isinstance(gradients, Tensor) and _sums_gradients(sim, len(members)):
+        stack, blocks = gradients, consecutive_blocks(len(members), len(sim.start))
+        gradients = summed(((rows, stack[rows]) for rows in blocks), info.weights)
     gradients = ours(sim.strategy.mixing).screen_reports(gradients, info)
     control = correction.combine_gradients(state.server.correction, gradients, info.weights)
     return state._replace(server=state.server._replace(correction=control)), plan
+
+
+def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntArray, Rows]:
+    """Return the members that answer and their gradients; only the sum where that is enough."""
+    is_here = type(sim.population) is InProcess and guard_of(sim).mode not in LEAVES_OUT
+    if not (is_here and _sums_gradients(sim, len(plan.members))):
+        return sim.population.gradients(sim, state, plan)
+    parts = ((rows, some.gradients()) for rows, some in in_parts(sim, state, plan))
+    return plan.members, summed(parts, round_info(sim, state, plan, plan.members).weights)
+
+
+def _sums_gradients(sim: Simulation, count: int) -> bool:
+    """Return whether so many gradients are read as a running sum."""
+    return is_large(count, len(sim.start)) and not stack_readers(sim.strategy)

@@ -15,11 +15,13 @@ from fedlocal.rounds.asynchronous import exchanges_round
 from fedlocal.rounds.goal import KeepBest
 from fedlocal.rounds.ledger import RoundRecord, append_record
 from fedlocal.rounds.metrics import Row, columns_of
+from fedlocal.rounds.retained import single_update_readers, trains_in_groups
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.synchronous import barrier_round
 from fedlocal.slots import Timing
 from fedlocal.utils.memory import LARGEST_BLOCK, is_out_of_memory, return_freed
+from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.trees import leaves
 
 log = logging.getLogger(__name__)
@@ -82,6 +84,7 @@ def run(
     sim: Simulation,
     progress: Progress,
     after_round: Callable[[Progress], None] = lambda progress: None,
+    release: bool = False,
 ) -> Progress:
     """Run to the last round.
 
@@ -89,11 +92,17 @@ def run(
         sim: The run.
         progress: Progress so far; its lists are extended.
         after_round: Called with the progress after each round.
+        release: Whether nobody reads the clients' states of a progress once the next round has
+            begun, also if that round fails. A large cohort then frees them one by one.
     """
     sim = _as_began(sim, progress)
     while not is_finished(sim, progress):
+        # The best round keeps the states of its clients.
+        is_best = (
+            progress.best is not None and progress.best.state.clients is progress.state.clients
+        )
         with memory_errors_explained(sim):
-            state, row, record = advance(sim, progress.state)
+            state, row, record = advance(sim, progress.state, release and not is_best)
         progress.history.append(row)
         append_record(progress.records, record)
         best = best_of(sim.keep_best, progress.best, state, row)
@@ -123,10 +132,18 @@ def _as_began(sim: Simulation, progress: Progress) -> Simulation:
     return sim
 
 
-def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
-    """Run one round; return the next state, its row of metrics, and its ledger record."""
-    began = perf_counter()
-    after, row, record = ROUNDS[sim.strategy.timing](sim, state)
+def advance(
+    sim: Simulation, state: RunState, release: bool = False
+) -> tuple[RunState, Row, RoundRecord]:
+    """Run one round; return the next state, its row of metrics, and its ledger record.
+
+    See `barrier_round` for `release`.
+    """
+    began, one_round = perf_counter(), ROUNDS[sim.strategy.timing]
+    if one_round is barrier_round:
+        after, row, record = barrier_round(sim, state, release)
+    else:
+        after, row, record = one_round(sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
     return after._replace(wall_seconds=row["wall_seconds"]), row, record
 
@@ -163,9 +180,14 @@ def memory_use(sim: Simulation) -> str:
     members, batch = ceil(sim.participation * clients), sim.clients.widths(sim.batch_size).max()
     state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
     states = f", and a state of {decimal(state)} for each of {clients:,} (spill=FOLDER: on disk)"
+    model = f"a model of {decimal(sim.start.nbytes)}"
+    models = f"{model} for each of {members:,} clients (runtime=loop: trained one at a time)"
+    if is_large(members, len(sim.start)) and trains_in_groups(sim):
+        readers = ", ".join(single_update_readers(sim))
+        each = f", and more for each of {members:,} clients ({readers})" if readers else ""
+        models = f"some 20 copies of {model}{each}"
     return (
-        f"a round takes a model of {decimal(sim.start.nbytes)} for each of {members:,} clients"
-        f" (runtime=loop: trained one at a time), batches of {batch:,} examples (batch_size),"
+        f"a round takes {models}, batches of {batch:,} examples (batch_size),"
         f" evaluations of {sim.evaluate.batch_size:,} (evaluate.batch_size)"
         f"{states if state else ''}"
     )

@@ -1,13 +1,14 @@
 """The server's half of a round: what it knows of the updates, their mixing, and its step."""
 
 from math import fsum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedlocal.rounds.client import broadcast_rows
+from fedlocal.rounds.messages.summed import decoded
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Round, Timing, Updates
@@ -144,7 +145,8 @@ def server_round(
         The next state and the message of the broadcast, every tensor [A, ...]; () as the message
         if the server takes no step yet.
     """
-    received = strategy.uplink.decode_rows(uploads.message, uplink_noise, state.anchor.shape[1])
+    # Components that read sums take them for the stack.
+    received = cast(Tensor, decoded(strategy, uploads, uplink_noise, state.anchor.shape[1]))
     if max_norm is not None:
         received = torch.renorm(received, p=2, dim=0, maxnorm=max_norm)
     updates = Updates(received, uploads.inner, uploads.correction, uploads.buffers)

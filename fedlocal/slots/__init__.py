@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from fedlocal.slots.mixing.base import MessageCounts, Mixing
     from fedlocal.slots.outer.base import OuterOptimiser
     from fedlocal.slots.period.base import Period
+    from fedlocal.slots.reads_sums import ReadsSums
     from fedlocal.slots.sampling import Sampling
     from fedlocal.slots.strategy import Strategy
 
@@ -40,6 +41,7 @@ __all__ = [
     "OuterOptimiser",
     "Period",
     "Rate",
+    "ReadsSums",
     "Round",
     "Sampling",
     "Strategy",
@@ -63,6 +65,7 @@ HOMES = {
     "OuterOptimiser": "outer.base",
     "Period": "period.base",
     "Rate": "inner.base",
+    "ReadsSums": "reads_sums",
     "Round": "guarantees",
     "Sampling": "sampling",
     "Strategy": "strategy",

@@ -3,11 +3,13 @@
 import torch
 from torch import Tensor
 
+from fedlocal.vectors.running_sums import Rows, RunningSums
+
 # Entries whose squares are added up at once.
 PIECE = 1 << 16
 
 
-def length(x: Tensor) -> Tensor:
+def length(x: Rows) -> Tensor:
     """Return the length of each vector, [..., P] -> [...].
 
     On a CPU the norm of torch loses what is small beside the sum so far: for 11 million entries in
@@ -16,6 +18,8 @@ def length(x: Tensor) -> Tensor:
     >>> length(torch.tensor([[3.0, 4.0], [0.0, 1.0]]))
     tensor([5., 1.])
     """
+    if isinstance(x, RunningSums):
+        return x.lengths
     if x.shape[-1] <= PIECE:
         return x.norm(dim=-1)
     whole = x.shape[-1] // PIECE * PIECE

@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-import fedlocal.rounds.population
+import fedlocal.rounds.client_table
 from fedlocal.api import prepare, simulate
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import Identity
-from fedlocal.rounds.population import ClientTable
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_loop import Progress
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.slots.compress import TopK
@@ -76,7 +76,7 @@ def check(table: ClientTable, known: dict, ids) -> None:
 @given(cohorts=COHORTS, asked=st.lists(st.integers(0, POPULATION - 1), min_size=1))
 def test_a_dictionary_of_rows(most, cohorts, asked):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fedlocal.rounds.population, "MAX_BLOCKS", most)
+        patch.setattr(fedlocal.rounds.client_table, "MAX_BLOCKS", most)
         tables, known = filled(cohorts)
     # Those from before later rounds, too: they must not have changed.
     for table, rows_then in zip(tables, known, strict=True):
@@ -126,7 +126,7 @@ def test_memory_grows_with_those_who_have_taken_part():
 
 
 def test_clients_that_come_one_at_a_time_leave_few_blocks(monkeypatch):
-    monkeypatch.setattr(fedlocal.rounds.population, "MAX_BLOCKS", 50)
+    monkeypatch.setattr(fedlocal.rounds.client_table, "MAX_BLOCKS", 50)
     table, rng = ClientTable.of(torch.zeros(1), 200), np.random.default_rng(0)
     for number, client in enumerate(rng.integers(200, size=600)):
         table = table.put(np.array([client]), torch.full((1, 1), float(number)))

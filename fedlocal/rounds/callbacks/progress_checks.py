@@ -1,13 +1,14 @@
 """Callbacks that watch a run: its loss, its duration, and Python values of the user's code."""
 
 import sys
+from collections.abc import Iterable
 from math import isfinite
+from typing import NamedTuple
 
-from fedlocal.rounds.callbacks.base import Callback, Snapshot
+from fedlocal.rounds.callbacks.base import Callback, OnRound, Snapshot
 from fedlocal.rounds.checkpoints.changed_values import Changes
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.run_state import RunState
 
 # Seconds of a run that is long enough to be announced.
 LONG = 20.0
@@ -108,6 +109,14 @@ def progress_checks(limit: float) -> list[Callback]:
     return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck()]
 
 
+class _Times(NamedTuple):
+    """These fields of a `RunState`, which itself would keep the models of its round in memory."""
+
+    round_index: int
+    wall_seconds: float
+    evaluation_seconds: float
+
+
 class Duration(Callback):
     """Tells once on the terminal how long all rounds take, if that is long.
 
@@ -120,17 +129,17 @@ class Duration(Callback):
 
     def __init__(self, schedule: Evaluate) -> None:
         self.schedule = schedule
-        self._start: RunState | None = None
-        self._first: RunState | None = None
+        self._start: _Times | None = None
+        self._first: _Times | None = None
         self._is_known = False
 
     def on_start(self, run: Snapshot) -> None:
-        self._start = run.progress.state
+        self._start = _times(run)
 
     def on_round(self, run: Snapshot) -> None:
         if self._is_known or run.is_finished:
             return
-        now = run.progress.state
+        now = _times(run)
         if self._start is None or self._first is None:
             self._first = now
             return
@@ -156,8 +165,13 @@ class Duration(Callback):
         return until // every - after // every + is_extra
 
 
-def _unevaluated(state: RunState) -> float:
-    return state.wall_seconds - state.evaluation_seconds
+def _times(run: Snapshot) -> _Times:
+    state = run.progress.state
+    return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
+
+
+def _unevaluated(times: _Times) -> float:
+    return times.wall_seconds - times.evaluation_seconds
 
 
 def duration(seconds: float) -> str:
@@ -180,3 +194,8 @@ class ChangeCheck(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         self._changes.check()
+
+
+def snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
+    """Return the class names of the user's callbacks that may keep a `Snapshot` of a round."""
+    return [type(each).__name__ for each in callbacks if type(each) not in (OnRound, ChangeCheck)]

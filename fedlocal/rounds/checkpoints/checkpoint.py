@@ -18,9 +18,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.checkpoints.fingerprint import Identity
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Mode, check_mode
 from fedlocal.rounds.ledger import pack_records, unpack_records
-from fedlocal.rounds.population import ClientTable
 from fedlocal.rounds.run_loop import Progress
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format

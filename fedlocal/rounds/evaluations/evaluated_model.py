@@ -1,14 +1,22 @@
 """The model that a run evaluates, and those of its clients."""
 
+from functools import partial
+
+import numpy as np
 import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client import broadcast_rows
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_state import ClientState, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots import Companion, Timing
+from fedlocal.slots import Companion, Strategy, Timing
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.later_members import ours
+from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.running_sums import consecutive_blocks, is_large
+from fedlocal.vectors.stacking import summed
 from fedlocal.vectors.trees import Tree, tree_map
 
 
@@ -23,7 +31,12 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
         return named
     if not have_own_rows(sim, state):
         return state.server.anchor[0]
-    return of_honest(sim, client_models(sim, state)).mean(0)
+    honest, size = sim.honest, len(sim.start)
+    if not is_large(len(honest), size):
+        return of_honest(sim, client_models(sim, state)).mean(0)
+    models = lazy_client_models(sim, state)
+    parts = ((rows, models[honest[rows]]) for rows in consecutive_blocks(len(honest), size))
+    return summed(parts, sim.start.new_ones(len(honest))).mean(0)
 
 
 def of_honest(sim: Simulation, rows: Tree) -> Tree:
@@ -42,6 +55,31 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
         return sim.population.models(sim, state)
     ids = torch.arange(len(sim.clients), device=sim.start.device)
     return broadcast_rows(state.server.anchor, ids)
+
+
+def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
+    """See `client_models`; large ones that follow from the clients' states are made when read."""
+    strategy, count = sim.strategy, len(sim.clients)
+    is_here = isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
+    from_states = is_here and has_own_models(sim) and not ours(strategy.mixing).clients_choose
+    if not (from_states and is_large(count, len(sim.start))):
+        return client_models(sim, state)
+    make = partial(_of_table, strategy, state.clients, state.server.anchor)
+    return LazyRows(np.arange(count), make)
+
+
+def _of_table(strategy: Strategy, table: ClientTable, anchor: Tensor, ids: IntArray) -> Tensor:
+    received = broadcast_rows(anchor, torch.from_numpy(ids).to(anchor.device))
+    return models_of(strategy, table.take(ids), received)
+
+
+def models_of(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:
+    """Return the models [S, P] that clients with these states make of those they receive, [S, P].
+
+    Each is the start of the client's next round, unless the inner optimizer has another output.
+    """
+    starts = torch.vmap(strategy.mixing.begin)(states.mixing, received)[0]
+    return torch.vmap(strategy.inner.output)(states.inner, starts)
 
 
 def companion_models(

@@ -34,6 +34,7 @@ NAMES = {
 # Rows per block of distances; bounds the memory.
 ROWS_AT_ONCE = 64
 OF_GRADIENTS = {"gradient_diversity", "gradient_variance"}
+OF_UPDATES = {"drift_norm", "update_cosine"}
 
 
 def names_of(given: bool | str | Sequence[str]) -> tuple[str, ...]:
@@ -86,6 +87,7 @@ def diagnose(
         columns["consensus_distance"] = _spread(of_honest(sim, client_models(sim, state)))
     if asked and received is not None:
         columns["staleness"] = float(received.ages.mean()) + staleness(sim)
+    if received is not None and OF_UPDATES.intersection(asked):
         columns |= _of_updates(_updates(sim, received))
     return {name: columns.get(name) for name in asked}
 

@@ -7,12 +7,14 @@ import numpy as np
 
 from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
 from fedlocal.rounds.messages.packing import dense_layout, nbytes
+from fedlocal.rounds.messages.summed import decoded
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Mixing
 from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.later_members import meant, ours
+from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import leaves
 
 log = logging.getLogger(__name__)
@@ -61,11 +63,9 @@ class Observes(Extension):
         in_time = ~np.isin(answers.members, plan.late)
         clients, losses, norms = answers.members[in_time], np.zeros(0), np.zeros(0)
         if (uploads := answers.uploads) is not None:
-            changes = sim.strategy.uplink.decode_rows(
-                uploads.message, answers.noise, len(sim.start)
-            )
+            changes = decoded(sim.strategy, uploads, answers.noise, len(sim.start))
             losses = uploads.loss.cpu().double().numpy()[in_time]
-            norms = changes.square().sum(1).sqrt().cpu().double().numpy()[in_time]
+            norms = length(changes).cpu().double().numpy()[in_time]
         sizes, passes = sim.clients.sizes[clients], plan.steps_of(clients)
         passes = passes / sim.epochs[clients]
         attendance = Attendance(

@@ -8,20 +8,22 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import Evaluated
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.client_scores import client_examples, client_outputs
 from fedlocal.rounds.evaluations.scoring import Examples, evaluated_on
-from fedlocal.rounds.population import ClientTable
 from fedlocal.rounds.results.predictions_file import MOST_CLIENTS, NO_CLASS, Predictions
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.later_members import ours
+from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.trees import expand, take
 
 # Beyond this logit a probability is 0 or 1.
 CERTAIN = 1e4
 # Parameters [S, P] and other parts [S, ...] of a model for each of S sets of examples.
-Models = tuple[Tensor, LocalParts]
+Models = tuple[Tensor, LocalParts] | LazyRows
 
 
 def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
@@ -43,7 +45,8 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
     names = sim.clients.names or [f"client {k}" for k in range(len(sim.clients))]
     if by_clients:
         sets, places = client_examples(sim, sim.client_ids), [names[k] for k in sim.client_ids]
-        used = result.evaluated_models(sim.client_ids)
+        used = LazyRows(sim.client_ids, result.evaluated_models)
+        used = used if result.own_models else used[:]
     elif sim.test is not None and (site or int(y.max()) < 2):
         sets, places = [sim.test], [site or "test set"]
         shared = result.params[None], LocalParts((), expand(result.server_state.buffers, 1))
@@ -64,7 +67,7 @@ def _predicted(
 ) -> Predictions | None:
     targets = torch.cat([examples.y for examples in sets])
     evaluated = {
-        owner: evaluated_on(sim.objective, torch.cat(client_outputs(sim, sets, *some)), targets)
+        owner: evaluated_on(sim.objective, _outputs(sim, sets, some), targets)
         for owner, some in models.items()
         if some is not None
     }
@@ -85,6 +88,14 @@ def _predicted(
         predicted=predicted,
         logit=logit.reshape(-1, len(targets)),
     )
+
+
+def _outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
+    """Return the outputs on all sets; models that are `LazyRows` are made a few at a time."""
+    if not isinstance(models, LazyRows):
+        return torch.cat(client_outputs(sim, sets, *models))
+    blocks = consecutive_blocks(len(sets), len(sim.start))
+    return torch.cat([_outputs(sim, [sets[row] for row in rows], models[rows]) for rows in blocks])
 
 
 def _answers(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:

@@ -1,5 +1,6 @@
 """The result of a run."""
 
+import logging
 import shutil
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,9 +14,11 @@ from torch import Tensor, nn
 from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.checkpoints.fingerprint import params_sha256
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.ledger import Ledger, save_ledger
 from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row
-from fedlocal.rounds.population import ClientTable, local_parts
+from fedlocal.rounds.population import local_parts
+from fedlocal.rounds.reset_buffers import all_with_buffers
 from fedlocal.rounds.results.own_models import adapted, filled, given_parts, own_models
 from fedlocal.rounds.results.pretrained import ADAPTER, has_stored_base, save_pretrained
 from fedlocal.rounds.results.result_files import (
@@ -27,15 +30,20 @@ from fedlocal.rounds.results.result_files import (
     save_tensors,
     write_summary,
 )
+from fedlocal.rounds.results.row_files import save_rows
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.vectors.lazy_rows import GatheredWhenRead, LazyRows
+from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.trees import Tree, expand, take
 
 if TYPE_CHECKING:
     import pandas as pd
+
+log = logging.getLogger(__name__)
 
 # Metrics of the last row that a result prints.
 SHOWN = (
@@ -107,7 +115,12 @@ class Result:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the run, whose functions and examples may not fit into another process."""
-        return self.__dict__ | {"sim": None}
+        return self.__dict__ | {"sim": None, "client_params": self.client_params}
+
+    @property
+    def _rows(self) -> Tensor | LazyRows:
+        """`client_params`, without gathering them."""
+        return vars(self)["client_params"]
 
     @property
     def has_personal(self) -> bool:
@@ -141,11 +154,11 @@ class Result:
             IndexError: There is no such client.
             ValueError: The client's personal parts are on another machine.
         """
-        count = len(self.client_params)
+        count = len(self._rows)
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
         models, kept = self._kept(np.array([client]))
-        x = self.client_params[client] if models == () else models[0]
+        x = self._rows[int(client)] if models == () else models[0]
         return filled(self.model, self.layout, x, take(kept, 0))
 
     def adapted_model(
@@ -182,7 +195,10 @@ class Result:
         Raises:
             ValueError: They are on other machines.
         """
-        models, kept = self._kept(np.arange(len(self.client_params)))
+        return self._personal_tensors(np.arange(len(self._rows)))
+
+    def _personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
+        models, kept = self._kept(clients)
         named = {}
         for spec, rows in given_parts(self.layout, models, kept):
             named |= spec.named(rows)
@@ -195,14 +211,14 @@ class Result:
             return expand(self.params, len(clients)), LocalParts((), averaged)
         models, kept = self._kept(clients)
         parts = kept._replace(buffers=averaged) if kept.buffers == () else kept
-        return self.client_params[clients] if models == () else models, parts
+        return self._rows[clients] if models == () else models, parts
 
     def _kept(self, clients: IntArray) -> tuple[Tree, LocalParts]:
         """Return what these clients' models do not share, every tensor [S, ...].
 
         First the parameters of whole models of their own, [S, P]; () where there are none.
         """
-        received = self.client_params[torch.from_numpy(clients).to(self.client_params.device)]
+        received = self._rows[torch.from_numpy(clients).to(self.params.device)]
         separate = received if self.separate else ()
         if not isinstance(self.clients, ClientTable):
             if self.has_personal:
@@ -261,7 +277,9 @@ class Result:
                 save_tensors(result.model.state_dict(), folder / f"model{kind}.safetensors")
             # What clients have of their own on other machines stays there.
             if result.own_models and isinstance(result.clients, ClientTable):
-                save_tensors(result.personal_tensors(), folder / f"personal{kind}.safetensors")
+                count, path = len(result.clients), folder / f"personal{kind}.safetensors"
+                blocks = consecutive_blocks(count, len(result.params))
+                save_rows(map(result._personal_tensors, blocks), count, path)
         write_atomically(folder / "ledger.npz", partial(save_ledger, self.ledger))
         if self.client_scores:
             write_atomically(folder / "clients.csv", as_csv(self.client_scores))
@@ -318,9 +336,20 @@ class Result:
 
     @property
     def client_states(self) -> Tree:
-        """The clients' states, every tensor [K, ...]; gathered at each call."""
+        """The clients' states, every tensor [K, ...]; gathered at each call.
+
+        Optimizer buffers that every round resets are zeros, as at the start of the next round.
+        """
         table = self.clients
-        return table.everyone() if isinstance(table, ClientTable) else table
+        if not isinstance(table, ClientTable):
+            return table
+        if self.sim is None:
+            return table.everyone()
+        stored = table.everyone()
+        states = all_with_buffers(stored, self.sim.strategy, self.sim.start, len(table))
+        if states.inner != () and stored.inner == ():
+            log.warning("client_states.inner is zero: buffers that rounds reset are not stored")
+        return states
 
     def __repr__(self) -> str:
         row = self.history[-1] if self.history else {}
@@ -331,3 +360,7 @@ class Result:
         )
         ended = "" if self.is_finished else ", interrupted"
         return f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{shown}{ended})"
+
+
+# Set after the class is made: a dataclass would take it for the default of the field.
+Result.client_params = GatheredWhenRead("client_params")  # type: ignore[assignment]

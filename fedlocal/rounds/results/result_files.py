@@ -97,6 +97,11 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
     """Write tensors by name, tied ones under each of theirs, and complex128 as complex64."""
+    write_atomically(path, partial(save_file, storable(tensors, path)))
+
+
+def storable(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
+    """Return the tensors as safetensors accepts them for this file; see `save_tensors`."""
     kept, places = dict[str, Tensor](), set[int]()
     for name, tensor in tensors.items():
         values = tensor.detach()
@@ -108,4 +113,4 @@ def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
         # safetensors refuses two names for the same memory.
         kept[name] = values.clone() if values.data_ptr() in places else values.contiguous()
         places.add(values.data_ptr())
-    write_atomically(path, partial(save_file, kept))
+    return kept

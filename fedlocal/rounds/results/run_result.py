@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from fedlocal.objective.class_means import without_class_means
 from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
-from fedlocal.rounds.evaluations.evaluated_model import client_models, consensus, have_own_rows
+from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.results.own_models import kept_with_result
 from fedlocal.rounds.results.pretrained import merged_changes
@@ -17,6 +17,7 @@ from fedlocal.rounds.run_loop import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.later_members import ours
+from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import assign
 
 
@@ -29,12 +30,12 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
         evaluate: Whether to evaluate the clients where the run does so and the last round did not.
     """
     state, history, _, best, executor = progress
-    models, params = client_models(sim, state), consensus(sim, state)
+    models, params = lazy_client_models(sim, state), consensus(sim, state)
     return Result(
         history=history,
         model=consensus_model(sim, state),
         params=params,
-        client_params=models,
+        client_params=models,  # type: ignore[arg-type]
         server_state=state.server,
         clients=state.clients,
         ledger=_ledger(sim, progress),
@@ -95,7 +96,7 @@ def _at(sim: Simulation, progress: Progress, state: RunState) -> Result:
 
 
 def _client_scores(
-    sim: Simulation, state: RunState, models: Tensor, evaluate: bool
+    sim: Simulation, state: RunState, models: Tensor | LazyRows, evaluate: bool
 ) -> tuple[dict[str, Any], ...]:
     scores = state.client_scores
     if sim.client_test is None or (scores is None and not evaluate):

@@ -10,6 +10,7 @@ from fedlocal.slots.compress.base import OptionalField
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.around import Around
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, InnerOptimiser
+from fedlocal.slots.reads_sums import ReadsSums
 from fedlocal.utils.checks import check_whole
 from fedlocal.vectors.trees import Tree, leaves, like, weighted_mean
 
@@ -26,7 +27,7 @@ class DesyncedState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Desynced(Around):
+class Desynced(Around, ReadsSums):
     """An optimiser that keeps its buffers, of which each is averaged after every n-th round.
 
     A buffer goes up with the update of such a round, and its mean comes down with the next

@@ -9,12 +9,13 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing.base import Mixing
+from fedlocal.slots.reads_sums import ReadsSums
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 
 @dataclass(frozen=True)
-class GradientStep(Mixing):
+class GradientStep(Mixing, ReadsSums):
     """One step of an optimiser along the gradient of the cohort's joined batch, clipped as a whole.
 
     Attributes:

@@ -10,12 +10,13 @@ from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import Mixing
+from fedlocal.slots.reads_sums import ReadsSums
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 
 @dataclass(frozen=True)
-class ShiftedMean(Mixing):
+class ShiftedMean(Mixing, ReadsSums):
     """Step along h + the mean of the messages. Its state is h, the mean of all shifts, [P].
 
     Attributes:
@@ -40,6 +41,9 @@ class ShiftedMean(Mixing):
 
     def init(self, x: Tensor, num_clients: int) -> Tensor:
         return torch.zeros_like(x)
+
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return info.weights, torch.ones_like(info.weights)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -1,0 +1,257 @@
+"""The states of all clients, in a table.
+
+Each round appends its states to the table as blocks of rows; the table maps a client to the block
+and row of its newest state. Memory grows with the number of clients that have participated. No
+tensor of a table is ever written to, and older tables remain valid unless they are `released`.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from itertools import chain
+from math import prod
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import IO, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map
+
+# Asynchronous clients add one block each, and one file each where they are spilled.
+MAX_BLOCKS = 1000
+# Bytes of a state from which it is a block of its own, whose memory is freed when it is replaced.
+LARGE_STATE = 1 << 20
+
+
+class Block(NamedTuple):
+    """Rows stored by one call of `put`.
+
+    states: Every tensor [size, ...]. spilled: Whether they are mapped from a file, and therefore on
+    the CPU for any device of the run.
+    """
+
+    states: Tree
+    size: int
+    spilled: bool
+
+
+@dataclass(frozen=True, eq=False)
+class ClientTable:
+    """Newest state of each of K clients; also what a mixing remembers of each.
+
+    Attributes:
+        fresh: Initial state of a client, every tensor [...]; all states are returned on its device.
+        blocks: Stored rows.
+        block: Index of the block that holds each client's state, [K]; -1 for none.
+        row: Row within that block, [K]; 0 for none.
+    """
+
+    fresh: Tree
+    blocks: tuple[Block, ...]
+    block: IntArray
+    row: IntArray
+
+    @classmethod
+    def of(cls, fresh: Tree, num_clients: int) -> "ClientTable":
+        """Return the table of a population before its first round."""
+        zeros = np.zeros(num_clients, dtype=np.int64)
+        return cls(fresh, (), zeros - 1, zeros)
+
+    def __len__(self) -> int:
+        """Return K, the number of clients."""
+        return len(self.block)
+
+    @cached_property
+    def is_empty(self) -> bool:
+        """Whether clients keep nothing."""
+        return next(leaves(self.fresh), None) is None
+
+    @property
+    def state_nbytes(self) -> int:
+        """Bytes of one client's state."""
+        return sum(tensor.nbytes for tensor in leaves(self.fresh))
+
+    @property
+    def has_large_states(self) -> bool:
+        """Whether each state should be a block, so that none keeps another in memory."""
+        return self.state_nbytes >= LARGE_STATE
+
+    @property
+    def rows_held(self) -> int:
+        """Number of stored rows, at most twice the number of clients that have participated."""
+        return sum(block.size for block in self.blocks)
+
+    def take(self, ids: IntArray) -> Tree:
+        """Return the states of these clients, every tensor [S, ...]. Read only: they may be shared.
+
+        >>> table = ClientTable.of(torch.zeros(2), num_clients=1000)
+        >>> table = table.put(np.array([7, 9]), torch.ones(2, 2))
+        >>> table.take(np.array([9, 8])).tolist(), table.rows_held
+        ([[1.0, 1.0], [0.0, 0.0]], 2)
+        """
+        if self.is_empty:
+            return self.fresh
+        block, row = self.block[ids], self.row[ids]
+        used, which = np.unique(block, return_inverse=True)
+        sources = [self._source(number) for number in used]
+        if _is_whole(sources, row):
+            return self._handed_out(sources[0].states)
+        picked = list(zip(which.tolist(), row.tolist(), strict=True))
+        spilled = any(source.spilled for source in sources)
+
+        def gathered(*parts: Tensor) -> Tensor:
+            rows = [parts[number][at] for number, at in picked]
+            return torch.stack([one.cpu() for one in rows] if spilled else rows)
+
+        states = tree_map(gathered, *[source.states for source in sources])
+        return self._handed_out(states)
+
+    def everyone(self) -> Tree:
+        """Return the states of all clients, every tensor [K, ...]."""
+        return self.take(np.arange(len(self)))
+
+    def put(self, ids: IntArray, states: Tree, spill: str | None = None) -> "ClientTable":
+        """Return a table with new states of these clients.
+
+        Args:
+            ids: Distinct client ids, [S].
+            states: Their states, every tensor [S, ...]; the table takes ownership.
+            spill: Folder for the rows; None keeps them in memory.
+        """
+        if len(ids) == 0 or self.is_empty:
+            return self
+        new = len(self.blocks)
+        block, row = self.block.copy(), self.row.copy()
+        block[ids], row[ids] = new, np.arange(len(ids))
+        sizes = np.array([*(old.size for old in self.blocks), len(ids)])
+        # The last bin counts clients without a block.
+        live = np.bincount(block % (new + 2), minlength=new + 2)[: new + 1]
+        most = len(self) + 1 if self.has_large_states and spill is None else MAX_BLOCKS
+        given_up = np.append(_given_up(sizes, live, most), False)
+        moved = np.flatnonzero(given_up[block])
+        parts: Iterable[Tree] = [states]
+        if len(moved):
+            block[moved], row[moved] = new, len(ids) + np.arange(len(moved))
+            # A few at a time: spilled rows go from file to file.
+            some = consecutive_blocks(len(moved), self.state_nbytes // 4)
+            parts = chain(parts, (self.take(moved[rows]) for rows in some))
+        blocks = (*self.blocks, _stored(parts, len(ids) + len(moved), spill))
+        kept = np.flatnonzero(~given_up[:-1])
+        place = np.full(new + 2, -1)
+        place[kept] = np.arange(len(kept))
+        return replace(self, blocks=tuple(blocks[i] for i in kept), block=place[block], row=row)
+
+    def put_blocks(
+        self, blocks: Sequence[tuple[IntArray, Tree]], spill: str | None = None
+    ) -> "ClientTable":
+        """See `put`; each pair of ids and states becomes a block of its own."""
+        if not blocks or self.is_empty:
+            return self
+        *first, last = blocks
+        block, row = self.block.copy(), self.row.copy()
+        for number, (ids, _) in enumerate(first, len(self.blocks)):
+            block[ids], row[ids] = number, np.arange(len(ids))
+        stored = (_stored([states], len(ids), spill) for ids, states in first)
+        return replace(self, blocks=(*self.blocks, *stored), block=block, row=row).put(*last, spill)
+
+    def released(self) -> "ClientTable":
+        """Return an equal table, and make this one unreadable.
+
+        A state is then freed as soon as `put` has replaced it, although callers still refer to this
+        table. Reading it raises AttributeError, and never gives the states of half a round.
+        """
+        heir = replace(self)
+        del vars(self)["blocks"]
+        return heir
+
+    def only(self, part: Callable[[Tree], Tree]) -> "ClientTable":
+        """Return the table of a part of each state, without a copy."""
+        blocks = tuple(block._replace(states=part(block.states)) for block in self.blocks)
+        return replace(self, fresh=part(self.fresh), blocks=blocks)
+
+    def to(self, device: torch.device) -> "ClientTable":
+        """Return a copy on this device; spilled blocks stay in their files."""
+
+        def copied(tree: Tree) -> Tree:
+            return tree_map(lambda t: t.to(device, copy=True), tree)
+
+        blocks = tuple(
+            block if block.spilled else block._replace(states=copied(block.states))
+            for block in self.blocks
+        )
+        return replace(self, fresh=copied(self.fresh), blocks=blocks)
+
+    def in_files(self, spill: str) -> "ClientTable":
+        """Return the table with all of its rows in this folder."""
+        blocks = (b if b.spilled else _stored([b.states], b.size, spill) for b in self.blocks)
+        return replace(self, blocks=tuple(blocks))
+
+    def _source(self, number: int) -> Block:
+        if number >= 0:
+            return self.blocks[number]
+        return Block(tree_map(lambda t: t.unsqueeze(0), self.fresh), 1, spilled=False)
+
+    def _handed_out(self, states: Tree) -> Tree:
+        return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
+
+
+def _is_whole(sources: list[Block], row: IntArray) -> bool:
+    """Return whether the rows are one whole block in order, which needs no copy."""
+    return len(sources) == 1 and np.array_equal(row, np.arange(sources[0].size))
+
+
+def _given_up(sizes: IntArray, live: IntArray, most: int) -> NDArray[np.bool_]:
+    """Return which blocks to drop, [B], after their live rows move to the last one.
+
+    Dropped are blocks without a live row, the emptiest ones while more than half of all rows are
+    dead, and the smaller half of the blocks when there are `most`.
+    """
+    gone = live == 0
+    emptiest = np.argsort(live / sizes, kind="stable")
+    # Rows stored after dropping the first, the first two, ... of them.
+    stored = sizes.sum() - np.cumsum((sizes - live)[emptiest])
+    if sizes.sum() > 2 * live.sum():
+        gone[emptiest[: 1 + np.count_nonzero(stored > 2 * live.sum())]] = True
+    rest = np.flatnonzero(~gone)[:-1]
+    if len(rest) >= most:
+        gone[rest[np.argsort(live[rest], kind="stable")[: len(rest) // 2]]] = True
+    return gone
+
+
+def _stored(parts: Iterable[Tree], size: int, spill: str | None) -> Block:
+    """Return the block of `size` rows, which are given in consecutive parts."""
+    if spill is not None:
+        return Block(_in_files(iter(parts), size, Path(spill)), size, spilled=True)
+    first, *others = parts
+    return Block(concatenate([first, *others]) if others else first, size, spilled=False)
+
+
+def _in_files(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
+    """Return the rows of all parts, each tensor mapped from a file that lives as long as it does.
+
+    The files are unlinked before this returns, so a killed process leaves nothing behind. They are
+    filled by write() and not through the mapping, so that a full disk raises OSError and not a
+    bus error.
+    """
+
+    def mapped(t: Tensor, file: IO[bytes]) -> Tensor:
+        shape = size, *t.shape[1:]
+        if t.numel() == 0:
+            return torch.empty(shape, dtype=t.dtype)
+        file.flush()
+        return torch.from_file(file.name, size=prod(shape), dtype=t.dtype).view(shape)
+
+    first = next(parts)
+    with ExitStack() as stack:
+        new_file = partial(NamedTemporaryFile, dir=folder, prefix="fedlocal-")
+        files = tree_map(lambda _: stack.enter_context(new_file()), first)
+        for part in chain([first], parts):
+            tree_map(lambda t, file: t.detach().cpu().numpy().tofile(file), part, files)
+        return tree_map(mapped, first, files)

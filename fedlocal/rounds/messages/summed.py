@@ -1,0 +1,53 @@
+"""Messages of a large cohort that were added up, and the readers of these or of a stack."""
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from fedlocal.rounds.messages.formats import MessageFormats
+from fedlocal.rounds.run_state import Upload
+from fedlocal.slots import Strategy
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.running_sums import Rows, RunningSums
+from fedlocal.vectors.trees import leaves
+
+
+@dataclass(frozen=True, eq=False)
+class SummedMessages:
+    """Stands for the messages of a cohort in its `Upload`, whose reports are running sums too.
+
+    Attributes:
+        changes: The decoded messages.
+        nbytes: Length of each upload, [S].
+        finite: See `finite_reports`.
+    """
+
+    changes: RunningSums
+    nbytes: IntArray
+    finite: Tensor
+
+
+def decoded(strategy: Strategy, uploads: Upload, noise: Tensor, size: int) -> Rows:
+    """Return the decoded messages of a cohort, [S, size]."""
+    if isinstance(uploads.message, SummedMessages):
+        return uploads.message.changes
+    return strategy.uplink.decode_rows(uploads.message, noise, size)
+
+
+def upload_nbytes(formats: MessageFormats, uploads: Upload) -> IntArray:
+    """Return the length of each upload of a cohort in bytes, [S]."""
+    if isinstance(uploads.message, SummedMessages):
+        return uploads.message.nbytes
+    return formats.upload_nbytes(uploads)
+
+
+def finite_reports(uploads: Upload) -> Tensor:
+    """Return whether all that each client reports next to its message is finite, [S]."""
+    if isinstance(uploads.message, SummedMessages):
+        return uploads.message.finite
+    finite = torch.ones_like(uploads.loss, dtype=torch.bool)
+    reports = uploads.inner, uploads.correction, uploads.buffers, uploads.start_loss
+    for leaf in leaves((reports, uploads.targets)):
+        finite = finite & leaf.isfinite().reshape(len(leaf), -1).all(1)
+    return finite

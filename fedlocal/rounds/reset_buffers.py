@@ -1,0 +1,47 @@
+"""Optimizer buffers that every round resets to zero, which clients therefore do not store.
+
+A stored state has () in their place. A state that has them, as in a checkpoint of version 0.4,
+is valid too, and keeps that form.
+"""
+
+import torch
+from torch import Tensor
+
+from fedlocal.rounds.run_state import ClientState
+from fedlocal.slots import InnerOptimiser, Strategy
+from fedlocal.slots.inner.base import Buffered
+from fedlocal.vectors.trees import expand, take, tree_map
+
+
+def are_reset(strategy: Strategy) -> bool:
+    """Return whether nothing reads the buffers of the inner optimizer after a round."""
+    inner = strategy.inner
+    if not isinstance(inner, Buffered) or inner.buffers != "reset" or strategy.sends_gradients:
+        return False
+    return type(inner).begin is Buffered.begin and type(inner).output is InnerOptimiser.output
+
+
+def without_buffers(state: ClientState) -> ClientState:
+    """Return a state without the buffers of the shared and of the personal parameters."""
+    return state._replace(inner=(), own=state.own._replace(inner=()))
+
+
+def lacks_buffers(state: ClientState) -> bool:
+    """Return whether a state is `without_buffers`."""
+    return state.inner == () and state.own.inner == ()
+
+
+def with_buffers(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
+    """Return the state of one client with initial buffers; x [P] gives shape and dtype."""
+    own = state.own
+    own = own if own.personal == () else own._replace(inner=inner.init(own.personal))
+    return state._replace(inner=inner.init(x), own=own)
+
+
+def all_with_buffers(states: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
+    """Return states [count, ...] with views of zeros for the buffers that they do not store."""
+    if not (are_reset(strategy) and lacks_buffers(states)):
+        return states
+    one = with_buffers(take(states, 0), strategy.inner, x)
+    shared, personal = expand(tree_map(torch.zeros_like, (one.inner, one.own.inner)), count)
+    return states._replace(inner=shared, own=states.own._replace(inner=personal))

@@ -1,0 +1,70 @@
+"""Whether the components of a strategy read only sums of the updates, and with which weights."""
+
+from collections.abc import Iterator
+
+from torch import Tensor
+
+from fedlocal.rounds.run_state import ServerState
+from fedlocal.slots import Correction, InnerOptimiser, Mixing, Round, Strategy
+from fedlocal.slots.adapters.stacks import Stacks
+from fedlocal.slots.component import Component
+from fedlocal.slots.correction.chain import Chain
+from fedlocal.slots.inner.around import Around
+from fedlocal.slots.reads_sums import ReadsSums
+from fedlocal.utils.later_members import meant
+from fedlocal.utils.opt_in import opted_in
+from fedlocal.vectors.trees import Tree
+
+
+def stack_readers(strategy: Strategy) -> list[str]:
+    """Return the components that read single updates, each as `slot=Class`."""
+    screens = any(
+        meant(type(strategy.mixing), name) is not getattr(Mixing, name)
+        for name in ("screen", "screen_info", "screen_reports")
+    )
+    readers = [
+        (slot, part)
+        for slot, part, hook in _readers(strategy)
+        if hook is None or (slot == "mixing" and screens)
+    ]
+    exchanging = _parts_with(strategy.correction, "combine_gradients")
+    readers += [
+        ("correction", part)
+        for part in exchanging
+        if opted_in(part, "combine_gradients", ReadsSums) is None
+    ]
+    # Its broadcast is made of the clients' factors.
+    readers += [("downlink", strategy.downlink)] if isinstance(strategy.downlink, Stacks) else []
+    return [*dict.fromkeys(f"{slot}={type(part).__name__}" for slot, part in readers)]
+
+
+def sum_weights(
+    strategy: Strategy, server: ServerState, clients: Tensor, info: Round
+) -> list[Tensor]:
+    """Return the weights [S] of each sum that a strategy without `stack_readers` asks for."""
+    # Buffers of the model are averaged with the weights of the round.
+    weights = [] if server.buffers == () else [info.weights]
+    for slot, part, hook in _readers(strategy):
+        assert hook is not None
+        weights += hook.sum_weights(part, server.mixing if slot == "mixing" else (), clients, info)
+    return weights
+
+
+def _readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[ReadsSums] | None]]:
+    """Yield each component that reads the uploads, with its slot and its hook."""
+    yield "mixing", strategy.mixing, opted_in(strategy.mixing, "mix", ReadsSums)
+    for slot in ("correction", "inner"):
+        for part in _parts_with(getattr(strategy, slot), "combine"):
+            yield slot, part, opted_in(part, "combine", ReadsSums)
+
+
+def _parts_with(component: Component, method: str) -> Iterator[Component]:
+    """Yield the corrections or optimizers in a component that define a method of the server."""
+    defined = getattr(type(component), method)
+    if isinstance(component, Chain) and defined is getattr(Chain, method):
+        for part in component.parts:
+            yield from _parts_with(part, method)
+    elif isinstance(component, Around) and defined is getattr(Around, method):
+        yield from _parts_with(component.inner, method)
+    elif defined not in (getattr(base, method, None) for base in (Correction, InnerOptimiser)):
+        yield component

@@ -1,0 +1,43 @@
+"""The table of client states during a round in which groups finish one after another."""
+
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.buffer_pool import BufferPool
+from fedlocal.vectors.trees import Tree, take, tree_map
+
+# A new table takes time for each of the K clients, so it is made once this many bytes of new
+# states per client are waiting.
+BYTES_PER_CLIENT = 64
+
+
+class TableWriter:
+    """Puts new states into a table, and lets go of the tables before it.
+
+    Other threads may `take` the states of clients that have not been `put`.
+    """
+
+    def __init__(self, table: ClientTable, spill: str | None, pool: BufferPool) -> None:
+        self._table, self._spill, self._pool = table, spill, pool
+        self._waiting: list[tuple[IntArray, Tree]] = []
+        self._count = 0
+
+    def take(self, ids: IntArray) -> Tree:
+        """Return the states of these clients before the round, every tensor [n, ...]."""
+        return self._table.take(ids)
+
+    def put(self, ids: IntArray, states: Tree) -> None:
+        """Store the new states of these clients, every tensor [n, ...]."""
+        if self._table.has_large_states and self._spill is None:
+            for row in (slice(place, place + 1) for place in range(len(ids))):
+                self._waiting.append((ids[row], tree_map(self._pool.copy, take(states, row))))
+        elif not self._table.is_empty:
+            self._waiting.append((ids, states))
+        self._count += len(ids)
+        if self._count * self._table.state_nbytes >= BYTES_PER_CLIENT * len(self._table):
+            self.flush()
+
+    def flush(self) -> ClientTable:
+        """Return the table with all states that were put."""
+        self._table = self._table.put_blocks(self._waiting, self._spill)
+        self._waiting, self._count = [], 0
+        return self._table

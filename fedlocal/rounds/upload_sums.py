@@ -1,0 +1,98 @@
+"""Uploads of a large cohort, decoded and added to running sums as they arrive.
+
+Rows are added in the order of `longest_first`, in blocks whose size follows from the model. A
+stack is added in the same way, so a round has the same bits whether or not its uploads were held.
+"""
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.rounds.messages.summed import SummedMessages, finite_reports
+from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
+from fedlocal.rounds.runtime_interface import longest_first
+from fedlocal.rounds.server import by_targets, round_info
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.sum_readers import sum_weights
+from fedlocal.slots.compress.base import Dense
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.running_sums import RunningSums, distinct, rows_per_block
+from fedlocal.vectors.stacking import Blocks, add_rows
+from fedlocal.vectors.trees import Tree, tree_map
+
+
+class UploadSums:
+    """Adds up the uploads of a round whose strategy has no `stack_readers`."""
+
+    def __init__(
+        self,
+        sim: Simulation,
+        state: RunState,
+        plan: RoundPlan,
+        members: IntArray,
+        max_norm: float | None = None,
+    ) -> None:
+        """Begin without any upload.
+
+        Args:
+            sim: The run.
+            state: Its state before the round.
+            plan: Plan of the round.
+            members: Ids of the clients whose uploads are added, [S].
+            max_norm: Longer updates are scaled down to this norm; None scales none.
+        """
+        self._sim, self._server, self._max_norm = sim, state.server, max_norm
+        self._info = round_info(sim, state, plan, members)
+        self._clients = torch.as_tensor(members, device=sim.start.device)
+        self._nbytes = np.zeros(len(members), dtype=np.int64)
+        self._finite = torch.zeros_like(self._clients, dtype=torch.bool)
+        self._blocks = Blocks(longest_first(plan.steps_of(members)), rows_per_block(len(sim.start)))
+        # A `RunningSums` for each vector of an upload, and the stacks [S] of its single numbers.
+        self._sums: Tree = ()
+        self._numbers: Tree = ()
+
+    def put(self, places: IntArray, rows: tuple[Upload, Tensor]) -> None:
+        """Receive the uploads and the noise [n, ...] of the members with these places, [n]."""
+        for block, (uploads, noise) in self._blocks.completed_by(places, rows):
+            self._add(block, uploads, noise)
+
+    def result(self) -> tuple[Upload, Tensor]:
+        """Return what stands for the uploads of all members, and for their noise."""
+        changes, inner, correction, buffers = self._sums
+        message = SummedMessages(changes, self._nbytes, self._finite)
+        uploads = self._numbers._replace(
+            message=message, inner=inner, correction=correction, buffers=buffers
+        )
+        return uploads, self._sim.start.new_zeros(len(self._nbytes), 0)
+
+    def _add(self, places: IntArray, uploads: Upload, noise: Tensor) -> None:
+        ids, count = torch.from_numpy(places).to(self._clients.device), len(self._clients)
+        self._nbytes[places] = self._sim.messages.upload_nbytes(uploads)
+        self._finite.index_copy_(0, ids, finite_reports(uploads))
+        changes = self._changes(uploads.message, noise)
+        vectors = changes, uploads.inner, uploads.correction, uploads.buffers
+        numbers = uploads._replace(message=(), inner=(), correction=(), buffers=())
+        # The first member's numbers stand in for those that have not arrived.
+        self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), numbers)
+        tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, numbers)
+        is_reported = (numbers.targets, numbers.start_loss) != ((), ())
+        if self._sums == ():
+            weights = self._weights() if is_reported else distinct(self._weights())
+            self._sums = tree_map(lambda _: RunningSums(weights), vectors)
+        elif is_reported:
+            weights = self._weights()
+            tree_map(lambda sums: sums.reweigh(weights), self._sums)
+        tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._sums, vectors)
+
+    def _weights(self) -> list[Tensor]:
+        """Return the weights [S] of each sum, given the targets and losses reported so far."""
+        info = by_targets(self._sim, self._info, self._numbers)
+        info = info._replace(losses=self._numbers.start_loss)
+        return sum_weights(self._sim.strategy, self._server, self._clients, info)
+
+    def _changes(self, message: Tree, noise: Tensor) -> Tensor:
+        if not isinstance(message, Dense):
+            # A decoder may compute products, whose rounding may depend on where a view begins.
+            message = tree_map(torch.clone, message)
+        changes = self._sim.strategy.uplink.decode_rows(message, noise, len(self._sim.start))
+        return changes if self._max_norm is None else changes.renorm(2, 0, self._max_norm)

@@ -1,0 +1,69 @@
+"""Memory of a run that trains many large clients one after another on a CPU.
+
+torch asks for aligned memory, and glibc cannot reuse a freed block for an aligned one of the same
+size while small blocks next to it are in use. So long-lived tensors among short-lived ones take
+more than twice their size. A pool keeps them out of the heap, without the cost of fresh pages for
+each, and returns the holes that remain in the heap to the system.
+"""
+
+import mmap
+import weakref
+from collections import defaultdict
+
+import numpy as np
+import psutil
+import torch
+from torch import Tensor
+
+from fedlocal.utils.memory import return_freed
+
+# Bytes from which a tensor gets a buffer of the pool.
+SMALLEST = 1 << 17
+# Free buffers of one size that are kept.
+SPARE = 16
+
+
+class BufferPool:
+    """Buffers that are reused once no tensor refers to them, so no tensor is ever overwritten."""
+
+    def __init__(self) -> None:
+        self._mapped, self._process = 0, psutil.Process()
+        self._limit: int | None = None
+        self._free: dict[int, list[mmap.mmap]] = defaultdict(list)
+
+    def copy(self, tensor: Tensor) -> Tensor:
+        """Return a contiguous copy of a tensor, on the same device."""
+        if not tensor.is_cpu or tensor.nbytes < SMALLEST:
+            return tensor.clone(memory_format=torch.contiguous_format)
+        free = self._free[tensor.nbytes]
+        buffer = free.pop() if free else self._new(tensor.nbytes)
+        # The storage of the copy, and of every view of it, keeps this array alive.
+        array = np.frombuffer(buffer, np.uint8)
+        weakref.finalize(array, _give_back, weakref.ref(self), buffer).atexit = False
+        return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape).copy_(tensor)
+
+    def trim_heap(self, slack: int) -> None:
+        """Return the heap's holes once it has grown by `slack` bytes; call it between clients."""
+        used = self._process.memory_info().rss - self._mapped
+        if self._limit is None:
+            # Set after a client has trained, so it includes the memory that the next one reuses.
+            self._limit = used + slack
+        elif used > self._limit:
+            return_freed()
+            self._limit = None
+
+    def give_back(self, buffer: mmap.mmap) -> None:
+        """Keep a buffer that no tensor refers to, or let the system have it."""
+        if len(free := self._free[len(buffer)]) < SPARE:
+            free.append(buffer)
+        else:
+            self._mapped -= len(buffer)
+
+    def _new(self, nbytes: int) -> mmap.mmap:
+        self._mapped += nbytes
+        return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
+
+
+def _give_back(pool: "weakref.ref[BufferPool]", buffer: mmap.mmap) -> None:
+    if (alive := pool()) is not None:
+        alive.give_back(buffer)

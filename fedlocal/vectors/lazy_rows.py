@@ -1,0 +1,57 @@
+"""Rows of a cohort that are made when they are read, so that no stack of all of them exists."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.vectors.stacking import gathered
+from fedlocal.vectors.trees import Tree, take
+
+
+@dataclass(frozen=True, eq=False)
+class LazyRows:
+    """Stands for a tree of tensors [S, ...] of which `trees.take` reads some rows at a time.
+
+    Attributes:
+        ids: What identifies each row, [S].
+        make: Returns the rows with some of these ids, every tensor [n, ...].
+
+    >>> import torch
+    >>> squares = LazyRows(np.array([2, 3, 4]), lambda ids: torch.from_numpy(ids**2))
+    >>> take(squares, slice(2)), take(squares, 2)
+    (tensor([4, 9]), tensor(16))
+    """
+
+    ids: NDArray[np.int64]
+    make: Callable[[NDArray[np.int64]], Tree]
+
+    def __len__(self) -> int:
+        """Return S, the number of rows."""
+        return len(self.ids)
+
+    def __getitem__(self, rows: Tensor | NDArray[np.int64] | slice | int) -> Tree:
+        """Make these rows."""
+        if isinstance(rows, int):
+            return take(self.make(self.ids[rows : rows + 1]), 0)
+        return self.make(self.ids[rows if isinstance(rows, slice) else np.asarray(rows.tolist())])
+
+
+@dataclass(frozen=True)
+class GatheredWhenRead:
+    """An attribute that may be set to `LazyRows`, and becomes their stack when it is first read."""
+
+    name: str
+
+    def __set__(self, owner: object, value: Tree) -> None:
+        vars(owner)[self.name] = value
+
+    def __get__(self, owner: object, kind: type | None = None) -> Tree:
+        if owner is None:
+            return self
+        if isinstance(rows := vars(owner)[self.name], LazyRows):
+            each = (np.array([place]) for place in range(len(rows)))
+            vars(owner)[self.name] = gathered(((one, rows[one]) for one in each), len(rows))
+        return vars(owner)[self.name]

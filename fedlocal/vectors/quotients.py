@@ -1,0 +1,33 @@
+"""Weighted sums of rows that are each divided by a number, such as a sum of learning rates."""
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from fedlocal.vectors.running_sums import Rows
+from fedlocal.vectors.trees import weighted_mean
+
+
+class Quotients(NamedTuple):
+    """The sum of w_i row_i / d_i as one weighted sum; a row with d_i = 0 counts as zero.
+
+    weights: w_i unit / d_i, [S]. 1 / d_i by itself would overflow in float16.
+    unit: The smallest positive d_i, [].
+
+    >>> Quotients.of(torch.ones(3), torch.tensor([2.0, 0.0, 4.0])).sum(torch.ones(3, 1))
+    tensor([0.7500])
+    """
+
+    weights: Tensor
+    unit: Tensor
+
+    @classmethod
+    def of(cls, weights: Tensor, divisors: Tensor) -> "Quotients":
+        """Return the sum with the weights w [S] and the divisors d [S]."""
+        unit = torch.where(divisors > 0, divisors, torch.inf).min()
+        return cls(torch.where(divisors > 0, weights * (unit / divisors), 0.0), unit)
+
+    def sum(self, rows: Rows) -> Tensor:
+        """Return the sum of these rows [S, P], [P]."""
+        return weighted_mean(rows, self.weights) / self.unit

@@ -1,0 +1,151 @@
+"""Weighted sums of rows that are added as they arrive, in place of the stack of these rows."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+# Numbers in the largest stack that is held whole and summed by one matrix product.
+LARGEST_STACK = 1 << 22
+# Numbers in the rows that are added at once; a longer row is added by itself.
+BLOCK = 1 << 20
+# Units of rounding by which two vectors of weights may differ and still be proportional.
+ROUNDING = 8
+
+
+def is_large(count: int, size: int) -> bool:
+    """Return whether `count` rows of `size` numbers are too many to be held as one stack."""
+    return count * size > LARGEST_STACK
+
+
+def rows_per_block(size: int) -> int:
+    """Return how many rows of `size` numbers are added at once."""
+    return max(1, BLOCK // max(size, 1))
+
+
+def consecutive_blocks(count: int, size: int) -> list[NDArray[np.int64]]:
+    """Return the places of `count` rows of `size` numbers in blocks; in one unless they are large.
+
+    >>> [block.tolist() for block in consecutive_blocks(3, LARGEST_STACK // 2)]
+    [[0], [1], [2]]
+    """
+    places, width = np.arange(count), rows_per_block(size)
+    return np.split(places, places[width::width]) if is_large(count, size) else [places]
+
+
+def distinct(weights: Sequence[Tensor]) -> list[Tensor]:
+    """Return the vectors [S] that are no multiples of an earlier one.
+
+    >>> distinct([torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])])
+    [tensor([0.5000, 0.5000]), tensor([0.2000, 0.8000])]
+    """
+    kept: list[Tensor] = []
+    for one in weights:
+        if not any(_proportional(one, other) for other in kept):
+            kept.append(one)
+    return kept
+
+
+class RunningSums:
+    """Stands for a stack [S, ...] of which only weighted sums and the rows' norms are kept.
+
+    `trees.weighted_mean`, `lengths.length`, `len` and `mean(0)` read it as they read the stack.
+    Rows are added with weights whose largest is 1, and a sum is normalized when it is read.
+    Rounding depends on the order and the blocks in which rows are added.
+
+    Attributes:
+        lengths: Euclidean norm of each row that was added, [S].
+
+    >>> sums = RunningSums([torch.ones(2)])
+    >>> sums.add(torch.tensor([1]), torch.tensor([[3.0, 4.0]]), torch.tensor([5.0]))
+    >>> sums.add(torch.tensor([0]), torch.tensor([[1.0, 0.0]]), torch.tensor([1.0]))
+    >>> sums.weighted(torch.tensor([0.5, 0.5])), sums.lengths
+    (tensor([2., 2.]), tensor([1., 5.]))
+    """
+
+    def __init__(self, weights: Sequence[Tensor]) -> None:
+        """Keep one sum for each vector of weights [S]."""
+        self._shares = [_scaled(one) for one in weights]
+        self.lengths = torch.zeros_like(weights[0])
+        self._added = torch.zeros_like(weights[0], dtype=torch.bool)
+        self._totals: list[Tensor] = []
+        self._dtype = weights[0].dtype
+
+    def __len__(self) -> int:
+        """Return S, the number of rows."""
+        return len(self.lengths)
+
+    def add(self, places: Tensor, rows: Tensor, lengths: Tensor) -> None:
+        """Add the rows [n, ...] that have these places in the stack, [n], and these norms, [n]."""
+        # Sums of float16 would overflow.
+        wide = torch.promote_types(rows.dtype, torch.float32)
+        if not self._totals:
+            self._dtype = rows.dtype
+            self._totals = [rows.new_zeros(rows.shape[1:], dtype=wide) for _ in self._shares]
+        self.lengths.index_copy_(0, places, lengths)
+        self._added.index_fill_(0, places, True)
+        for total, shares in zip(self._totals, self._shares, strict=True):
+            if len(rows) == 1:
+                total.addcmul_(rows[0], shares[places][0].to(wide))
+            else:
+                total.add_(torch.tensordot(shares[places].to(wide), rows.to(wide), dims=1))
+
+    def reweigh(self, weights: Sequence[Tensor]) -> None:
+        """Continue with other weights [S] of each sum.
+
+        Raises:
+            ValueError: Those of the rows that were added have changed by more than a common factor.
+        """
+        before, self._shares = self._shares, [_scaled(one) for one in weights]
+        for total, old, new in zip(self._totals, before, self._shares, strict=True):
+            old, new = old[self._added], new[self._added]
+            if torch.equal(old, new):
+                continue
+            factor = (new / old)[old.abs().argmax()]
+            # Powers of a quotient lose more than a few units of rounding.
+            if ((factor * old - new).abs() > torch.finfo(new.dtype).eps ** 0.5).any():
+                raise ValueError(
+                    "the weights of updates that were added up have changed by more than a common"
+                    " factor; remove ReadsSums from the bases of the component"
+                )
+            total.mul_(factor)
+
+    def weighted(self, weights: Tensor) -> Tensor:
+        """Return the sum of the rows with these weights [S], as a new tensor.
+
+        Raises:
+            ValueError: The weights are no multiple of those of any sum.
+        """
+        for total, shares in zip(self._totals, self._shares, strict=True):
+            if _proportional(weights, shares):
+                return (total * _largest(weights).to(total.dtype)).to(self._dtype)
+        raise ValueError(
+            "the updates were added up with other weights than those that are asked for; return"
+            " these weights from the component's sum_weights"
+        )
+
+    def mean(self, dim: int) -> Tensor:
+        """Return the mean of the rows; `dim` is 0."""
+        assert dim == 0, "only sums over the rows are kept"
+        return self.weighted(torch.full_like(self.lengths, 1 / len(self)))
+
+
+# A stack [S, ...], or what stands for it.
+Rows = Tensor | RunningSums
+
+
+def _largest(weights: Tensor) -> Tensor:
+    """Return the largest magnitude, []; 1 if all are zero."""
+    largest = weights.abs().max()
+    return torch.where(largest == 0, 1.0, largest)
+
+
+def _scaled(weights: Tensor) -> Tensor:
+    return weights / _largest(weights)
+
+
+def _proportional(a: Tensor, b: Tensor) -> bool:
+    allowed = ROUNDING * torch.finfo(a.dtype).eps
+    return torch.allclose(_scaled(a), _scaled(b).to(a.dtype), allowed, 0, equal_nan=True)

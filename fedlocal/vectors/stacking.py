@@ -1,0 +1,116 @@
+"""Rows that arrive in parts, put into one stack, sums or blocks without a second copy of all."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.vectors.lengths import length
+from fedlocal.vectors.running_sums import RunningSums
+from fedlocal.vectors.trees import Tree, concatenate, leaves, take, tree_map
+
+# Indices of rows in a stack.
+Places = NDArray[np.int64]
+
+
+class Stack:
+    """A tree of tensors [S, ...] in the making.
+
+    Attributes:
+        rows: The tree; complete once every row was put.
+    """
+
+    def __init__(self, count: int) -> None:
+        """Expect S rows."""
+        self._count = count
+        self.rows: Tree = None
+
+    def put(self, places: Places, rows: Tree) -> None:
+        """Store the rows [n, ...] that have these places, [n]; all rows in order are not copied."""
+        if len(places) == self._count and (np.diff(places) == 1).all():
+            self.rows = rows
+            return
+        if self.rows is None:
+            self.rows = tree_map(lambda t: t.new_empty(self._count, *t.shape[1:]), rows)
+        ids = torch.from_numpy(places)
+        for whole, part in zip(leaves(self.rows), leaves(rows), strict=True):
+            whole.index_copy_(0, ids.to(whole.device), part)
+
+
+def gathered(parts: Iterable[tuple[Places, Tree]], count: int) -> Tree:
+    """Return the `count` rows of all parts as one tree; a part is its places [n] and its rows.
+
+    >>> gathered([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
+    tensor([7, 5])
+    """
+    stack = Stack(count)
+    for places, rows in parts:
+        stack.put(places, rows)
+        # Free them before the next part is made.
+        del rows
+    return stack.rows
+
+
+def summed(parts: Iterable[tuple[Places, Tensor]], weights: Tensor) -> RunningSums:
+    """Return the sum of the rows of all parts with the weights [S]; see `gathered` for a part."""
+    sums = RunningSums([weights])
+    for places, rows in parts:
+        add_rows(sums, torch.from_numpy(places).to(rows.device), rows)
+    return sums
+
+
+def add_rows(sums: RunningSums, places: Tensor, rows: Tensor) -> None:
+    """Add the rows [n, ...] that have these places, [n], with their norms."""
+    sums.add(places, rows, length(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
+
+
+class Blocks:
+    """Regroups rows that arrive in any order into consecutive blocks of a fixed order.
+
+    >>> blocks = Blocks(order=np.array([2, 0, 1]), width=2)
+    >>> [*blocks.completed_by(np.array([0, 1]), torch.tensor([10, 11]))]
+    []
+    >>> [rows.tolist() for _, rows in blocks.completed_by(np.array([2]), torch.tensor([12]))]
+    [[12, 10], [11]]
+    """
+
+    def __init__(self, order: Places, width: int) -> None:
+        """Expect the rows with these places, [S], in blocks of `width`; the last may have fewer."""
+        self._order, self._width, self._rank = order, width, np.argsort(order)
+        self._waiting: dict[int, list[tuple[Places, Tree]]] = defaultdict(list)
+        self._next = 0
+
+    def completed_by(self, places: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
+        """Receive the rows [n, ...] with these places; yield the blocks whose turn has come."""
+        ranks = self._rank[places]
+        by_rank = np.argsort(ranks)
+        blocks, firsts = np.unique(ranks[by_rank] // self._width, return_index=True)
+        for block, picked in zip(blocks.tolist(), np.split(by_rank, firsts[1:]), strict=True):
+            self._waiting[block].append((ranks[picked], _picked(rows, picked)))
+            while (complete := self._pop()) is not None:
+                yield complete
+
+    def _pop(self) -> tuple[Places, Tree] | None:
+        places, parts = (
+            self._order[self._next * self._width :][: self._width],
+            self._waiting[self._next],
+        )
+        if not parts or sum(len(ranks) for ranks, _ in parts) < len(places):
+            return None
+        del self._waiting[self._next]
+        self._next += 1
+        if len(places) == 1:
+            return places, parts[0][1]
+        # Always a copy: the rounding of a product may depend on where its memory begins.
+        ranks, rows = zip(*parts, strict=True)
+        return places, _picked(concatenate([*rows]), np.argsort(np.concatenate(ranks)))
+
+
+def _picked(rows: Tree, picked: Places) -> Tree:
+    """Return some rows of every tensor; consecutive rows as a view."""
+    if (np.diff(picked) == 1).all():
+        return take(rows, slice(int(picked[0]), int(picked[-1]) + 1))
+    return take(rows, torch.from_numpy(picked))
