@@ -1,6 +1,6 @@
 """The ordinary federated task in fedlocal, a plain loop, Flower and PFLlib: seconds of a round.
 
-    uv run python benchmarks/ordinary_task.py [--fraction 0.05] [--rounds 3]
+    uv run python benchmarks/ordinary_task.py [--fraction 0.05] [--rounds 3] [--flower]
     uv run --with h5py --with calmsize --with cvxpy python benchmarks/ordinary_task.py --peer PFLLIB
 
 60,000 pictures of 28x28 pixels on 20 clients by Dirichlet 0.1; FedAvg with one local epoch and
@@ -34,12 +34,12 @@ import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, interpolate
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
-from benchmarks.engine import AllOrNothing
 from benchmarks.timing import about, heading, interleaved, line, ratios
 from fedlocal.data import digits
 from fedlocal.flower.isolation import RAY_START, private_environment
@@ -107,6 +107,17 @@ def in_plain_loop(fraction: float, turn: Turn) -> None:
                 mean[name] += value * (len(y) / total)
         model.load_state_dict(mean)
         turn(mean)
+
+
+class AllOrNothing(FedAvg):
+    """Flower's FedAvg, which raises an error where it would continue without a client."""
+
+    def aggregate_train(self, server_round, replies):
+        replies = list(replies)
+        for reply in replies:
+            if reply.has_error():
+                raise RuntimeError(reply.error.reason)
+        return super().aggregate_train(server_round, replies)
 
 
 def in_flower(fraction: float, turn: Turn) -> None:
@@ -246,14 +257,11 @@ def _write(fraction: float, folder: Path) -> None:
 
 
 def starts(
-    fraction: float, rounds: int, pfllib: Path | None, folder: Path
+    fraction: float, rounds: int, flower: bool, pfllib: Path | None, folder: Path
 ) -> dict[str, Callable[[], Program | PFLlib]]:
     """Return a function for each program that starts it."""
-    trained = {
-        "fedlocal": in_fedlocal,
-        "plain PyTorch loop": in_plain_loop,
-        "Flower's simulation engine": in_flower,
-    }
+    trained = {"fedlocal": in_fedlocal, "plain PyTorch loop": in_plain_loop}
+    trained |= {"Flower's simulation engine": in_flower} if flower else {}
     found: dict[str, Callable[[], Program | PFLlib]]
     found = {name: partial(Program, train, fraction) for name, train in trained.items()}
     if pfllib:
@@ -267,6 +275,7 @@ def main() -> None:
     )
     parser.add_argument("--fraction", type=float, default=1.0, help="share of the pictures")
     parser.add_argument("--rounds", type=int, default=3, help="that are timed, after a first one")
+    parser.add_argument("--flower", action="store_true", help="also Flower's engine, on Ray")
     parser.add_argument("--peer", type=Path, metavar="PFLLIB", help="clone of PFLlib")
     options = parser.parse_args()
     steps = sum(len(y) for _, y in clients(options.fraction)) // BATCH
@@ -277,7 +286,9 @@ def main() -> None:
     with TemporaryDirectory(prefix="fl-", dir="/tmp") as home, ExitStack() as stack:
         os.environ |= private_environment(Path(home))
         sys.path.insert(0, RAY_START)
-        given = starts(options.fraction, options.rounds + 1, options.peer, Path(home))
+        given = starts(
+            options.fraction, options.rounds + 1, options.flower, options.peer, Path(home)
+        )
         for name, start in given.items():
             print(f"{name} ...", file=sys.stderr, flush=True)
             began = perf_counter()

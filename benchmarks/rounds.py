@@ -1,4 +1,4 @@
-"""Seconds of a round: ours, a plain PyTorch loop, Flower's engine, and no federation at all.
+"""Seconds of a round: ours, a plain PyTorch loop, and no federation at all.
 
     uv run python benchmarks/rounds.py [--model mlp] [--clients 8,64,256] [--steps 1,10]
 
@@ -10,11 +10,7 @@ the table: benchmarks/README.md.
 import argparse
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
-from functools import partial
 
-from benchmarks.engine import NAME as ENGINE
-from benchmarks.engine import Engine, engine
 from benchmarks.problems import MODELS, Cell
 from benchmarks.rows import FLOOR, PLAIN, ROWS
 from benchmarks.timing import (
@@ -56,11 +52,7 @@ class Table:
     def lines(self, clients: int) -> Iterator[str]:
         """Yield the lines of all H for this number of clients, once they are measured."""
         cells = [self._cell(clients, steps) for steps in self._options.steps]
-        with ExitStack() as stack:
-            started = None
-            if ENGINE in self._options.rows:
-                started = stack.enter_context(engine(cells[0]))
-            measured = {cell.steps: self._measure(cell, started) for cell in cells}
+        measured = {cell.steps: self._measure(cell) for cell in cells}
         for steps, (seconds, left_out) in measured.items():
             for row in self._options.rows:
                 least = {h: min(each[row]) for h, (each, _) in measured.items() if row in each}
@@ -73,7 +65,7 @@ class Table:
         options = self._options
         return Cell(options.model, clients, steps, options.device, options.ragged)
 
-    def _measure(self, cell: Cell, started: Engine | None) -> tuple[Seconds, dict[str, str]]:
+    def _measure(self, cell: Cell) -> tuple[Seconds, dict[str, str]]:
         """Measure the seconds of the rows; return them, and why others were left out."""
         print(f"K={cell.clients} H={cell.steps} ...", file=sys.stderr, flush=True)
         budget = self._options.budget
@@ -81,7 +73,7 @@ class Table:
         left_out: dict[str, str] = {}
         for name in self._options.rows:
             try:
-                row = self._timed(name, cell, started)
+                row = self._timed(name, cell)
                 took = self._known[name][cell.clients, cell.steps]
                 if FEWEST * took > budget:
                     raise TimeoutError(f"a round takes {took:.3g} s")
@@ -92,17 +84,12 @@ class Table:
         rounds = max(FEWEST, min(self._options.rounds, int(budget / slowest)))
         return interleaved(rows, rounds), left_out
 
-    def _timed(self, name: str, cell: Cell, started: Engine | None) -> Timed:
+    def _timed(self, name: str, cell: Cell) -> Timed:
         """Return a row after two rounds; the second one is timed."""
-        if name == ENGINE:
-            assert started is not None
-            # Ray's start is in the first.
-            row = partial(started.seconds, cell.steps, self._options.budget + 120)
-        else:
-            foretold = self._foretold(name, cell)
-            if foretold > self._options.budget:
-                raise TimeoutError(f"a round may take {foretold:.3g} s")
-            row = timed(ROWS[name](cell), cell.device)
+        foretold = self._foretold(name, cell)
+        if foretold > self._options.budget:
+            raise TimeoutError(f"a round may take {foretold:.3g} s")
+        row = timed(ROWS[name](cell), cell.device)
         row()
         self._known.setdefault(name, {})[cell.clients, cell.steps] = row()
         return row
@@ -135,7 +122,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    rows = [*ROWS, ENGINE]
+    rows = [*ROWS]
     parser.add_argument("--model", choices=MODELS, default="mlp")
     parser.add_argument("--clients", type=numbers, default="8,64,256", metavar="K,K")
     parser.add_argument("--steps", type=numbers, default="1,10", metavar="H,H")

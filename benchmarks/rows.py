@@ -1,13 +1,11 @@
 """Rounds that are compared: ours, a plain loop over clients, and no federation at all.
 
-Every row takes the same H steps with batches of 16 of the same examples. Flower's engine, which is
-a process of its own, stands in `engine.py`.
+Every row takes the same H steps with batches of 16 of the same examples.
 """
 
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
-from importlib.util import find_spec
 
 import torch
 from torch import Tensor, nn
@@ -109,13 +107,6 @@ def floor(cell: Cell) -> OneRound:
     return one_round
 
 
-def in_jax(cell: Cell) -> OneRound:
-    """Return the same round as a program in JAX; needs `uv run --with jax`."""
-    from benchmarks.jax_round import jax_round
-
-    return jax_round(problem(cell), cell.steps)
-
-
 def placed(cell: Cell) -> tuple[Problem, nn.Module, Tensor, Tensor]:
     """Return the problem with its model and its pool of examples on the cell's device."""
     given = problem(cell)
@@ -133,5 +124,3 @@ ROWS: dict[str, Callable[[Cell], OneRound]] = {
     PLAIN: plain,
     FLOOR: floor,
 }
-if find_spec("jax"):
-    ROWS["JAX: vmap, scan, jit"] = in_jax

@@ -1,6 +1,6 @@
 """Cost of runs of 1, 10 and 100 times the usual size.
 
-    uv run python benchmarks/scale.py [--quick] [--tables growth large partitions]
+    uv run python benchmarks/scale.py [--quick]
 
 One size grows at a time. Each run has a process of its own, with one thread, and is that of the
 command, with its files. The exponent is that of the last factor of ten: 1 is a cost in proportion.
@@ -23,13 +23,12 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-import partitions
 from benchmarks.timing import about, heading, line
 from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about as described
 from fedlocal.config.compose import compose
-from fedlocal.rounds.callbacks import Callback, Snapshot
+from fedlocal.report.tracking import Service
 
 # Of every run, unless a row says otherwise.
 USUAL = (
@@ -66,10 +65,6 @@ GROWTHS = (
     Growth("rounds", 100, lambda n: f"K=4 H=1 rounds={n}", (0, 0, 1)),
 )
 MEASURED = ("ms of a round", "s before the first round", "MB")
-SCHEMES = (
-    "iid", "dirichlet", "dirichlet_prior", "shards", "label_blocks", "classes_per_client",
-    "quantity", "similarity", "natural",
-)  # fmt: skip
 
 
 def examples(count: int) -> tuple[np.ndarray, np.ndarray]:
@@ -78,21 +73,18 @@ def examples(count: int) -> tuple[np.ndarray, np.ndarray]:
     return rng.standard_normal((count, 64), dtype=np.float32), rng.integers(0, 10, count)
 
 
-def pictures() -> tuple[np.ndarray, np.ndarray]:
-    """Return 32 random pictures in colour, [32, 3, 32, 32], and their classes."""
-    return examples(32 * 48)[0].reshape(32, 3, 32, 32), np.arange(32) % 10
-
-
-class Clock(Callback):
+class Clock(Service):
     """Notes the CPU seconds of the process when the run starts, and after each round."""
+
+    title = "clock"
 
     def __init__(self) -> None:
         self.times: list[float] = []
 
-    def on_start(self, run: Snapshot) -> None:
+    def start(self, *about: object, **options: object) -> None:
         self.times.append(process_time())
 
-    def on_round(self, run: Snapshot) -> None:
+    def log(self, row: object) -> None:
         self.times.append(process_time())
 
 
@@ -101,7 +93,8 @@ def measure(overrides: str, pipe: Connection) -> None:
     began, before = process_time(), resident()
     composed, clock = compose(overrides), Clock()
     job = build(composed.cfg)
-    job.callbacks.append(clock)
+    # A callback would make the run hold the old states of its clients.
+    job.trackers.append(clock)
     with TemporaryDirectory() as folder:
         run_job(job, Path(folder), described(composed), "scale")
     # The first round of a process prepares the others. Of many the last ones count.
@@ -140,51 +133,15 @@ def growth_table(factors: Sequence[int]) -> None:
             print(line(cells), flush=True)
 
 
-def large_table() -> None:
-    print(heading(["strategy", "clients_per_batch", "MB"]), flush=True)
-    usual = "K=8 H=1 batch_size=2 rounds=2 partition=iid evaluate.every=1000000 model=resnet18_gn"
-    data = "dataset=own dataset._target_=benchmarks.scale.pictures"
-    for strategy in ("local_sgd", "vrl_sgd"):
-        for size in (1, 2, 8):
-            given = f"strategy={strategy} runtime.clients_per_batch={size}"
-            *_, megabytes = costs(f"{usual} {data} {given}")
-            print(line([strategy, size, f"{megabytes:,.0f}"]), flush=True)
-
-
-def partitions_table() -> None:
-    count, sizes = 1_000_000, (1000, 100_000)
-    labels = np.random.default_rng(1).integers(0, 10, count)
-    print(heading(["scheme", *(f"s, {size:,} clients" for size in sizes)]), flush=True)
-    for name in SCHEMES:
-        seconds = []
-        for size in sizes:
-            column = np.arange(count) % size if name == "natural" else labels
-            began = process_time()
-            getattr(partitions, name)(column, size, seed=0)
-            seconds.append(f"{process_time() - began:.2f}")
-        print(line([name, *seconds]), flush=True)
-
-
-TABLES = {
-    "growth": ("Growth", lambda quick: growth_table((1, 10) if quick else (1, 10, 100))),
-    "large": ("ResNet-18 with GroupNorm, 8 clients, batches of 2, H = 1", lambda _: large_table()),
-    "partitions": ("Splits of 1,000,000 examples", lambda _: partitions_table()),
-}
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--quick", action="store_true", help="two sizes in place of three")
-    parser.add_argument("--tables", nargs="+", choices=TABLES, default=["growth"])
     options = parser.parse_args()
     torch.set_num_threads(1)
-    print(about("cpu"))
-    for name in options.tables:
-        title, table = TABLES[name]
-        print(f"\n{title}\n")
-        table(options.quick)
+    print(about("cpu"), "\n", sep="\n")
+    growth_table((1, 10) if options.quick else (1, 10, 100))
 
 
 if __name__ == "__main__":
