@@ -231,7 +231,7 @@ def _copied(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tenso
 def present() -> Iterator[None]:
     """Let torch have the device; the thread's current one is then `other:0`.
 
-    Of this torch keeps the name, and that there is an accelerator, until the process ends.
+    torch keeps its name until the process ends.
     """
     _register()
     # What torch cannot be given in Python: a choice of two devices, and generators.
@@ -243,6 +243,7 @@ def present() -> Iterator[None]:
     with (
         mock.patch.multiple(torch._C, **functions),
         mock.patch.object(torch, "Generator", _Generator),
+        mock.patch.object(getattr(torch, NAME), "is_available", lambda: True),
         torch.autograd.set_multithreading_enabled(False),
     ):
         _exchange(0)
@@ -254,7 +255,8 @@ def present() -> Iterator[None]:
 def _register() -> torch.library.Library:
     module = SimpleNamespace(
         is_initialized=lambda: True,
-        is_available=lambda: True,
+        # Only within `present`: peft would load the adapters of later tests onto it.
+        is_available=lambda: False,
         current_device=current_index,
         # With more, torch warns where a test forks the generators.
         device_count=lambda: 1,
