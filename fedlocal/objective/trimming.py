@@ -93,7 +93,8 @@ def with_length(batch: Batch, length: int) -> Batch:
     return batch._replace(draws=positions.expand(*batch.indices.shape, length))
 
 
-@dataclass(frozen=True, eq=False)
+# torch.vmap names a function by its repr, which would format the targets at every call.
+@dataclass(frozen=True, eq=False, repr=False)
 class TrimmedGradient:
     """Gradient function that trims to a fixed length unless the batch carries its own.
 

@@ -6,7 +6,7 @@ tensor of a table is ever written to, and older tables remain valid unless they 
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain
@@ -161,14 +161,24 @@ class ClientTable:
         stored = (_stored([states], len(ids), spill) for ids, states in first)
         return replace(self, blocks=(*self.blocks, *stored), block=block, row=row).put(*last, spill)
 
+    @contextmanager
+    def expendable(self) -> Iterator[None]:
+        """Allow `released` to make this table unreadable, while the context lasts."""
+        vars(self)["_is_expendable"] = True
+        try:
+            yield
+        finally:
+            del vars(self)["_is_expendable"]
+
     def released(self) -> "ClientTable":
-        """Return an equal table, and make this one unreadable.
+        """Return an equal table, and make this one unreadable if it is `expendable`.
 
         A state is then freed as soon as `put` has replaced it, although callers still refer to this
         table. Reading it raises AttributeError, and never gives the states of half a round.
         """
         heir = replace(self)
-        del vars(self)["blocks"]
+        if "_is_expendable" in vars(self):
+            del vars(self)["blocks"]
         return heir
 
     def only(self, part: Callable[[Tree], Tree]) -> "ClientTable":

@@ -5,13 +5,14 @@ What follows a round, such as a checkpoint, is `after_round` (`cli/run.py`).
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from math import ceil, isfinite
 from time import perf_counter
 from typing import NamedTuple
 
 from fedlocal.rounds.asynchronous import exchanges_round
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import KeepBest
 from fedlocal.rounds.ledger import RoundRecord, append_record
 from fedlocal.rounds.metrics import Row, columns_of
@@ -97,12 +98,8 @@ def run(
     """
     sim = _as_began(sim, progress)
     while not is_finished(sim, progress):
-        # The best round keeps the states of its clients.
-        is_best = (
-            progress.best is not None and progress.best.state.clients is progress.state.clients
-        )
-        with memory_errors_explained(sim):
-            state, row, record = advance(sim, progress.state, release and not is_best)
+        with memory_errors_explained(sim), _expendable(progress) if release else nullcontext():
+            state, row, record = advance(sim, progress.state)
         progress.history.append(row)
         append_record(progress.records, record)
         best = best_of(sim.keep_best, progress.best, state, row)
@@ -113,6 +110,13 @@ def run(
     if sim.start.nbytes > LARGEST_BLOCK:
         return_freed()
     return progress
+
+
+def _expendable(progress: Progress) -> AbstractContextManager[None]:
+    """Let a round release the clients' states before it, unless they are the best round's."""
+    table, best = progress.state.clients, progress.best
+    is_best = best is not None and best.state.clients is table
+    return table.expendable() if isinstance(table, ClientTable) and not is_best else nullcontext()
 
 
 def _as_began(sim: Simulation, progress: Progress) -> Simulation:
@@ -132,18 +136,10 @@ def _as_began(sim: Simulation, progress: Progress) -> Simulation:
     return sim
 
 
-def advance(
-    sim: Simulation, state: RunState, release: bool = False
-) -> tuple[RunState, Row, RoundRecord]:
-    """Run one round; return the next state, its row of metrics, and its ledger record.
-
-    See `barrier_round` for `release`.
-    """
-    began, one_round = perf_counter(), ROUNDS[sim.strategy.timing]
-    if one_round is barrier_round:
-        after, row, record = barrier_round(sim, state, release)
-    else:
-        after, row, record = one_round(sim, state)
+def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
+    """Run one round; return the next state, its row of metrics, and its ledger record."""
+    began = perf_counter()
+    after, row, record = ROUNDS[sim.strategy.timing](sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
     return after._replace(wall_seconds=row["wall_seconds"]), row, record
 

@@ -37,19 +37,19 @@ def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
 
 
 def train_streamed(
-    sim: Simulation, state: RunState, plan: RoundPlan, release: bool
+    sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
-    """See `Population.train`, and `barrier_round` for `release`."""
+    """See `Population.train`."""
     runner, members = trains_in_groups(sim), plan.members
     assert runner is not None and isinstance(sim.population, InProcess)
     cohort = receivers(sim, state, plan)
     broadcast, work = for_each(cohort.starts()), work_of(sim, plan, lazy=True)
     stack, pool = Stack(len(members)), sim.once(_pool)
     sums = None if sim.once(single_update_readers) else UploadSums(sim, state, plan, members)
-    frees = release and not sim.once(old_state_readers)
-    table = TableWriter(
-        state.clients.released() if frees else state.clients, sim.population.spill, pool
-    )
+    before = state.clients if sim.once(old_state_readers) else state.clients.released()
+    table = TableWriter(before, sim.population.spill, pool)
+    # From here on only the writer holds the states that were released.
+    del before
     states = LazyRows(members, table.take)
     with closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups:  # type: ignore[arg-type]
         for group in groups:

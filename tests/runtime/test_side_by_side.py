@@ -1,4 +1,5 @@
 import threading
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -8,8 +9,10 @@ from torch import nn
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped, execution_plan, group_size, vmapped
 from fedlocal.runtime.round_parts import stretches
-from fedlocal.utils.threads import Stopped, go_on, side_by_side
+from fedlocal.slots.period import Epochs
+from fedlocal.utils.threads import AHEAD, Stopped, go_on, in_order, side_by_side
 from strategies import fedavg, scaffold
+from tests.large_cohorts import as_if_large
 
 SIZES = (41, 33, 33, 30, 18, 12, 12, 9, 7, 5)
 
@@ -68,7 +71,21 @@ def test_every_client_is_in_the_batch_as_long_as_it_has_steps():
         assert taken == counts
 
 
-def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_threads):
+@pytest.fixture(params=["stacked", "streamed"])
+def cohort(request):
+    with as_if_large() if request.param == "streamed" else nullcontext():
+        yield
+
+
+def test_few_tasks_are_begun_before_their_results_are_read(two_threads):
+    begun = []
+    results = in_order([lambda n=n: begun.append(n) or n for n in range(20)])
+    for read, result in enumerate(results):
+        assert result == read and len(begun) <= read + 2 * AHEAD
+    assert len(begun) == 20
+
+
+def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_threads, cohort):
     monkeypatch.setattr(execution_plan, "HEAVY", 0)
     monkeypatch.setattr(group_size, "LEAST_FLOPS", 0)
     names = set()
@@ -78,15 +95,16 @@ def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_t
             names.add(threading.current_thread().name)
             return task()
 
-        return side_by_side([lambda task=task: named(task) for task in tasks])
+        return in_order([lambda task=task: named(task) for task in tasks])
 
-    monkeypatch.setattr(vmapped, "side_by_side", noted)
+    monkeypatch.setattr(vmapped, "in_order", noted)
     runtime = Vmapped(clients_per_batch=3, program="recorded")
-    ours = trained(runtime, fedavg(0.1, epochs=1))
+    strategy = scaffold(0.1, Epochs(1))
+    ours = trained(runtime, strategy)
     assert "side by side" in ours.executor
     assert threading.current_thread().name not in names
-    monkeypatch.setattr(vmapped, "side_by_side", lambda tasks: [task() for task in tasks])
-    assert torch.equal(ours.params, trained(runtime, fedavg(0.1, epochs=1)).params)
+    monkeypatch.setattr(vmapped, "in_order", lambda tasks: [task() for task in tasks])
+    assert torch.equal(ours.params, trained(runtime, strategy).params)
 
 
 def test_models_that_cannot_be_traced_run_one_after_another(monkeypatch, two_threads):
