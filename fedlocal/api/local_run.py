@@ -44,7 +44,7 @@ def run_to_result(
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
     """
     with _alone_in(resume), defer_signals([signal.SIGINT]) as held:
-        progress = initial_progress(sim) if resume is None else resumed(sim, Path(resume))
+        first = initial_progress(sim) if resume is None else resumed(sim, Path(resume))
         checks = progress_checks(guard_of(sim).loss)
         followers = [*callbacks, *checks, *_display(progress_bar, sim)]
         if resume is not None:
@@ -52,10 +52,12 @@ def run_to_result(
             place = Path(resume) / CHECKPOINT
             place.parent.mkdir(parents=True, exist_ok=True)
             followers.append(Checkpoints(place, schedule, sim, held))
-        running = Callbacks(sim, progress, [*followers, StopAtSignal(held)])
+        running = Callbacks(sim, first, [*followers, StopAtSignal(held)])
+        # Its server state would stay in memory until the end.
+        del first
         try:
             with running:
-                run(sim, progress, running.after_round, release=not snapshot_keepers(callbacks))
+                run(sim, running.progress, running.after_round, not snapshot_keepers(callbacks))
         except Interrupted as stop:
             print(
                 f"fedlocal: interrupted {stop}; the result is that of this round", file=sys.stderr

@@ -150,8 +150,10 @@ def _run(
         StopAtSignal(held, folder),
     ]
     with Callbacks(job.simulation, progress, followers) as callbacks:
+        # Its server state would stay in memory until the end.
+        del progress
         release = not snapshot_keepers(job.callbacks)
-        progress = run(job.simulation, progress, callbacks.after_round, release)
+        progress = run(job.simulation, callbacks.progress, callbacks.after_round, release)
         result = result_of(job.simulation, progress)
         tracking.summary = write_outcome(job, result, origin, about, folder, sweep is None)
     _remove_checkpoint(job, folder)

@@ -26,10 +26,6 @@ from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.stacking import Stack
 
-# The heap's holes are returned to the system once it has grown by this many copies of a group's
-# models, and by these bytes at least. Pages that come back take time, so it must be rare.
-SLACK_COPIES, LEAST_SLACK = 12, 64 << 20
-
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether the members of a plan train by `train_streamed`."""
@@ -55,11 +51,11 @@ def train_streamed(
         for group in groups:
             table.put(members[group.rows], group.states)
             (sums or stack).put(group.rows, (group.uploads, group.noise))
-            slack = max(SLACK_COPIES * len(group.rows) * sim.start.nbytes, LEAST_SLACK)
+            trained = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
             if sums is not None:
-                pool.trim_heap(slack)
+                pool.trim_heap(trained)
     uploads, noise = stack.rows if sums is None else sums.result()
     return table.flush(), Answers(members, plan.invited, cohort.with_choice(uploads), noise)
 

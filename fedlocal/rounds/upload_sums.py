@@ -45,7 +45,7 @@ class UploadSums:
         self._info = round_info(sim, state, plan, members)
         self._clients = torch.as_tensor(members, device=sim.start.device)
         self._nbytes = np.zeros(len(members), dtype=np.int64)
-        self._finite = torch.zeros_like(self._clients, dtype=torch.bool)
+        self._finite = torch.ones_like(self._clients, dtype=torch.bool)
         self._blocks = Blocks(longest_first(plan.steps_of(members)), rows_per_block(len(sim.start)))
         # A `RunningSums` for each vector of an upload, and the stacks [S] of its single numbers.
         self._sums: Tree = ()
@@ -68,7 +68,6 @@ class UploadSums:
     def _add(self, places: IntArray, uploads: Upload, noise: Tensor) -> None:
         ids, count = torch.from_numpy(places).to(self._clients.device), len(self._clients)
         self._nbytes[places] = self._sim.messages.upload_nbytes(uploads)
-        self._finite.index_copy_(0, ids, finite_reports(uploads))
         changes = self._changes(uploads.message, noise)
         vectors = changes, uploads.inner, uploads.correction, uploads.buffers
         numbers = uploads._replace(message=(), inner=(), correction=(), buffers=())
@@ -76,6 +75,8 @@ class UploadSums:
         self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), numbers)
         tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, numbers)
         is_reported = (numbers.targets, numbers.start_loss) != ((), ())
+        if is_reported or vectors[1:] != ((), (), ()):
+            self._finite.index_copy_(0, ids, finite_reports(uploads))
         if self._sums == ():
             weights = self._weights() if is_reported else distinct(self._weights())
             self._sums = tree_map(lambda _: RunningSums(weights), vectors)

@@ -21,13 +21,17 @@ from fedlocal.utils.memory import return_freed
 SMALLEST = 1 << 17
 # Free buffers of one size that are kept.
 SPARE = 16
+# Growth of the process at which the heap's holes are returned. Pages that come back take time.
+SLACK = 64 << 20
+# Bytes of trained models after which the process is measured again.
+MEASURED_AFTER = 16 << 20
 
 
 class BufferPool:
     """Buffers that are reused once no tensor refers to them, so no tensor is ever overwritten."""
 
     def __init__(self) -> None:
-        self._mapped, self._process = 0, psutil.Process()
+        self._mapped, self._trained, self._process = 0, 0, psutil.Process()
         self._limit: int | None = None
         self._free: dict[int, list[mmap.mmap]] = defaultdict(list)
 
@@ -42,12 +46,16 @@ class BufferPool:
         weakref.finalize(array, _give_back, weakref.ref(self), buffer).atexit = False
         return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape).copy_(tensor)
 
-    def trim_heap(self, slack: int) -> None:
-        """Return the heap's holes once it has grown by `slack` bytes; call it between clients."""
+    def trim_heap(self, trained: int) -> None:
+        """Return the heap's holes if it has grown, after models of `trained` bytes have trained."""
+        self._trained += trained
+        if self._trained < MEASURED_AFTER:
+            return
+        self._trained = 0
         used = self._process.memory_info().rss - self._mapped
         if self._limit is None:
             # Set after a client has trained, so it includes the memory that the next one reuses.
-            self._limit = used + slack
+            self._limit = used + SLACK
         elif used > self._limit:
             return_freed()
             self._limit = None
@@ -61,7 +69,20 @@ class BufferPool:
 
     def _new(self, nbytes: int) -> mmap.mmap:
         self._mapped += nbytes
-        return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
+        return _pages(nbytes)
+
+
+def without_zero_pages(tensor: Tensor) -> Tensor:
+    """Return an equal tensor; a large one of zeros takes no memory unless it is written to."""
+    if not tensor.is_cpu or tensor.nbytes < SMALLEST or tensor.any():
+        return tensor
+    array = np.frombuffer(_pages(tensor.nbytes), np.uint8)
+    return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape)
+
+
+def _pages(nbytes: int) -> mmap.mmap:
+    """Return zeros from the system, which a forked process does not share."""
+    return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
 
 
 def _give_back(pool: "weakref.ref[BufferPool]", buffer: mmap.mmap) -> None:

@@ -1,5 +1,7 @@
 """The Euclidean length of long vectors."""
 
+from functools import partial
+
 import torch
 from torch import Tensor
 
@@ -7,6 +9,8 @@ from fedlocal.vectors.running_sums import Rows, RunningSums
 
 # Entries whose squares are added up at once.
 PIECE = 1 << 16
+# `Tensor.norm` calls it too, through slower Python.
+_norm = partial(torch.linalg.vector_norm, dim=-1)
 
 
 def length(x: Rows) -> Tensor:
@@ -21,7 +25,7 @@ def length(x: Rows) -> Tensor:
     if isinstance(x, RunningSums):
         return x.lengths
     if x.shape[-1] <= PIECE:
-        return x.norm(dim=-1)
+        return _norm(x)
     whole = x.shape[-1] // PIECE * PIECE
-    pieces = x[..., :whole].unflatten(-1, (-1, PIECE)).norm(dim=-1)
-    return torch.cat([pieces, x[..., whole:].norm(dim=-1, keepdim=True)], -1).norm(dim=-1)
+    pieces = _norm(x[..., :whole].unflatten(-1, (-1, PIECE)))
+    return _norm(torch.cat([pieces, _norm(x[..., whole:], keepdim=True)], -1))

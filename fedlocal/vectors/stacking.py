@@ -86,6 +86,11 @@ class Blocks:
     def completed_by(self, places: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
         """Receive the rows [n, ...] with these places; yield the blocks whose turn has come."""
         ranks = self._rank[places]
+        if self._width == 1 == len(places) and ranks[0] == self._next and not self._waiting:
+            # The usual case of large models, whose clients arrive one by one and in order.
+            self._next += 1
+            yield places, rows
+            return
         by_rank = np.argsort(ranks)
         blocks, firsts = np.unique(ranks[by_rank] // self._width, return_index=True)
         for block, picked in zip(blocks.tolist(), np.split(by_rank, firsts[1:]), strict=True):
@@ -94,10 +99,8 @@ class Blocks:
                 yield complete
 
     def _pop(self) -> tuple[Places, Tree] | None:
-        places, parts = (
-            self._order[self._next * self._width :][: self._width],
-            self._waiting[self._next],
-        )
+        places = self._order[self._next * self._width :][: self._width]
+        parts = self._waiting.get(self._next, [])
         if not parts or sum(len(ranks) for ranks, _ in parts) < len(places):
             return None
         del self._waiting[self._next]

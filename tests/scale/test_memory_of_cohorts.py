@@ -22,7 +22,7 @@ from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import Median
-from fedlocal.utils.buffer_pool import BufferPool
+from fedlocal.utils.buffer_pool import BufferPool, without_zero_pages
 from fedlocal.vectors.trees import leaves, tree_map
 from strategies.scaffold import ControlVariates
 from tests import ragged
@@ -262,3 +262,10 @@ def test_a_buffer_is_reused_only_when_no_view_of_it_is_left():
     assert pool.copy(2 * ones).data_ptr() != place and torch.equal(view, ones[5:])
     del view
     assert pool.copy(ones).data_ptr() == place
+
+
+@pytest.mark.parametrize("value", [0.0, 2.0])
+def test_an_initial_state_keeps_its_values(value):
+    state = torch.zeros(2, 1 << 16, dtype=torch.float64).index_fill_(1, torch.tensor([7]), value)
+    kept = without_zero_pages(state)
+    assert torch.equal(kept, state) and (kept is state) == bool(value)

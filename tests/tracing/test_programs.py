@@ -93,6 +93,8 @@ def test_updates_of_large_models_in_blocks_differ_only_by_the_rounding_of_produc
 ):
     # Blocks end within layers, and within a row of the gradient's product.
     monkeypatch.setattr(large_updates, "BLOCK", 13)
+    # Plain SGD has no blocks otherwise; test_temporaries.py compares its products with numpy.
+    monkeypatch.setattr(large_updates, "_is_descent", lambda *update: False)
     monkeypatch.setattr(large_updates, "LARGE", 1 << 60)
     used = []
     forward = large_updates.InBlocks.forward

@@ -1,0 +1,34 @@
+"""Reuse of large temporary vectors by the elementwise operations that read them last.
+
+Writing to memory that was just read is faster than writing to new memory. Bits stay the same.
+"""
+
+from torch.fx import GraphModule, Node
+
+from fedlocal.runtime.tracing.graph_passes import writes
+from fedlocal.runtime.tracing.large_updates import LARGE, WITH_OUT
+
+
+def reuse_temporaries(graph: GraphModule) -> None:
+    """Let elementwise operations on large vectors write to an operand that nothing reads again."""
+    if writes(graph):
+        return
+    order = {node: place for place, node in enumerate(graph.graph.nodes)}
+    large = {n for n in order if n.target in WITH_OUT and n.meta["val"].numel() >= LARGE}
+
+    def is_free(operand: Node, reader: Node) -> bool:
+        # Results of these operations are new memory, and they make no views of their operands.
+        is_dead = all(user in large and order[user] <= order[reader] for user in operand.users)
+        return operand in large and is_dead and _layout(operand) == _layout(reader)
+
+    found = {n: [one for one in n.all_input_nodes if is_free(one, n)] for n in order if n in large}
+    for node, free in found.items():
+        if free:
+            node.target = WITH_OUT[node.target]
+            node.update_kwarg("out", free[0])
+    graph.recompile()
+
+
+def _layout(node: Node) -> tuple[object, ...]:
+    value = node.meta["val"]
+    return value.shape, value.stride(), value.dtype

@@ -1,0 +1,67 @@
+"""A traced function reuses its large temporaries, and plain SGD is one product for each layer."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import fedlocal
+import strategies
+from fedlocal.runtime import Vmapped
+from fedlocal.runtime.tracing import large_updates
+from fedlocal.runtime.tracing.backends import as_it_is
+from fedlocal.runtime.tracing.trace import Traced
+from tests.large_cohorts import PeakBytes
+
+
+def chain(x, y):
+    return (torch.addcdiv(x - y, (x + y) * 2, y) - x,)
+
+
+def read_later(x, y):
+    difference = x - y
+    return difference * 2, difference + x
+
+
+def returned(x, y):
+    difference = x - y
+    return difference, difference * 2
+
+
+def viewed(x, y):
+    difference = x - y
+    return difference[:5], difference * 2
+
+
+def widened(x, y):
+    return ((x - y) * y.double(),)
+
+
+@pytest.mark.parametrize(
+    ("function", "vectors"), [(chain, 2), (read_later, 2), (returned, 2), (viewed, 2), (widened, 5)]
+)
+def test_the_same_bits_in_fewer_vectors(function, vectors):
+    given = torch.randn(2, large_updates.LARGE, generator=torch.Generator().manual_seed(0))
+    before, traced = given.clone(), Traced(function, as_it_is)
+    traced(*given)
+    with PeakBytes() as counted:
+        found = traced(*given)
+    assert all(map(torch.equal, found, function(*given))) and torch.equal(given, before)
+    assert counted.peak == (2 + vectors) * given[0].nbytes
+
+
+def test_plain_sgd_on_dense_layers_is_that_of_numpy(monkeypatch):
+    monkeypatch.setattr(large_updates, "LARGE", 1)
+    calls, write = [], large_updates._Descent._write
+    monkeypatch.setattr(large_updates._Descent, "_write", lambda *a: calls.append(1) or write(*a))
+    rng = np.random.default_rng(0)
+    x, y = rng.normal(size=(6, 4)), rng.normal(size=(6, 3))
+    model = nn.Linear(4, 3).double()
+    weight, bias = model.weight.detach().numpy().copy(), model.bias.detach().numpy().copy()
+    for _ in range(6):
+        error = 2 * (x @ weight.T + bias - y) / y.size
+        weight, bias = weight - 0.1 * error.T @ x, bias - 0.1 * error.sum(0)
+    given = {"loss": nn.MSELoss(), "runtime": Vmapped(program="recorded"), "dtype": torch.float64}
+    result = fedlocal.simulate(model, [(x, y)], strategies.local_sgd(0.1, 3), 2, 0, **given)
+    np.testing.assert_allclose(result.params, np.append(weight, bias), rtol=0, atol=1e-14)
+    assert len(calls) >= 6
