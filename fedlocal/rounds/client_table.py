@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map
 
@@ -189,14 +190,16 @@ class ClientTable:
     def to(self, device: torch.device) -> "ClientTable":
         """Return a copy on this device; spilled blocks stay in their files."""
 
-        def copied(tree: Tree) -> Tree:
-            return tree_map(lambda t: t.to(device, copy=True), tree)
+        def copy(t: Tensor) -> Tensor:
+            # Outside the heap, which would keep the memory of the states that are replaced.
+            stays = t.is_cpu and torch.device(device).type == "cpu"
+            return BufferPool().copy(t) if stays else t.to(device, copy=True)
 
         blocks = tuple(
-            block if block.spilled else block._replace(states=copied(block.states))
+            block if block.spilled else block._replace(states=tree_map(copy, block.states))
             for block in self.blocks
         )
-        return replace(self, fresh=copied(self.fresh), blocks=blocks)
+        return replace(self, fresh=tree_map(copy, self.fresh), blocks=blocks)
 
     def in_files(self, spill: str) -> "ClientTable":
         """Return the table with all of its rows in this folder."""

@@ -32,7 +32,8 @@ class BufferPool:
 
     def __init__(self) -> None:
         self._mapped, self._trained, self._process = 0, 0, psutil.Process()
-        self._limit: int | None = None
+        # The first check returns what the trials and the tracing before it have left.
+        self._limit: int | None = 0
         self._free: dict[int, list[mmap.mmap]] = defaultdict(list)
 
     def copy(self, tensor: Tensor) -> Tensor:
