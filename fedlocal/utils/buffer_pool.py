@@ -25,6 +25,8 @@ SPARE = 16
 SLACK = 64 << 20
 # Bytes of trained models after which the process is measured again.
 MEASURED_AFTER = 16 << 20
+# Measurements after a trim that set the next limit, which then covers the memory that is reused.
+SETTLING = 3
 
 
 class BufferPool:
@@ -33,7 +35,7 @@ class BufferPool:
     def __init__(self) -> None:
         self._mapped, self._trained, self._process = 0, 0, psutil.Process()
         # The first check returns what the trials and the tracing before it have left.
-        self._limit: int | None = 0
+        self._settling, self._limit = 0, 0
         self._free: dict[int, list[mmap.mmap]] = defaultdict(list)
 
     def copy(self, tensor: Tensor) -> Tensor:
@@ -54,12 +56,11 @@ class BufferPool:
             return
         self._trained = 0
         used = self._process.memory_info().rss - self._mapped
-        if self._limit is None:
-            # Set after a client has trained, so it includes the memory that the next one reuses.
-            self._limit = used + SLACK
+        if self._settling:
+            self._settling, self._limit = self._settling - 1, max(self._limit, used + SLACK)
         elif used > self._limit:
             return_freed()
-            self._limit = None
+            self._settling, self._limit = SETTLING, 0
 
     def give_back(self, buffer: mmap.mmap) -> None:
         """Keep a buffer that no tensor refers to, or let the system have it."""

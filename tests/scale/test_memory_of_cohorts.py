@@ -2,6 +2,7 @@
 
 import gc
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import Median
+from fedlocal.utils import buffer_pool
 from fedlocal.utils.buffer_pool import BufferPool, without_zero_pages
 from fedlocal.vectors.trees import leaves, tree_map
 from strategies.scaffold import ControlVariates
@@ -269,3 +271,17 @@ def test_an_initial_state_keeps_its_values(value):
     state = torch.zeros(2, 1 << 16, dtype=torch.float64).index_fill_(1, torch.tensor([7]), value)
     kept = without_zero_pages(state)
     assert torch.equal(kept, state) and (kept is state) == bool(value)
+
+
+@pytest.mark.parametrize(("growth", "trims"), [([0, 1, 0, 1] * 3, 1), ([*range(12)], 3)])
+def test_the_heap_is_trimmed_when_it_grows_and_not_when_it_is_reused(growth, trims, monkeypatch):
+    calls, sizes = [], iter(growth)
+    monkeypatch.setattr(buffer_pool, "return_freed", lambda: calls.append(1))
+    monkeypatch.setattr(
+        "psutil.Process.memory_info",
+        lambda _: SimpleNamespace(rss=1 + 2 * buffer_pool.SLACK * next(sizes)),
+    )
+    pool = BufferPool()
+    for _ in growth:
+        pool.trim_heap(buffer_pool.MEASURED_AFTER)
+    assert len(calls) == trims
