@@ -30,7 +30,7 @@ class Stack:
 
     def put(self, places: Places, rows: Tree) -> None:
         """Store the rows [n, ...] that have these places, [n]; all rows in order are not copied."""
-        if len(places) == self._count and (np.diff(places) == 1).all():
+        if len(places) == self._count and places.tolist() == [*range(self._count)]:
             self.rows = rows
             return
         if self.rows is None:
