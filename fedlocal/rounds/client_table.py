@@ -165,11 +165,11 @@ class ClientTable:
     @contextmanager
     def expendable(self) -> Iterator[None]:
         """Allow `released` to make this table unreadable, while the context lasts."""
-        vars(self)["_is_expendable"] = True
+        vars(self)["is_expendable"] = True
         try:
             yield
         finally:
-            del vars(self)["_is_expendable"]
+            del vars(self)["is_expendable"]
 
     def released(self) -> "ClientTable":
         """Return an equal table, and make this one unreadable if it is `expendable`.
@@ -178,7 +178,7 @@ class ClientTable:
         table. Reading it raises AttributeError, and never gives the states of half a round.
         """
         heir = replace(self)
-        if "_is_expendable" in vars(self):
+        if "is_expendable" in vars(self):
             del vars(self)["blocks"]
         return heir
 
