@@ -24,7 +24,7 @@ _TICK, _COARSE_TICK = 0.02, 2.0
 
 
 class Stamp(NamedTuple):
-    """What tells one version of a file from another. Times are in nanoseconds."""
+    """Identity of one version of a file. Times are in nanoseconds."""
 
     inode: int
     size: int

@@ -1,4 +1,4 @@
-"""Whether the components of a strategy read only sums of the updates, and with which weights."""
+"""Detection of the components that read single updates, and the weights of the others' sums."""
 
 from collections.abc import Iterator
 

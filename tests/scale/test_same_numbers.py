@@ -36,7 +36,7 @@ TWO = 2 * 57
 
 @dataclass(frozen=True)
 class Reads(Extension):
-    """As any extension of a user, it makes the round hold all updates."""
+    """An extension of a user, which makes the round hold all updates."""
 
     def measure(self, sim, now, due):
         assert now.received is None or all(map(torch.is_tensor, leaves(now.received.uploads)))
