@@ -21,7 +21,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Guarantee, Period, Rate, Round
+from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.mixing.groups import groups_by_direction
@@ -29,6 +29,7 @@ from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number, check_whole
 from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.trees import weighted_sums
 
 
 class Choices(NamedTuple):
@@ -41,7 +42,7 @@ class Choices(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ClusterMeans(WeightedMean):
+class ClusterMeans(WeightedMean, ReadsSums):
     """The mean of each cluster, where clients choose among `clusters` models.
 
     A model that nobody has chosen stays. The model that most clients chose last is evaluated.
@@ -102,6 +103,15 @@ class ClusterMeans(WeightedMean):
     def consensus(self, state: Choices, anchor: Tensor) -> Tensor:
         return anchor[_members(state.last, len(anchor)).sum(1).argmax()]
 
+    def needs_stack(self) -> bool:
+        # The first round then groups the changes by their direction.
+        return self.clients_choose and self.spread is None
+
+    def sum_weights(self, state: Choices, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        if not self.clients_choose:
+            return (info.weights,)
+        return (_members(info.choices, self.clusters) * info.weights).unbind()
+
     def mix(
         self, state: Choices, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Choices]:
@@ -112,7 +122,8 @@ class ClusterMeans(WeightedMean):
             choices = groups_by_direction(received, self.clusters)
         weights = _members(choices, len(anchor)) * info.weights
         shares = weights / weights.sum(1, keepdim=True).clamp(min=torch.finfo(weights.dtype).tiny)
-        return shares @ received, Choices(state.last.index_copy(0, clients, choices))
+        moves = weighted_sums(received, shares)
+        return moves, Choices(state.last.index_copy(0, clients, choices))
 
 
 def _members(choices: Tensor, count: int) -> Tensor:

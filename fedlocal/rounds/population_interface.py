@@ -48,7 +48,10 @@ class Population(Protocol[Run]):
         ...
 
     def own(self, sim: Run, state: RunState) -> LocalParts | None:
-        """Return the clients' own parts of the model, every tensor [K, ...]; None if remote."""
+        """Return the clients' own parts of the model, every tensor [K, ...]; None if remote.
+
+        Large parts are `LazyRows`, so read them with `take`.
+        """
         ...
 
     def scores(self, sim: Run, state: RunState, ids: IntArray) -> dict[int, ClientScore]:

@@ -54,7 +54,8 @@ def _reads_updates(extension: Extension) -> bool:
     if type(extension) is Diagnostics:
         # The others hold a gradient or a model of every client, if not its update.
         return {*extension.names} != {"staleness"}
-    return type(extension) not in READ_NEITHER
+    # `EnoughUpdates` only counts them.
+    return type(extension) not in (*READ_NEITHER, EnoughUpdates)
 
 
 def _name(sim: Simulation, extension: Extension) -> str:

@@ -7,16 +7,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.client import broadcast_rows
-from fedlocal.rounds.messages.summed import decoded
+from fedlocal.rounds.messages.summed import SummedMessages, decoded
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.start_models import start_models
 from fedlocal.slots import Round, Timing, Updates
 from fedlocal.slots.adapters.stacks import Stacks
 from fedlocal.slots.compress.shifted import ShiftedBroadcast
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.later_members import ours
+from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 
 
@@ -44,12 +45,28 @@ class LateUpdates(NamedTuple):
     seconds: float
 
 
+class _LazyRound(Round):
+    """A round whose `read` is stacked only if a component asks for it."""
+
+    __slots__ = ()
+
+    @property
+    def read(self) -> Tensor:  # type: ignore[override]
+        return self[Round._fields.index("read")][:]  # type: ignore[index]
+
+
 def round_info(
-    sim: Simulation, state: RunState, plan: RoundPlan, members: IntArray, choice: Tree = ()
+    sim: Simulation,
+    state: RunState,
+    plan: RoundPlan,
+    members: IntArray,
+    choice: Tree = (),
+    lazy: bool = False,
 ) -> Round:
     """Return the server's information about the members' work.
 
-    `choice` are the anchor rows that they have chosen, [S]; () where each has its own.
+    `choice` are the anchor rows that they have chosen, [S]; () where each has its own. `lazy` is
+    for rounds that hold no stack of updates, and should hold none of start models either.
     """
     like = sim.start
     # Only steps of the shared parameters count.
@@ -68,9 +85,10 @@ def round_info(
         return torch.as_tensor(value, dtype=like.dtype).to(like.device)
 
     rows = torch.as_tensor(members, device=like.device) if choice == () else choice
-    return Round(
+    read = start_models(sim, state.server.anchor, rows, members, plan.round_index, lazy)
+    return (_LazyRound if isinstance(read, LazyRows) else Round)(
         round_index=plan.round_index,
-        read=sim.starts(broadcast_rows(state.server.anchor, rows), members, plan.round_index),
+        read=read,
         weights=placed(weights),
         fraction=len(members) / len(sim.clients),
         lr=placed(_mean(rates)),
@@ -89,8 +107,8 @@ def received_of(
     """Return the answers with what the server knows of their senders; None for no updates."""
     if answers.uploads is None:
         return None
-    members = answers.members
-    info = round_info(sim, state, plan, members, answers.uploads.choice)
+    members, is_summed = answers.members, isinstance(answers.uploads.message, SummedMessages)
+    info = round_info(sim, state, plan, members, answers.uploads.choice, lazy=is_summed)
     info = by_targets(sim, info, answers.uploads)
     return ReceivedUpdates(members, answers.uploads, answers.noise, info, np.zeros_like(members))
 

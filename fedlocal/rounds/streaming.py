@@ -39,9 +39,10 @@ def train_streamed(
     runner, members = trains_in_groups(sim), plan.members
     assert runner is not None and isinstance(sim.population, InProcess)
     cohort = receivers(sim, state, plan)
-    broadcast, work = for_each(cohort.starts()), work_of(sim, plan, lazy=True)
+    broadcast, work = for_each(cohort.starts(lazy=True)), work_of(sim, plan, lazy=True)
     stack, pool = Stack(len(members)), sim.once(_pool)
-    sums = None if sim.once(single_update_readers) else UploadSums(sim, state, plan, members)
+    is_summed = not sim.once(single_update_readers)
+    sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     before = state.clients if sim.once(old_state_readers) else state.clients.released()
     table = TableWriter(before, sim.population.spill, pool)
     # From here on only the writer holds the states that were released.
@@ -50,14 +51,16 @@ def train_streamed(
     with closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups:  # type: ignore[arg-type]
         for group in groups:
             table.put(members[group.rows], group.states)
-            (sums or stack).put(group.rows, (group.uploads, group.noise))
+            (sums or stack).put(
+                group.rows, (cohort.with_choice(group.uploads, group.rows), group.noise)
+            )
             trained = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
             if sums is not None:
                 pool.trim_heap(trained)
     uploads, noise = stack.rows if sums is None else sums.result()
-    return table.flush(), Answers(members, plan.invited, cohort.with_choice(uploads), noise)
+    return table.flush(), Answers(members, plan.invited, uploads, noise)
 
 
 def as_summed(
@@ -74,7 +77,7 @@ def as_summed(
     # The weights of late updates do not follow from the plan.
     if now.before.late != () or len(now.plan.late) or stack_readers(sim.strategy):
         return received, now.longest
-    sums = UploadSums(sim, now.before, now.plan, members, now.longest)
+    sums = UploadSums(sim, now.before, now.plan, members, uploads.choice, now.longest)
     sums.put(np.arange(len(members)), (uploads, received.noise))
     uploads, noise = sums.result()
     return received._replace(uploads=uploads, noise=noise), None

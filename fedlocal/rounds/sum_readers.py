@@ -1,7 +1,9 @@
 """Detection of the components that read single updates, and the weights of the others' sums."""
 
 from collections.abc import Iterator
+from typing import cast
 
+import torch
 from torch import Tensor
 
 from fedlocal.rounds.run_state import ServerState
@@ -10,7 +12,7 @@ from fedlocal.slots.adapters.stacks import Stacks
 from fedlocal.slots.component import Component
 from fedlocal.slots.correction.chain import Chain
 from fedlocal.slots.inner.around import Around
-from fedlocal.slots.reads_sums import ReadsSums
+from fedlocal.slots.reads_sums import ReadsClippedSum, ReadsSums
 from fedlocal.utils.later_members import meant
 from fedlocal.utils.opt_in import opted_in
 from fedlocal.vectors.trees import Tree
@@ -25,7 +27,7 @@ def stack_readers(strategy: Strategy) -> list[str]:
     readers = [
         (slot, part)
         for slot, part, hook in _readers(strategy)
-        if hook is None or (slot == "mixing" and screens)
+        if hook is None or hook.needs_stack(part) or (slot == "mixing" and screens)
     ]
     exchanging = _parts_with(strategy.correction, "combine_gradients")
     readers += [
@@ -42,6 +44,9 @@ def sum_weights(
     strategy: Strategy, server: ServerState, clients: Tensor, info: Round
 ) -> list[Tensor]:
     """Return the weights [S] of each sum that a strategy without `stack_readers` asks for."""
+    if _clips(strategy):
+        # All other components read the mixing's result in place of the updates.
+        return [torch.ones_like(info.weights)]
     # Buffers of the model are averaged with the weights of the round.
     weights = [] if server.buffers == () else [info.weights]
     for slot, part, hook in _readers(strategy):
@@ -50,8 +55,20 @@ def sum_weights(
     return weights
 
 
+def clipping_norm(strategy: Strategy, server: ServerState) -> float | None:
+    """Return the norm to which the mixing wants updates clipped before they are added, if any."""
+    mixing = strategy.mixing
+    return cast(ReadsClippedSum, mixing).clipping_norm(server.mixing) if _clips(strategy) else None
+
+
+def _clips(strategy: Strategy) -> bool:
+    return ReadsClippedSum in type(strategy.mixing).__bases__
+
+
 def _readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[ReadsSums] | None]]:
     """Yield each component that reads the uploads, with its slot and its hook."""
+    if _clips(strategy):
+        return
     yield "mixing", strategy.mixing, opted_in(strategy.mixing, "mix", ReadsSums)
     for slot in ("correction", "inner"):
         for part in _parts_with(getattr(strategy, slot), "combine"):

@@ -13,9 +13,11 @@ from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import longest_first
 from fedlocal.rounds.server import by_targets, round_info
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import sum_weights
+from fedlocal.rounds.sum_readers import clipping_norm, sum_weights
 from fedlocal.slots.compress.base import Dense
+from fedlocal.slots.mixing.private import clipped_rows
 from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.lengths import length
 from fedlocal.vectors.running_sums import RunningSums, distinct, rows_per_block
 from fedlocal.vectors.stacking import Blocks, add_rows
 from fedlocal.vectors.trees import Tree, tree_map
@@ -30,6 +32,7 @@ class UploadSums:
         state: RunState,
         plan: RoundPlan,
         members: IntArray,
+        choice: Tree,
         max_norm: float | None = None,
     ) -> None:
         """Begin without any upload.
@@ -39,10 +42,14 @@ class UploadSums:
             state: Its state before the round.
             plan: Plan of the round.
             members: Ids of the clients whose uploads are added, [S].
+            choice: Row of the anchor that each of them has chosen, [S]; () unless clients choose.
             max_norm: Longer updates are scaled down to this norm; None scales none.
         """
         self._sim, self._server, self._max_norm = sim, state.server, max_norm
-        self._info = round_info(sim, state, plan, members)
+        self._info = round_info(sim, state, plan, members, choice, lazy=True)._replace(
+            choices=choice
+        )
+        self._clip = clipping_norm(sim.strategy, state.server)
         self._clients = torch.as_tensor(members, device=sim.start.device)
         self._nbytes = np.zeros(len(members), dtype=np.int64)
         self._finite = torch.ones_like(self._clients, dtype=torch.bool)
@@ -83,7 +90,11 @@ class UploadSums:
         elif is_reported:
             weights = self._weights()
             tree_map(lambda sums: sums.reweigh(weights), self._sums)
-        tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._sums, vectors)
+        tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._sums[1:], vectors[1:])
+        # The guard and adaptive clipping read the norms from before the clipping.
+        norms = length(changes.to(self._sim.start.dtype))
+        terms = changes if self._clip is None else clipped_rows(changes, norms, self._clip)
+        self._sums[0].add(ids, terms, norms)
 
     def _weights(self) -> list[Tensor]:
         """Return the weights [S] of each sum, given the targets and losses reported so far."""

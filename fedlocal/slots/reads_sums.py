@@ -1,6 +1,6 @@
-"""The base class of components whose server half needs only weighted sums of the updates."""
+"""The base classes of components whose server half needs only weighted sums of the updates."""
 
-from abc import ABC
+from abc import ABC, abstractmethod
 
 from torch import Tensor
 
@@ -19,6 +19,10 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
     overrides the method receives stacks, unless it names this class again.
     """
 
+    def needs_stack(self) -> bool:
+        """Return whether the component reads single updates after all, with its settings."""
+        return False
+
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
         """Return every vector of weights [S] that the round's sums will be asked for with.
 
@@ -32,3 +36,14 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
             info: Information about the round.
         """
         return (info.weights,)
+
+
+class ReadsClippedSum(ABC):
+    """A screening mixing that reads only the sum of the clipped updates, and their norms.
+
+    It holds for the classes that name it among their own bases, and not for their subclasses.
+    """
+
+    @abstractmethod
+    def clipping_norm(self, state: Tree) -> float:
+        """Return the norm to which longer updates are scaled down, given the mixing's state."""

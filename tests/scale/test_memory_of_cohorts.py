@@ -16,6 +16,7 @@ from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoin
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.guard import Guard
+from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.rounds.sum_readers import stack_readers
 from fedlocal.rounds.table_writer import TableWriter
@@ -76,12 +77,22 @@ def test_a_client_adds_its_state(name, tmp_path):
         (replace(strategies.fedavg(0.1, 1), uplink=QSGD()), {"runtime": Vmapped(1)}, 0),
         (replace(strategies.fedavg(0.1, 1), uplink=ErrorFeedback(TopK(0.5))), {}, 1),
         (strategies.scaffold(0.1, 1), {"guard": Guard(factor=100)}, 1),
+        (strategies.ifca(0.1, 1, spread=0.1), {}, 0),
+        (strategies.ifca(0.1, 1, spread=0.1), {"runtime": Vmapped(2)}, 0),
+        (strategies.fedavg(0.1, 1), {"privacy": ClientPrivacy(noise=0.01)}, 0),
+        (strategies.scaffold(0.1, 1), {"privacy": ClientPrivacy(noise=0.01, clip="adaptive")}, 1),
+        (strategies.fedavg(0.1, 1), {"privacy": ClientPrivacy(noise=0.01, place="clients")}, 0),
     ],
 )
 def test_with_options(strategy, given, state, tmp_path):
     added, stored = per_client(strategy, tmp_path, **given)
     assert stored == pytest.approx(state, abs=0.01)
     assert added <= state + 0.5
+
+
+def test_an_evaluation_copies_no_personal_parameters(tmp_path):
+    added, state = per_client(strategies.fedavg(0.1, 1), tmp_path, personal=["1"])
+    assert state > 9 and added <= state + 0.5
 
 
 def test_old_states_of_sampled_clients_are_freed(tmp_path):

@@ -20,7 +20,14 @@ from fedlocal.rounds.retained import single_update_readers
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
 from fedlocal.slots.inner import SGD
-from fedlocal.slots.mixing import WeightedMean
+from fedlocal.slots.mixing import (
+    AdaptivelyClippedMean,
+    MeanOfNoisyChanges,
+    PrivateMean,
+    WeightedMean,
+)
+from fedlocal.slots.mixing.private import TreeMean
+from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort
 from fedlocal.vectors.trees import leaves, weighted_mean
@@ -81,6 +88,57 @@ def test_sampled_clients_with_unequal_steps_and_batch_norm(name, block):
     check_paths(make, block)
 
 
+@pytest.mark.parametrize(("runtime", "block"), [(Loop(), 1), (Vmapped(2), TWO)])
+@pytest.mark.parametrize("clusters", [1, 3])
+def test_clients_that_choose_a_model(clusters, runtime, block):
+    strategy = strategies.ifca(0.05, 2, clusters, spread=0.5)
+    assert single_update_readers(ragged.simulation(strategy)) == []
+    check_paths(lambda: ragged.simulation(strategy, runtime, participation=0.8), block)
+
+
+def test_an_outer_optimizer_reads_the_models_that_clients_chose():
+    @dataclass(frozen=True)
+    class Reading(OuterSGD):
+        def step(self, gradient, state, info):
+            return super().step(gradient * info.read.abs().mean(), state, info)
+
+    strategy = replace(strategies.ifca(0.05, 2, spread=0.5), outer=Reading())
+    check_paths(lambda: ragged.simulation(strategy), 1)
+
+
+@pytest.mark.parametrize("block", [1, TWO])
+@pytest.mark.parametrize(
+    "mean", [PrivateMean, AdaptivelyClippedMean, MeanOfNoisyChanges, TreeMean], ids=str
+)
+def test_private_means(mean, block):
+    # About half of the updates are longer.
+    mixing = mean(clip=0.08, noise=0.1, expected=4.0, num_clients=len(ragged.SIZES))
+    strategy = replace(strategies.fedavg(0.05, 2), mixing=mixing)
+    assert single_update_readers(ragged.simulation(strategy)) == []
+    check_paths(lambda: ragged.simulation(strategy, participation=0.8), block)
+
+
+def test_a_private_mean_counts_an_update_that_is_not_finite_as_zero():
+    def run():
+        clients = ragged.ragged_clients()
+        clients[3][0].mul_(1e38)
+        given = {"mixing": PrivateMean(clip=0.1, noise=0.0), "progress": False}
+        return fedlocal.simulate(ragged.small_model(), clients, strategies.fedavg(1e3), 1, **given)
+
+    with as_if_large():
+        large = run().params
+    assert large.isfinite().all()
+    torch.testing.assert_close(large, run().params)
+
+
+def test_a_subclass_of_a_private_mean_gets_the_stack():
+    class Own(PrivateMean):
+        pass
+
+    strategy = replace(strategies.fedavg(0.01, 2), mixing=Own())
+    assert single_update_readers(ragged.simulation(strategy)) == ["mixing=Own"]
+
+
 def test_a_sampling_that_observes_norms():
     strategy = replace(strategies.fedavg(0.05, 2), sampling=Oort())
     check_paths(lambda: ragged.simulation(strategy, participation=0.6), 1)
@@ -138,7 +196,7 @@ def test_a_resume_has_the_same_bits(tmp_path, spills):
     assert_same_bits((resumed.params, resumed.client_states), (whole.params, whole.client_states))
 
 
-@pytest.mark.parametrize("name", ["sparta", "ditto", "fine_tuned", "d_psgd"])
+@pytest.mark.parametrize("name", ["sparta", "ditto", "fine_tuned", "d_psgd", "ifca"])
 def test_the_models_of_clients_and_their_file(name, tmp_path):
     def run(folder):
         given = {"dtype": torch.float64, "evaluate": fedlocal.Evaluate(clients=True)}

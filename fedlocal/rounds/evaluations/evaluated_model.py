@@ -9,7 +9,8 @@ from torch import Tensor
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client import broadcast_rows
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.run_state import ClientState, RunState
+from fedlocal.rounds.evaluations.choice import chosen_rows
+from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
 from fedlocal.utils.arrays import IntArray
@@ -17,7 +18,7 @@ from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import consecutive_blocks, is_large
 from fedlocal.vectors.stacking import summed
-from fedlocal.vectors.trees import Tree, tree_map
+from fedlocal.vectors.trees import Tree, take, tree_map
 
 
 def consensus(sim: Simulation, state: RunState) -> Tensor:
@@ -61,16 +62,38 @@ def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """See `client_models`; large ones that follow from the clients' states are made when read."""
     strategy, count = sim.strategy, len(sim.clients)
     is_here = isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
-    from_states = is_here and has_own_models(sim) and not ours(strategy.mixing).clients_choose
-    if not (from_states and is_large(count, len(sim.start))):
+    if not (is_here and has_own_models(sim) and is_large(count, len(sim.start))):
         return client_models(sim, state)
-    make = partial(_of_table, strategy, state.clients, state.server.anchor)
+    rows = _anchor_rows(sim, state)
+    make = partial(_of_table, strategy, state.clients, state.server.anchor, rows)
     return LazyRows(np.arange(count), make)
 
 
-def _of_table(strategy: Strategy, table: ClientTable, anchor: Tensor, ids: IntArray) -> Tensor:
-    received = broadcast_rows(anchor, torch.from_numpy(ids).to(anchor.device))
-    return models_of(strategy, table.take(ids), received)
+def _anchor_rows(sim: Simulation, state: RunState) -> Tensor:
+    """Return the row of the anchor that each client would receive or choose, [K]."""
+    everyone = np.arange(len(sim.clients))
+    if not ours(sim.strategy.mixing).clients_choose:
+        return torch.from_numpy(everyone).to(sim.start.device)
+    parts = sim.population.own(sim, state)
+
+    def choices(ids: IntArray) -> Tensor:
+        own = take(parts, torch.from_numpy(ids))
+        return chosen_rows(sim, state.server.anchor, evaluation_plan(state, ids), own)
+
+    return torch.cat([choices(ids) for ids in consecutive_blocks(len(everyone), len(sim.start))])
+
+
+def _of_table(
+    strategy: Strategy, table: ClientTable, anchor: Tensor, rows: Tensor, ids: IntArray
+) -> Tensor:
+    return models_of(strategy, table.take(ids), broadcast_rows(anchor, rows[ids]))
+
+
+def evaluation_plan(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
+    """Return the plan by which these clients evaluate a model after a round, without steps."""
+    nothing = np.zeros_like(ids)
+    steps, nobody = nothing, nothing > 0
+    return RoundPlan(state.round_index, state.steps, ids, ids, steps, nobody, scores=scores)
 
 
 def models_of(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:

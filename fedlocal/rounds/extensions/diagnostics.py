@@ -20,6 +20,7 @@ from fedlocal.rounds.server import ReceivedUpdates, staleness
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.vectors.lengths import length
+from fedlocal.vectors.trees import take
 
 # Definition of each column. g_i: client i's gradient over all of its data at the consensus model;
 # x_i: the model it starts the next round from; u_i: its decoded update.
@@ -104,7 +105,8 @@ def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
     clients = sim.honest
     nothing = np.zeros_like(clients)
     plan = RoundPlan(0, 0, clients, clients, nothing, nothing > 0)
-    return gradients_at(sim, plan, x.expand(len(clients), -1), of_honest(sim, parts))
+    parts = take(parts, torch.from_numpy(clients))
+    return gradients_at(sim, plan, x.expand(len(clients), -1), parts)
 
 
 def _updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:

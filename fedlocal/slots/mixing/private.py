@@ -14,8 +14,10 @@ from torch import Tensor
 
 from fedlocal.slots.guarantees import Guarantee, Round, Updates
 from fedlocal.slots.mixing.screening import Screening
+from fedlocal.slots.reads_sums import ReadsClippedSum
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.running_sums import Rows, RunningSums
 from fedlocal.vectors.trees import Tree
 
 # Streams of random numbers: noise of changes, of counts, and of the first level of a tree.
@@ -23,7 +25,7 @@ CHANGES, COUNTS, TREE = 0, 1, 2
 
 
 @dataclass(frozen=True)
-class PrivateMean(Screening):
+class PrivateMean(Screening, ReadsClippedSum):
     """The sum of clipped changes and noise, divided by a constant number of clients.
 
     Each change is scaled down to the norm `clip`, so that one client moves the sum by no more. The
@@ -49,13 +51,18 @@ class PrivateMean(Screening):
         """Equal steps besides: a number of steps would tell how many examples a client has."""
         return super().requires | {Guarantee.EQUAL_STEPS}
 
+    def clipping_norm(self, state: Tree) -> float:
+        return self.clip
+
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         return self.released(changes, info, self.clip, self.noise), state
 
     def released(self, changes: Tensor, info: Round, clip: float, noise: float) -> Tensor:
         """Return the sum of the clipped changes [S, P] and noise, over the divisor, [P]."""
         clipped = clipped_sum(changes, clip, 1 / self.expected)
-        return clipped + noise * clip / self.expected * self.draw(changes, info)
+        # Running sums have no shape.
+        like = clipped.unsqueeze(0) if isinstance(changes, RunningSums) else changes
+        return clipped + noise * clip / self.expected * self.draw(like, info)
 
     def draw(self, changes: Tensor, info: Round) -> Tensor:
         """Return the round's noise of the deviation 1, [P]."""
@@ -79,7 +86,7 @@ class PrivateMean(Screening):
 
 
 @dataclass(frozen=True)
-class AdaptivelyClippedMean(PrivateMean):
+class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
     """A private mean whose clipping norm follows a quantile of the norms of the changes.
 
     Each client also reports whether its change is within the norm, which is private as well: both
@@ -114,6 +121,9 @@ class AdaptivelyClippedMean(PrivateMean):
     def init(self, x: Tensor, num_clients: int) -> Tensor:
         return x.new_tensor(self.clip)
 
+    def clipping_norm(self, state: Tensor) -> float:
+        return float(state)
+
     def rule(self, state: Tensor, changes: Tensor, info: Round) -> tuple[Tensor, Tensor]:
         clip = float(state)
         released = self.released(changes, info, clip, self.change_noise)
@@ -127,7 +137,7 @@ class AdaptivelyClippedMean(PrivateMean):
 
 
 @dataclass(frozen=True)
-class MeanOfNoisyChanges(PrivateMean):
+class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
     """A private mean to which every client adds its part of the noise, so that no server need.
 
     The server may see the sum alone, by secure aggregation. If fewer than `least` clients answer,
@@ -150,7 +160,7 @@ class MeanOfNoisyChanges(PrivateMean):
 
 
 @dataclass(frozen=True)
-class TreeMean(PrivateMean):
+class TreeMean(PrivateMean, ReadsClippedSum):
     """A private mean for clients that take part once in an epoch, in any order.
 
     The noise of the model is that of a sum over all rounds of the epoch, and not the sum of their
@@ -190,21 +200,29 @@ def nodes(rounds: int) -> frozenset[tuple[int, int]]:
     return frozenset((level, (rounds >> level + 1) << level + 1) for level in levels)
 
 
-def clipped_sum(rows: Tensor, clip: float, factor: float = 1.0) -> Tensor:
+def clipped_sum(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
     """Return factor times the sum of rows [S, P], each scaled down to the norm `clip`, [P].
 
-    A row that is not finite counts as zero.
+    A row that is not finite counts as zero. Running sums are those of `clipped_rows`.
 
     >>> clipped_sum(torch.tensor([[3.0, 4.0], [0.6, 0.8], [-1.0, 0.0]]), clip=2)
     tensor([0.8000, 2.4000])
     """
     norms = length(rows)
+    if isinstance(rows, RunningSums):
+        return rows.weighted(torch.full_like(norms, factor))
     finite = norms.isfinite()
     if not bool(finite.all()):
         rows, norms = rows[finite], norms[finite]
     # Exactly 1 for a row that is short enough.
     scales = clip / norms.clamp(min=clip)
     return torch.tensordot(factor * scales, rows, dims=1)
+
+
+def clipped_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
+    """Return the terms of `clipped_sum`, [n, P], given the norms of the rows, [n]."""
+    scales = (clip / norms.clamp(min=clip)).to(rows.dtype)
+    return (scales.unsqueeze(1) * rows).masked_fill_(~norms.isfinite().unsqueeze(1), 0)
 
 
 def standard_normal(like: Tensor, seed: int, stream: int, round_index: int) -> Tensor:

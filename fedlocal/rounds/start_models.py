@@ -1,0 +1,33 @@
+"""The models from which the clients of a round start."""
+
+from typing import cast
+
+import numpy as np
+from torch import Tensor
+
+from fedlocal.rounds.client import broadcast_rows
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.lazy_rows import LazyRows
+
+
+def start_models(
+    sim: Simulation, anchor: Tensor, rows: Tensor, members: IntArray, round_index: int, lazy: bool
+) -> Tensor:
+    """Return the models that members begin a round with, [S, P].
+
+    Args:
+        sim: The run.
+        anchor: The server's models, [A, P].
+        rows: Row of the anchor that each member receives, [S].
+        members: Their ids, [S].
+        round_index: Index of the round.
+        lazy: Whether models that differ between members are `LazyRows`.
+    """
+
+    def make(places: IntArray | slice) -> Tensor:
+        return sim.starts(broadcast_rows(anchor, rows[places]), members[places], round_index)
+
+    if lazy and len(anchor) > 1:
+        return cast(Tensor, LazyRows(np.arange(len(members)), make))
+    return make(slice(None))
