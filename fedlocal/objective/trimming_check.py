@@ -1,7 +1,8 @@
 """Check whether padded token sequences may be trimmed, and to which lengths.
 
-The loss must be known to leave out ignored targets. The model must give equal outputs in a trial.
-The trial reads no example, so a server and its nodes come to the same result.
+The loss must be known to leave out ignored targets. The model must give equal outputs in a trial,
+and its backward pass must not read the padding. The trial reads no example, so a server and its
+nodes come to the same result.
 """
 
 import logging
@@ -48,15 +49,25 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
     with suppress(Exception):
         lengths = _equal_lengths(deep_copy(model), loss, _tokens(model, x))
     if not lengths:
-        log.info("padding is not trimmed: the model's outputs depend on it")
+        log.info("padding is not trimmed: the model's outputs or gradients depend on it")
     return Trimming(lengths, x.shape[1], ignored) if lengths else None
 
 
 def _tokens(model: nn.Module, like: Tensor) -> Tensor:
-    """Draw two sequences of tokens that every embedding of the model has, [2, context]."""
-    sizes = [layer.num_embeddings for layer in model.modules() if isinstance(layer, nn.Embedding)]
-    count, generator = max(2, min(sizes, default=2)), torch.Generator().manual_seed(KEY)
-    return torch.randint(count, (2, like.shape[1]), generator=generator).to(like.device, like.dtype)
+    """Draw two sequences of tokens that every embedding of the model has, [2, context].
+
+    They end with the likely padding tokens, which a model may count and a draw would miss: 0, and
+    the `padding_idx` of the largest embedding.
+    """
+    layers = sorted(_embeddings(model), key=lambda layer: layer.num_embeddings)
+    count = max(2, layers[0].num_embeddings) if layers else 2
+    tokens = torch.randint(count, (2, like.shape[1]), generator=torch.Generator().manual_seed(KEY))
+    tokens[0, -1], tokens[1, -1] = 0, (layers[-1].padding_idx or 0) if layers else 0
+    return tokens.to(like.device, like.dtype)
+
+
+def _embeddings(model: nn.Module) -> list[nn.Embedding]:
+    return [layer for layer in model.modules() if isinstance(layer, nn.Embedding)]
 
 
 @comparable()
@@ -77,7 +88,26 @@ def _equal_lengths(
             return ()
         whole = _output(model, inputs)
         lengths = [each for each in lengths if _is_equal(model, loss, inputs, each, whole)]
+    if lengths and _backward_reads_padding(model, tokens[:1, : lengths[0]]):
+        return ()
     return tuple(lengths)
+
+
+def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
+    """Return whether positions that the loss leaves out may change the gradient.
+
+    An embedding may divide its gradient by the frequency of each token. A mixture of experts may
+    add an auxiliary loss of all positions in the backward pass, which then gives a gradient even
+    if no output counts. That test needs no tolerance, however small the auxiliary loss is.
+    """
+    if any(layer.scale_grad_by_freq and layer.weight.requires_grad for layer in _embeddings(model)):
+        return True
+    model.zero_grad()
+    # Activation checkpointing draws random numbers in the backward pass.
+    with torch.enable_grad(), seeded(torch.tensor(KEY, device=tokens.device)):
+        output = _output(model, tokens)
+        output.backward(torch.zeros_like(output))
+    return any(each.grad.to_dense().any() for each in model.parameters() if each.grad is not None)
 
 
 def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:

@@ -366,3 +366,54 @@ def test_models_of_transformers_keep_their_dropout(kind, untrimmed):
     assert lengths_of(model) == (17, 37, 67)
     ours, theirs = (each(model, rounds=1, runtime=Loop()) for each in (run, untrimmed))
     assert torch.allclose(ours.params, theirs.params, rtol=0, atol=1e-5)
+
+
+class AuxiliaryLoss(torch.autograd.Function):
+    """Adds a loss in the backward pass only, as mixtures of experts do to balance their load."""
+
+    @staticmethod
+    def forward(ctx, output, loss):
+        return output.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad, grad.new_ones(())
+
+
+def with_auxiliary_loss(module, output):
+    return AuxiliaryLoss.apply(output, 1e-6 * output.square().mean()) if module.training else output
+
+
+class ForLeftPadding(nn.Module):
+    """Counts positions from the first token, on the assumption that all padding precedes it."""
+
+    def __init__(self, padding_idx):
+        super().__init__()
+        self.tokens = nn.Embedding(50_000, TOKENS, padding_idx)
+
+    def forward(self, x):
+        padding = (x == (self.tokens.padding_idx or 0)).sum(1, keepdim=True)
+        return self.tokens(x) * (torch.arange(x.shape[1]) - padding).cos()[..., None]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Then(with_auxiliary_loss),
+        lambda: nn.Embedding(TOKENS, TOKENS, scale_grad_by_freq=True),
+    ],
+    ids=["auxiliary loss", "gradient scaled by frequency"],
+)
+def test_a_gradient_that_reads_the_padding_keeps_its_bits(make, untrimmed):
+    ours, theirs = (each(made(make), rounds=1, runtime=Loop()) for each in (run, untrimmed))
+    assert torch.equal(ours.params, theirs.params)
+
+
+@pytest.mark.parametrize("padding_idx", [None, 3])
+def test_a_model_that_counts_padding_tokens_is_not_trimmed(padding_idx):
+    assert lengths_of(made(partial(ForLeftPadding, padding_idx))) is None
+
+
+@pytest.mark.parametrize("options", [{"sparse": True}, {"padding_idx": 3}], ids=str)
+def test_other_options_of_an_embedding_allow_trimming(options):
+    assert lengths_of(made(lambda: nn.Embedding(TOKENS, TOKENS, **options))) == (17, 37, 67)
