@@ -165,3 +165,10 @@ def test_auto_does_not_compile_the_step_of_a_large_gpt(monkeypatch, large, compi
 @pytest.mark.parametrize(("model", "examples"), [(gpt, tokens), (normalized, rows)])
 def test_the_compiled_adamw_step_is_used(model, examples):
     assert "compiled" in train(model, examples(), "compiled", clip_norm=1.0).executor
+
+
+@pytest.mark.parametrize("extreme", [torch.inf, -torch.inf, torch.nan])
+def test_an_entry_that_is_not_finite_does_not_widen_the_tolerance(extreme):
+    expected = torch.tensor([extreme, 500.0])
+    assert close(expected.clone(), expected)
+    assert not close(torch.tensor([extreme, 1.0]), expected)

@@ -52,10 +52,10 @@ def differs_by_rounding(
 
 
 def close(a: Tensor, b: Tensor) -> bool:
-    """Return whether two results agree in all but the last digits of the largest entry."""
+    """Return whether two results agree in all but the last digits of the largest finite entry."""
     if not a.is_floating_point():
         return torch.equal(a, b)
-    scale = max(float(b.abs().nan_to_num().max()), 1e-30) if b.numel() else 1.0
+    scale = max(float(b.abs().nan_to_num(posinf=0.0).max()), 1e-30) if b.numel() else 1.0
     allowed = scale * torch.finfo(a.dtype).eps ** 0.75
     return bool(torch.isclose(a, b, rtol=0, atol=allowed, equal_nan=True).all())
 
