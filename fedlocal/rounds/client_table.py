@@ -6,20 +6,19 @@ tensor of a table is ever written to, and older tables remain valid unless they 
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import chain
-from math import prod
 from pathlib import Path
-from tempfile import NamedTemporaryFile
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedlocal.rounds.spill_files import spill_rows
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.running_sums import consecutive_blocks
@@ -241,30 +240,6 @@ def _given_up(sizes: IntArray, live: IntArray, most: int) -> NDArray[np.bool_]:
 def _stored(parts: Iterable[Tree], size: int, spill: str | None) -> Block:
     """Return the block of `size` rows, which are given in consecutive parts."""
     if spill is not None:
-        return Block(_in_files(iter(parts), size, Path(spill)), size, spilled=True)
+        return Block(spill_rows(iter(parts), size, Path(spill)), size, spilled=True)
     first, *others = parts
     return Block(concatenate([first, *others]) if others else first, size, spilled=False)
-
-
-def _in_files(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
-    """Return the rows of all parts, each tensor mapped from a file that lives as long as it does.
-
-    The files are unlinked before this returns, so a killed process leaves nothing behind. They are
-    filled by write() and not through the mapping, so that a full disk raises OSError and not a
-    bus error.
-    """
-
-    def mapped(t: Tensor, file: IO[bytes]) -> Tensor:
-        shape = size, *t.shape[1:]
-        if t.numel() == 0:
-            return torch.empty(shape, dtype=t.dtype)
-        file.flush()
-        return torch.from_file(file.name, size=prod(shape), dtype=t.dtype).view(shape)
-
-    first = next(parts)
-    with ExitStack() as stack:
-        new_file = partial(NamedTemporaryFile, dir=folder, prefix="fedlocal-")
-        files = tree_map(lambda _: stack.enter_context(new_file()), first)
-        for part in chain([first], parts):
-            tree_map(lambda t, file: t.detach().cpu().numpy().tofile(file), part, files)
-        return tree_map(mapped, first, files)
