@@ -1,9 +1,7 @@
 """The result of a run."""
 
 import logging
-import shutil
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -15,29 +13,21 @@ from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.checkpoints.fingerprint import params_sha256
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.ledger import Ledger, save_ledger
+from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row
 from fedlocal.rounds.population import local_parts
 from fedlocal.rounds.reset_buffers import all_with_buffers
 from fedlocal.rounds.results.own_models import adapted, filled, given_parts, own_models
-from fedlocal.rounds.results.pretrained import ADAPTER, has_stored_base, save_pretrained
+from fedlocal.rounds.results.pretrained import save_pretrained
 from fedlocal.rounds.results.result_files import (
-    OPTIONAL,
-    as_csv,
-    check_python_folder,
-    finite,
     last_defined,
-    save_tensors,
-    write_summary,
 )
-from fedlocal.rounds.results.row_files import save_rows
+from fedlocal.rounds.results.result_folder import save_models, save_run_folder, save_tables
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.atomic import write_atomically
 from fedlocal.vectors.lazy_rows import GatheredWhenRead, LazyRows
-from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.trees import Tree, expand, take
 
 if TYPE_CHECKING:
@@ -268,21 +258,9 @@ class Result:
     def save_files(self, folder: Path) -> None:
         """Write models, `ledger.npz`, and `clients.csv` where clients were evaluated."""
         for result, kind in ((self, ""), (self.best, ".best")):
-            if result is None:
-                continue
-            if has_stored_base(result.model):
-                result.save_pretrained(folder / f"{ADAPTER}{kind}")
-                (folder / f"model{kind}.safetensors").unlink(missing_ok=True)
-            else:
-                save_tensors(result.model.state_dict(), folder / f"model{kind}.safetensors")
-            # What clients have of their own on other machines stays there.
-            if result.own_models and isinstance(result.clients, ClientTable):
-                count, path = len(result.clients), folder / f"personal{kind}.safetensors"
-                blocks = consecutive_blocks(count, len(result.params))
-                save_rows(map(result._personal_tensors, blocks), count, path)
-        write_atomically(folder / "ledger.npz", partial(save_ledger, self.ledger))
-        if self.client_scores:
-            write_atomically(folder / "clients.csv", as_csv(self.client_scores))
+            if result is not None:
+                save_models(result, result._personal_tensors, folder, kind)
+        save_tables(self, folder)
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Write the adapters of `model`, for `peft.PeftModel.from_pretrained(base, folder)`.
@@ -308,25 +286,8 @@ class Result:
         Raises:
             ValueError: The folder holds a run of the command.
         """
-        place = Path(folder)
-        check_python_folder(place)
-        place.mkdir(parents=True, exist_ok=True)
-        for name in OPTIONAL:
-            (place / name).unlink(missing_ok=True)
-        if has_stored_base(self.model):
-            shutil.rmtree(place / f"{ADAPTER}.best", ignore_errors=True)
-        self.save_files(place)
-        write_atomically(place / "metrics.csv", as_csv(self.history))
-        overrides = [f"{key}={value}" for key, value in settings.items()]
-        about = {
-            "name": ",".join(overrides) or place.name,
-            "overrides": overrides,
-            "config": settings,
-            "clock_decided": "it was saved from Python, without the settings of its clock",
-        }
-        summary = finite(self.summary()) | about
-        write_summary(place, summary)
-        return place
+        save_run_folder(self, Path(folder), settings)
+        return Path(folder)
 
     def to_pandas(self) -> "pd.DataFrame":
         """Return the history as a DataFrame by round, NaN where a value is undefined."""
