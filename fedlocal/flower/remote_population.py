@@ -28,14 +28,13 @@ from fedlocal.flower.round_requests import (
 from fedlocal.flower.transport import Machine, exchange, introduce, meet
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.checkpoints.fingerprint import shared_digest
-from fedlocal.rounds.client import broadcast_rows
 from fedlocal.rounds.client_columns import client_metrics
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.messages.formats import link_noise
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.metrics import check_measured, empty_columns
-from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose

@@ -5,7 +5,7 @@ from typing import cast
 import numpy as np
 from torch import Tensor
 
-from fedlocal.rounds.client import broadcast_rows
+from fedlocal.rounds.run_state import broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows

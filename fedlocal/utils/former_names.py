@@ -194,6 +194,8 @@ NAMES = {
     "fedlocal.progress.Progress": "fedlocal.rounds.callbacks.progress_bar.ProgressBar",
     "fedlocal.rates.ConstantRate": "fedlocal.slots.inner.ConstantRate",
     "fedlocal.rates.as_rate": "fedlocal.slots.inner.base.as_rate",
+    "fedlocal.rounds.client.broadcast_rows": "fedlocal.rounds.run_state.broadcast_rows",
+    "fedlocal.rounds.client.init_client": "fedlocal.rounds.client_init.init_client",
     "fedlocal.rounds.population.Block": "fedlocal.rounds.client_table.Block",
     "fedlocal.rounds.population.MAX_BLOCKS": "fedlocal.rounds.client_table.MAX_BLOCKS",
     "fedlocal.rates.check_lr": "fedlocal.slots.inner.base.check_lr",

@@ -11,7 +11,7 @@ from fedlocal.flower.handlers import _stored_state
 from fedlocal.flower.node import Node
 from fedlocal.flower.records import write_state
 from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
-from fedlocal.rounds.client import init_client
+from fedlocal.rounds.client_init import init_client
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.slots.inner import AdamW, Momentum

@@ -7,10 +7,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.client import broadcast_rows
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.choice import chosen_rows
-from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState
+from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
 from fedlocal.utils.arrays import IntArray

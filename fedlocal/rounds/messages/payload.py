@@ -7,10 +7,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.client import broadcast_rows
 from fedlocal.rounds.messages.formats import Format, link_noise, server_controls, upload_parts
 from fedlocal.rounds.messages.packing import Header, pack, unpack
-from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload
+from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.shifted import held_after, held_of
 from fedlocal.utils.later_members import ours

@@ -1,0 +1,48 @@
+"""The state of a client before its first round."""
+
+from torch import Tensor
+
+from fedlocal.objective.gradients import NO_PARTS, LocalParts
+from fedlocal.rounds.run_state import ClientState, CompanionState, PersonalState
+from fedlocal.slots import Companion
+from fedlocal.slots.strategy import Strategy
+from fedlocal.vectors.trees import Tree
+
+
+def init_client(
+    strategy: Strategy,
+    x: Tensor,
+    parts: LocalParts = NO_PARTS,
+    kept: bool = False,
+    remembers: bool = False,
+) -> ClientState:
+    """Return the initial state of a client.
+
+    Args:
+        strategy: Its slots define what a client keeps.
+        x: Initial shared parameters, [P].
+        parts: Initial personal parameters and buffers.
+        kept: Whether the buffers stay with the client.
+        remembers: Whether the loss reads the client's previous model.
+    """
+    return ClientState(
+        inner=() if strategy.sends_gradients else strategy.inner.init(x),
+        correction=strategy.correction.init(x),
+        uplink=strategy.uplink.init(x),
+        mixing=strategy.mixing.memory(x),
+        own=_init_own(strategy, parts, kept),
+        companion=_init_companion(strategy.companion, x, parts),
+        previous=x if remembers else (),
+    )
+
+
+def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -> Tree:
+    if companion is None:
+        return ()
+    takes_steps = type(companion).step is not Companion.step
+    return CompanionState(companion.init(x), parts.buffers if takes_steps else ())
+
+
+def _init_own(strategy: Strategy, parts: LocalParts, kept: bool) -> PersonalState:
+    inner = () if parts.personal == () else strategy.inner.init(parts.personal)
+    return PersonalState(parts.personal, inner, parts.buffers if kept else ())

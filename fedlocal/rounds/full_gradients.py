@@ -1,0 +1,52 @@
+"""Full-batch gradient and loss: the means over all examples of one client."""
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.gradients import Batch, Gradients, LocalParts
+from fedlocal.vectors.trees import Tree
+
+
+def full_gradient(
+    gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
+) -> Tree:
+    """Compute the gradient at x over all of a client's examples, [P]; () where none are given."""
+
+    def of(batch: Batch) -> Tensor:
+        return gradients.plain(x, parts, batch._replace(known=context)).shared
+
+    return _over_all(of, full_batch, x.dtype)
+
+
+def full_loss(
+    gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
+) -> Tree:
+    """Compute the loss at x over all of a client's examples, []; () where none are given."""
+
+    def of(batch: Batch) -> Tensor:
+        return gradients.plain(x, parts, batch._replace(known=context)).loss
+
+    return _over_all(of, full_batch, x.dtype)
+
+
+def _over_all(value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.dtype) -> Tree:
+    """Return the mean of a value over all of a client's examples; () where none are given."""
+    if full_batch == ():
+        return ()
+    indices, real, key = full_batch
+
+    def at(part: int) -> Tensor:
+        keyed = key if key == () else key + part
+        mask = real if real == () else real[part]
+        return value(Batch(indices[part], mask, key=keyed))
+
+    if real == ():
+        # One part, or parts of equal length: their mean.
+        return sum((at(part) for part in range(1, len(indices))), at(0)) / len(indices)
+    counts, total = real.sum(1).to(dtype), 0.0
+    for part in range(len(counts)):
+        # A part that consists of padding has no mean.
+        total = total + torch.where(counts[part] > 0, counts[part] * at(part), 0.0)
+    return total / counts.sum()
