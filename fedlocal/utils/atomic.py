@@ -5,6 +5,7 @@ import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from stat import S_IMODE
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -46,12 +47,29 @@ def write_atomically(
             draft.write_text(content, encoding="utf-8")
         else:
             _write(content, draft)
+            apply_umask(Path(folder))
         if mode is not None:
             draft.chmod(mode)
         # Otherwise a system that fails may have the new name and not yet the content.
         with draft.open("rb+") as file:
             os.fsync(file.fileno())
         draft.replace(path)
+
+
+def apply_umask(drafts: Path) -> None:
+    """Give all files in a private folder of drafts the permissions of any new file there.
+
+    Libraries such as safetensors rename a temporary file, which only its owner may read.
+    """
+    # Reading the umask would change it for all threads, and would miss a folder's default ACL.
+    probe = drafts / f"{DRAFT}mode"
+    probe.touch()
+    mode = probe.stat().st_mode
+    probe.unlink()
+    for path in drafts.rglob("*"):
+        # File systems without permissions show one mode for all files, and may refuse chmod.
+        if path.is_file() and not path.is_symlink() and path.stat().st_mode != mode:
+            path.chmod(S_IMODE(mode))
 
 
 def _write(content: Callable[[Path], Any], path: Path) -> None:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from fedlocal.models.causal import CausalLM
 from fedlocal.objective.model import share_tensors
-from fedlocal.utils.atomic import DRAFT
+from fedlocal.utils.atomic import DRAFT, apply_umask
 from fedlocal.vectors.trees import ParamSpec
 
 log = logging.getLogger(__name__)
@@ -55,6 +55,7 @@ def save_pretrained(
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder, prefix=DRAFT) as draft:
         inner.save_pretrained(draft, **options)
+        apply_umask(Path(draft))
         for path in Path(draft).iterdir():
             if path.is_dir():
                 shutil.rmtree(folder / path.name, ignore_errors=True)
