@@ -181,10 +181,11 @@ def _run(
     from fedlocal.rounds.results.result_files import SUMMARY, last, read_divergence
 
     if job.copies and NOTICES.is_new(f"{job.shared} {job.copies}"):
+        shared = "1 example is" if job.shared == 1 else f"{job.shared} examples are"
+        copies = "1 copy" if job.copies == 1 else f"{job.copies} copies"
         print(
-            f"{job.shared} examples are held by more than one client, with {job.copies} copies"
-            " beside the first of each; weights by example count share them, so that each counts"
-            " once"
+            f"{shared} held by more than one client, with {copies} beside the first of each;"
+            " weights by example count share them, so that each counts once"
         )
     mixing = job.simulation.strategy.mixing.describe(len(job.simulation.clients))
     if mixing and sweep is None:

@@ -48,6 +48,7 @@ from fedlocal.utils.checksums import CHECKSUMS
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted
+from fedlocal.utils.plurals import count_of
 from fedlocal.utils.reading import FileRefused, read_json
 from fedlocal.utils.used_settings import with_used
 
@@ -210,8 +211,8 @@ def resumable_progress(
     saved = load_checkpoint(folder / CHECKPOINT, job.simulation.start.device)
     if saved is None:
         raise ConfigError(
-            f"{folder} holds this run, finished after {len(rows)} rounds, and no checkpoint to go"
-            " on from; checkpoint.keep=true would have kept it"
+            f"{folder} holds this run, finished after {count_of(len(rows), 'round')}, and no"
+            " checkpoint to go on from; checkpoint.keep=true would have kept it"
         )
     now = identity_of(job.simulation, saved.identity)
     difference = saved.identity.difference(now)

@@ -15,6 +15,7 @@ from fedlocal.slots.period.around import Around, Grace
 from fedlocal.slots.period.divided import Divided
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.plurals import count_of
 from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.trees import leaves
 
@@ -52,9 +53,10 @@ def _evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
     sets = {"training": sim.train, "test": sim.test, "validation": sim.validation}
     sizes = {name: one.y for name, one in sets.items() if one is not None}
     windows = ", ".join(f"{len(y):,} {name}" for name, y in sizes.items())
+    count = -(-sim.rounds // sim.evaluate.every)
     return (
-        f"{-(-sim.rounds // sim.evaluate.every)} evaluations of"
-        f" {sum(y.numel() for y in sizes.values()):,} tokens each: {windows} windows"
+        f"{count_of(count, 'evaluation')} of {sum(y.numel() for y in sizes.values()):,} tokens"
+        f"{'' if count == 1 else ' each'}: {windows} windows"
         " (evaluate.every, evaluate.train_examples, dataset.test_windows)",
     )
 
@@ -103,10 +105,12 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
     note = PERSONAL if sim.has_personal and not held_out else ""
     note += "" if (attack := attack_of(sim)) is None else f"; {_described(attack, choices)}"
+    examples = count_of(len(sim.clients.held), "example", ",")
+    parameters = count_of(len(sim.start), "parameter", ",")
     return (
-        f"{choices['dataset']} ({len(sim.clients.held):,} examples{tests}), {choices['model']}"
-        f" ({len(sim.start):,} parameters){loss}, {len(sim.clients)} clients by {split}, {method},"
-        f" {_steps(sim.strategy.period)}, {sim.rounds} rounds{note}"
+        f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
+        f" {count_of(len(sim.clients), 'client')} by {split}, {method},"
+        f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note}"
     )
 
 
@@ -124,7 +128,7 @@ def _steps(period: Period) -> str:
     if isinstance(period, Around):
         return f"{'' if isinstance(period, Grace) else 'up to '}{_steps(period.within)}"
     if isinstance(period, Divided):
-        return f"H={period.period} over {period.parts} rounds"
+        return f"H={period.period} over {count_of(period.parts, 'round')}"
     if not isinstance(period, SwitchPeriod):
         return str(period)
     first = f" (at first {period.before})" if period.at else ""

@@ -15,6 +15,7 @@ import yaml
 
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.plurals import count_of
 from fedlocal.utils.used_settings import used_settings, with_used
 
 # Where runs and sweeps go by default.
@@ -95,7 +96,7 @@ def listed(folder: Path) -> Listed:
         name = next((one[5:] for one in plain if one.startswith("name=")), "")
         name = str((about.get("config") or {}).get("name") or name)
         settings = " ".join(one for one in plain if not one.startswith(("name=", "tracking")))
-        result, rounds = _result(row), f"{row.get('round', 0):.0f} rounds"
+        result, rounds = _result(row), count_of(row.get("round", 0), "round", ".0f")
     except (OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError):
         name, result, state, rounds, settings = "", "", "damaged", "", ""
     return Listed(_began(folder), name, result, state, rounds, str(folder), settings)

@@ -475,7 +475,7 @@ def test_a_sweep_is_not_made_another_one(cli, here):
     assert "seed=2 would make another run of it; besides" in cli("resume=sweep", "seed=2").err
     assert cli("resume=sweep").out.count("(finished before)") == 2
     longer = cli("resume=sweep", "rounds=3")
-    assert longer.code == 2 and "finished after 1 rounds, and no checkpoint" in longer.err
+    assert longer.code == 2 and "finished after 1 round, and no checkpoint" in longer.err
     assert not (here / "sweep/failed.txt").exists()
 
 

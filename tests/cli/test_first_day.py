@@ -155,3 +155,9 @@ def test_a_golden_run_that_is_not_there(monkeypatch, tmp_path):
         "there is no tests/golden/fedavg.json; write it with WRITE_GOLDEN=1 uv run pytest"
         " tests/test_golden.py -k fedavg"
     )
+
+
+def test_counts_of_one_are_in_the_singular(cli):
+    done = cli("dataset=synthetic", "model=logistic", "K=1", "H=1", "rounds=1")
+    first = done.out.splitlines()[0]
+    assert " 1 client by " in first and first.endswith("H=1, 1 round")
