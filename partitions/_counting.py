@@ -31,6 +31,26 @@ def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     return values, totals
 
 
+def encode_classes(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
+    """Return each example's class as 0..C-1 in a small type, [n], and the classes' sizes, [C].
+
+    >>> [each.tolist() for each in encode_classes(np.array([7, 5, 7]))]
+    [[1, 0, 1], [1, 2]]
+    """
+    values, sizes = count_distinct(column)
+    codes = np.empty(len(column), np.min_scalar_type(len(values)))
+    for part in blocks(len(column)):
+        codes[part] = values.searchsorted(column[part])
+    return codes, sizes
+
+
+def random_order(count: int, rng: np.random.Generator) -> NDArray[Any]:
+    """Return `rng.permutation(count)`, as int32 where that suffices."""
+    order = np.arange(count, dtype=np.int32 if count < 2**31 else np.int64)
+    rng.shuffle(order)
+    return order
+
+
 def client_numbers(num_clients: int) -> NDArray[Any]:
     """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example."""
     return np.arange(num_clients, dtype=np.min_scalar_type(-int(num_clients)))

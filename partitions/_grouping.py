@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ._counting import client_numbers
+from ._counting import client_numbers, random_order
 from .partition import IntArray
 
 
@@ -15,7 +15,7 @@ def shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntAr
     >>> shuffle_within_groups(np.array([1, 0, 1, 0]), np.random.default_rng(0)).tolist()
     [1, 3, 2, 0]
     """
-    shuffled = rng.permutation(len(keys))
+    shuffled = random_order(len(keys), rng)
     return shuffled[np.argsort(keys[shuffled], kind="stable")]
 
 
@@ -39,7 +39,8 @@ def deal(codes: IntArray, counts: IntArray, rng: np.random.Generator) -> IntArra
         The client of each example, [n].
     """
     num_classes, num_clients = counts.shape
-    owners = np.empty(len(codes), dtype=np.int64)
-    clients = np.tile(np.arange(num_clients), num_classes)
-    owners[shuffle_within_groups(codes, rng)] = np.repeat(clients, counts.ravel())
+    order = shuffle_within_groups(codes, rng)
+    clients = np.tile(client_numbers(num_clients), num_classes)
+    owners = np.empty(len(codes), dtype=clients.dtype)
+    owners[order] = np.repeat(clients, counts.ravel())
     return owners

@@ -41,8 +41,15 @@ def repair(
     if not missing.any():
         return Partition.from_owners(owners, num_clients)
     kept = level_down(sizes, len(owners) - missing.sum())
-    rank = np.arange(len(owners)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
-    moved = shuffle_within_groups(owners, rng)[rank >= np.repeat(kept, sizes)]
+    moved = _surplus(owners, sizes, kept, rng)
     owners = owners.copy()
     owners[rng.permutation(moved)] = np.repeat(np.arange(num_clients), missing)
     return Partition.from_owners(owners, num_clients)
+
+
+def _surplus(
+    owners: IntArray, sizes: IntArray, kept: IntArray, rng: np.random.Generator
+) -> IntArray:
+    """Return random examples of each client, so that `kept` [K] of its `sizes` [K] remain."""
+    order = shuffle_within_groups(owners, rng)
+    return order[np.repeat(np.tile([False, True], len(sizes)), np.c_[kept, sizes - kept].ravel())]

@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import level_down, split_evenly
+from ._counting import encode_classes
 from ._grouping import deal
 from ._repair import repair
 from ._validation import check_arguments, check_at_least
@@ -46,7 +47,7 @@ def classes_per_client(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_at_least("classes", classes, 1)
-    _, codes, class_sizes = np.unique(column, return_inverse=True, return_counts=True)
+    codes, class_sizes = encode_classes(column)
     holds = _choose(class_sizes, num_clients, classes, rng)
     counts = np.zeros_like(holds, dtype=np.int64)
     for label, size in enumerate(class_sizes):

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import draw_dirichlet_shares, split_proportionally
+from ._counting import encode_classes
 from ._grouping import deal
 from ._repair import repair
 from ._validation import check_alpha, check_arguments
@@ -44,7 +45,7 @@ def dirichlet(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
-    _, codes, class_sizes = np.unique(column, return_inverse=True, return_counts=True)
+    codes, class_sizes = encode_classes(column)
     shares = draw_dirichlet_shares(rng, np.full(num_clients, float(alpha)), len(class_sizes))
     # Examples are shuffled within a class, since files are often sorted within a class.
     owners = deal(codes, split_proportionally(class_sizes, shares), rng)

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_evenly
+from ._counting import encode_classes
 from ._grouping import deal
 from ._repair import repair
 from ._validation import check_alpha, check_arguments
@@ -45,7 +46,7 @@ def dirichlet_prior(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
-    _, codes, left = np.unique(column, return_inverse=True, return_counts=True)
+    codes, left = encode_classes(column)
     priors = draw_dirichlet_shares(rng, float(alpha) * (left / len(codes)), num_clients)
     counts = np.empty((len(left), num_clients), dtype=np.int64)
     for client, size in enumerate(split_evenly(len(codes), num_clients)):

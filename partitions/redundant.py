@@ -131,7 +131,7 @@ def _level_copies(
 
 def _count_copies(clients: list[list[IntArray]], own: Partition) -> IntArray:
     """Return the number of clients besides its owner that hold each example, [n]."""
-    counts = np.zeros(sum(map(len, own)), dtype=np.int64)
+    counts = np.zeros(sum(map(len, own)), dtype=np.min_scalar_type(len(own)))
     # Whole chunks are shared arrays, so each is counted once.
     times = Counter(id(group) for groups in clients for group in groups[1:])
     for chunk in own:

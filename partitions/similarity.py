@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly
+from ._counting import client_numbers, encode_classes, random_order
 from ._repair import repair
 from ._validation import check_arguments
 from .partition import Partition
@@ -43,12 +44,14 @@ def similarity(
             f"similarity must be a fraction in [0, 1], got {similarity}; divide a percentage by 100"
         )
     num_shared = round(similarity * len(column))
-    shuffled = rng.permutation(len(column))
-    rest = np.sort(shuffled[num_shared:])
-    by_class = rest[np.argsort(column[rest], kind="stable")]
+    order = random_order(len(column), rng)
+    # The examples after the shared ones are sorted by class in place.
+    rest = order[num_shared:]
+    rest.sort()
+    rest[:] = rest[np.argsort(encode_classes(column)[0][rest], kind="stable")]
     shared_sizes = split_evenly(num_shared, num_clients)
     block_sizes = split_evenly(len(column), num_clients) - shared_sizes
-    owners = np.empty(len(column), dtype=np.int64)
-    owners[shuffled[:num_shared]] = np.repeat(np.arange(num_clients), shared_sizes)
-    owners[by_class] = np.repeat(np.arange(num_clients), block_sizes)
+    clients = np.tile(client_numbers(num_clients), 2)
+    owners = np.empty(len(column), dtype=clients.dtype)
+    owners[order] = np.repeat(clients, np.r_[shared_sizes, block_sizes])
     return repair(owners, num_clients, min_size, rng)

@@ -6,6 +6,7 @@ They are reported for every run, since one alpha gives very different splits on 
 from collections.abc import Iterator
 from itertools import pairwise
 from operator import itemgetter
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -83,35 +84,38 @@ def overlap_matrix(partition: Partition) -> IntArray:
     [[3, 1], [1, 2]]
     """
     # Only examples with several holders matter; without overlap there are none.
-    holders = multiplicity(partition)
+    holders = _holders(partition)
     several = holders > 1
     if not several.any():
         return np.diag(sizes(partition))
     holders = holders[several]
-    place = np.cumsum(several) - 1
+    place = np.cumsum(several, dtype=np.int32 if len(holders) < 2**31 else np.int64)
+    place -= 1
     shared = [place[held[several[held]]] for held in partition]
     # Counting one pair costs about as much as 500 multiplications of the product.
-    few = holders.mean() * holders.max() * 500 < len(partition) ** 2
+    few = holders.mean() * int(holders.max()) * 500 < len(partition) ** 2
     overlap = _count_by_pairs(shared, holders) if few else _count_by_product(shared, len(holders))
     np.fill_diagonal(overlap, sizes(partition))
     return overlap
 
 
-def _count_by_product(shared: list[IntArray], count: int) -> IntArray:
+def _count_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
     """Count the shared positions of each pair of clients by a product of indicators, [K, K]."""
     overlap = np.zeros((len(shared), len(shared)), dtype=np.int64)
     for start in range(0, count, _BLOCK):
         block = np.zeros((len(shared), _BLOCK), dtype=np.float32)
         for row, places in zip(block, shared, strict=True):
-            low, high = np.searchsorted(places, [start, start + _BLOCK])
+            low, high = places.searchsorted(
+                np.array([start, min(start + _BLOCK, count)], places.dtype)
+            )
             row[places[low:high] - start] = 1
         overlap += (block @ block.T).astype(np.int64)
     return overlap
 
 
-def _count_by_pairs(shared: list[IntArray], holders: IntArray) -> IntArray:
+def _count_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> IntArray:
     """Count the shared positions pair by pair, [K, K]; fast if few clients share a position."""
-    num_clients = len(shared)
+    num_clients, holders = len(shared), holders.astype(np.int64)
     ends = np.cumsum(holders)
     # The holders of each position, in order of positions.
     owner, free = np.empty(holders.sum(), dtype=np.int64), ends - holders
@@ -135,9 +139,14 @@ def multiplicity(partition: Partition) -> IntArray:
     >>> multiplicity(Partition([[0, 1, 2], [2, 3]])).tolist()
     [1, 1, 2, 1]
     """
-    holders = np.zeros(_extent(partition), dtype=np.int64)
+    return _holders(partition).astype(np.int64)
+
+
+def _holders(partition: Partition) -> NDArray[Any]:
+    """Return the `multiplicity` in a small unsigned type."""
+    holders = np.zeros(_extent(partition), dtype=np.min_scalar_type(len(partition)))
     for _, held in _examples(partition):
-        np.add.at(holders, held, 1)
+        np.add.at(holders, held, holders.dtype.type(1))
     return holders
 
 
@@ -150,11 +159,10 @@ def credit(partition: Partition) -> NDArray[np.float64]:
     >>> credit(Partition([[0, 1, 2], [2, 3]])).tolist()
     [2.5, 1.5]
     """
-    holders = multiplicity(partition)
+    holders = _holders(partition)
     if holders.max(initial=0) <= 1:
         return sizes(partition).astype(np.float64)
-    parts = 1.0 / np.maximum(holders, 1)
-    return np.array([parts[held].sum() for held in partition])
+    return np.array([np.divide(1, holders[held], dtype=float).sum() for held in partition])
 
 
 def _extent(partition: Partition) -> int:
