@@ -7,6 +7,7 @@ end. So no token is a target twice. No window reaches into another file or into 
 import math
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -38,7 +39,7 @@ def tokens(
     test_fraction: float = 0.1,
     tokenizer: str | None = None,
     vocabulary: int | None = None,
-    max_tokens: int | None = None,
+    max_tokens: float | None = None,
     num_clients: int | None = None,
     test_windows: int | None = 256,
 ) -> Dataset:
@@ -57,7 +58,8 @@ def tokens(
             Hugging Face, or a tokenizer.json or its folder. It adds no special tokens.
         vocabulary: Number of different tokens; None takes that of the tokenizer, or the largest
             token of the windows plus 1.
-        max_tokens: Number of tokens that are taken from the start of each file; None for all.
+        max_tokens: Whole number of tokens, such as 1e8, that are taken from the start of each file;
+            None for all.
         num_clients: Consecutive parts of a single file, which are its natural clients; None for 8.
         test_windows: Largest number of test windows, which are evenly spaced; None for all.
 
@@ -73,12 +75,14 @@ def tokens(
     """
     check_whole("dataset.context", context, 1)
     check_test_fraction(test_fraction)
-    sizes = {"vocabulary": vocabulary, "max_tokens": max_tokens, "test_windows": test_windows}
+    is_whole = isinstance(max_tokens, float) and max_tokens.is_integer()
+    most: Any = int(max_tokens or 0) if is_whole else max_tokens
+    sizes = {"vocabulary": vocabulary, "max_tokens": most, "test_windows": test_windows}
     for key, value in sizes.items():
         if value is not None:
             check_whole(f"dataset.{key}", value, 2)
     files, tested = _files(Path(path).expanduser(), test)
-    streams, size = read_streams([*files, *tested], tokenizer, max_tokens)
+    streams, size = read_streams([*files, *tested], tokenizer, most)
     spans = [
         Span(str(file), stream, 0, len(stream.tokens))
         for file, stream in zip([*files, *tested], streams, strict=True)

@@ -1,5 +1,6 @@
 """Streams of tokens in files: numbers in .bin and .npy, or text that a tokenizer cuts."""
 
+import logging
 from collections.abc import Sequence
 from errno import ENOMEM
 from functools import partial
@@ -11,6 +12,8 @@ import numpy as np
 from fedlocal.data.token_stream import Tokens, TokenStream, mapped_stream
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_text
+
+log = logging.getLogger(__name__)
 
 NUMBERS = (".bin", ".npy")
 # First int32 of the files of llm.c, whose header has 1024 bytes, and the type of their tokens.
@@ -69,7 +72,8 @@ def _npy(path: Path) -> np.memmap[Any, Any]:
 def _binary(path: Path, most: int | None) -> np.memmap[Any, Any]:
     with parsing(path, "tokens of uint16", "write it with tokens.astype('uint16').tofile(PATH)"):
         start = np.fromfile(path, "<u2", 4096)
-        if len(start) > 512 and (kind := _HEADERS.get(int(start[:2].view("<i4")[0]))):
+        if len(start) >= 512 and (kind := _HEADERS.get(int(start[:2].view("<i4")[0]))):
+            _check_length(path, np.dtype(kind), announced=int(start[4:6].view("<u4")[0]))
             return _map_start(path, np.dtype(kind), 1024, most)
         stream = _map_start(path, np.dtype("<u2"), 0, most)
     # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
@@ -79,6 +83,17 @@ def _binary(path: Path, most: int | None) -> np.memmap[Any, Any]:
             " write them with numpy.save to a .npy, which tells their type"
         )
     return stream
+
+
+def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
+    """Warn if a file of llm.c has another number of tokens than its header announces."""
+    count = (path.stat().st_size - 1024) // dtype.itemsize
+    if announced and count != announced:
+        log.warning(
+            "%s has %s tokens, and its header announces %s; it may be incomplete, or several files"
+            " joined, whose headers are read as tokens",
+            *(path, f"{count:,}", f"{announced:,}"),
+        )
 
 
 def _map_start(

@@ -5,6 +5,7 @@ import gzip
 import json
 import mmap
 import sys
+from pathlib import Path
 from unittest.mock import Mock
 
 import numpy as np
@@ -38,6 +39,19 @@ def test_all_files_of_numbers_give_the_same():
         np.arange(100, dtype="<u2").tofile(file)
     for path in ("big.npy", "header.bin"):
         assert torch.equal(tokens(path, 4).y_train, tokens("train.bin", 4).y_train)
+
+
+@pytest.mark.parametrize(("magic", "dtype"), [(20240520, "<u2"), (20240801, "<u4")])
+def test_a_header_is_compared_with_the_length_of_its_file(caplog, magic, dtype):
+    header = np.array([magic, 1, 100, *[0] * 253], "<i4").tobytes()
+    for name, count in (("whole.bin", 100), ("cut.bin", 60), ("none.bin", 0)):
+        Path(name).write_bytes(header + np.arange(count, dtype=dtype).tobytes())
+    assert torch.equal(tokens("whole.bin", 4).y_train, tokens("train.bin", 4).y_train)
+    assert not caplog.text
+    tokens("cut.bin", 4)
+    assert "cut.bin has 60 tokens, and its header announces 100" in caplog.text
+    with pytest.raises(ValueError, match=r"none\.bin has 0 tokens"):
+        tokens("none.bin", 4)
 
 
 def test_val_beside_it_or_a_named_file_is_the_test_set():
