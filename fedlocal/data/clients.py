@@ -8,6 +8,7 @@ batches of different sizes, and `objective/objective.py` applies the mask.
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from math import ceil, sqrt
 from typing import Any
 
@@ -19,6 +20,7 @@ from torch import Tensor
 from fedlocal.data.arrays import check_finite
 from fedlocal.data.examples import check_alike, examples, one_each
 from fedlocal.data.pixels import Pixels
+from fedlocal.data.row_indices import BLOCK, blocks
 from fedlocal.data.ties import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose, generators
@@ -96,7 +98,7 @@ class Clients:
                     f"client {client} holds no example of its own; take fewer clients, or a"
                     " partition with min_size of at least 1"
                 )
-        if not _are_within(self._indices(), len(self.x)):
+        if not all(_are_within(part, len(self.x)) for part in self._indices()):
             each = (_are_within(self.examples(client), len(self.x)) for client in range(len(self)))
             client = next(client for client, fine in enumerate(each) if not fine)
             raise ValueError(f"client {client} holds indices outside 0..{len(self.x) - 1}")
@@ -132,18 +134,33 @@ class Clients:
         """K, the number of clients."""
         return len(self.chunks)
 
-    def _indices(self) -> IntArray:
-        """Return the indices of all chunks; those of an array that clients share are there once."""
+    def _indices(self) -> Iterator[IntArray]:
+        """Yield the indices of all chunks: large chunks without a copy, and small ones joined.
+
+        Those of an array that clients share are there once.
+        """
         every = [chunk for chunks in self.chunks for chunk in chunks]
-        return np.concatenate([*dict(zip(map(id, every), every, strict=True)).values()])
+        distinct = [*dict(zip(map(id, every), every, strict=True)).values()]
+        parts = np.cumsum([*map(len, distinct)]) // BLOCK
+        cuts = np.flatnonzero(np.diff(parts, prepend=-1, append=-1))
+        for low, high in pairwise(cuts.tolist()):
+            # Only the first chunk of a part can be larger than a block.
+            yield distinct[low]
+            if others := distinct[low + 1 : high]:
+                yield np.concatenate(others)
+
+    def _is_held(self) -> NDArray[np.bool_]:
+        """Return whether any client holds each example of the pool, [n]."""
+        # Marking is faster than sorting, and many may be held by several.
+        marked = np.zeros(len(self.x), dtype=bool)
+        for part in self._indices():
+            marked[part] = True
+        return marked
 
     @property
     def held(self) -> IntArray:
         """Indices of the examples that anyone holds, sorted; not kept, as they may be very many."""
-        # Marking is faster than sorting, and many may be held by several.
-        marked = np.zeros(len(self.x), dtype=bool)
-        marked[self._indices()] = True
-        return np.flatnonzero(marked)
+        return np.flatnonzero(self._is_held())
 
     @cached_property
     def sizes(self) -> IntArray:
@@ -251,7 +268,7 @@ def _draws(
 
 
 def _are_within(indices: IntArray, count: int) -> bool:
-    return bool(indices.min() >= 0 and indices.max() < count)
+    return not len(indices) or bool(indices.min() >= 0 and indices.max() < count)
 
 
 def batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
@@ -315,12 +332,33 @@ def draw_poisson(
     """
     count = len(examples)
     expected = min(batch_size or count, count)
-    joins = rng.random((steps, count)) < expected / count
-    sizes = joins.sum(1)
+    draws = (
+        part.start + np.flatnonzero(rng.random(part.stop - part.start) < expected / count)
+        for part in blocks(steps * count)
+    )
+    step, joined = np.divmod(np.concatenate([*draws]), count)
+    sizes = np.bincount(step, minlength=steps)
     # Batches of nearly all rounds have this width, so that a step is traced once.
     usual = min(count, ceil(expected + 4 * sqrt(expected)))
-    order = np.argsort(~joins, axis=1, kind="stable")[:, : max(usual, sizes.max())]
+    order = _filled_up(step, joined, sizes, max(usual, sizes.max()))
     return examples[order], np.stack([sizes, np.full(steps, expected)], axis=1)
+
+
+def _filled_up(step: IntArray, joined: IntArray, sizes: IntArray, width: int) -> IntArray:
+    """Return the examples that join each step, followed by the first others, [steps, width].
+
+    Args:
+        step: Step of each example that joins one, sorted, [m].
+        joined: These examples, increasing within a step, [m].
+        sizes: Number of them in each step, [steps].
+        width: At least the largest of the sizes.
+    """
+    joins = np.zeros((len(sizes), width), dtype=bool)
+    joins[step[joined < width], joined[joined < width]] = True
+    others = np.argsort(joins, axis=1, kind="stable")
+    order, is_real = np.empty_like(others), np.arange(width) < sizes[:, None]
+    order[is_real], order[~is_real] = joined, others[~is_real[:, ::-1]]
+    return order
 
 
 def _pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:

@@ -7,6 +7,7 @@ import numpy as np
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy_windows import subset_of
+from fedlocal.data.row_indices import rows_where
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole, did_you_mean
 
@@ -119,7 +120,9 @@ def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
         by_clients: Whether they are test examples of their owners, who go on training.
     """
     ids, ties = dataset.client_ids, dataset.ties
-    train = np.setdiff1d(np.arange(len(dataset.y_train)), rows)
+    is_trained = np.ones(len(dataset.y_train), dtype=bool)
+    is_trained[rows] = False
+    train = rows_where(is_trained)
     if ties is not None and (tied := np.isin(ties.groups[train], ties.groups[rows])).any():
         log.warning("%d examples are not trained on: their groups are tested on", tied.sum())
         train = train[~tied]

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.examples import check_alike, examples
 from fedlocal.data.pixels import Pixels
-from fedlocal.data.ties import Ties
+from fedlocal.data.row_indices import all_rows
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.rng import Purpose, generator
 
@@ -74,29 +74,47 @@ def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, Hel
         fraction: Share of a client's examples that it holds out, in (0, 1), rounded up.
         seed: Seed of the order.
     """
-    ties = clients.ties or Ties(np.arange(len(clients.x)))
-    order = generator(seed, Purpose.HELD_OUT).permutation(ties.count)
-    if ties.times is not None:
-        order = np.argsort(np.lexsort((order, -ties.begins())))
-    held = [np.unique(clients.examples(k)) for k in range(len(clients))]
-    groups = held if clients.ties is None else [np.unique(ties.groups[rows]) for rows in held]
-    chosen, holders = np.zeros(len(order), dtype=bool), np.zeros(len(clients.x))
-    for rows, own in zip(held, groups, strict=True):
-        count = min(ceil(fraction * len(own)), len(own) - 1)
-        chosen[own[np.argsort(order[own])[:count]]] = True
+    held = [*map(_distinct, clients.chunks)]
+    out = _is_held_out(clients, held, fraction, seed)
+    holders = np.zeros(len(clients.x), np.min_scalar_type(len(clients)))
+    for rows in held:
         holders[rows] += 1
-    for own in groups:
-        if chosen[own].all():
-            # Others hold out all that this client has.
-            chosen[own[np.argmax(order[own])]] = False
-    out = chosen[ties.groups]
     tests = tuple(rows[out[rows]] for rows in held)
     trained = replace(
         clients,
         chunks=tuple(_without(chunks, out) for chunks in clients.chunks),
-        counts=clients.counts - [float((1 / holders[rows]).sum()) for rows in tests],
+        counts=clients.counts
+        - [float(np.divide(1, holders[rows], dtype=float).sum()) for rows in tests],
     )
     return trained, HeldOut(clients.x, clients.y, tests)
+
+
+def _distinct(chunks: tuple[IntArray, ...]) -> IntArray:
+    """Return a client's examples, sorted and each once; without a copy if they are so already."""
+    rows = chunks[0] if len(chunks) == 1 else np.sort(np.concatenate(chunks))
+    return rows if (rows[1:] > rows[:-1]).all() else np.unique(rows)
+
+
+def _is_held_out(
+    clients: Clients, held: list[IntArray], fraction: float, seed: int
+) -> NDArray[np.bool_]:
+    """Return whether any client holds out each example of the pool, [n]; see `hold_out`."""
+    ties = clients.ties
+    order = all_rows(len(clients.x) if ties is None else ties.count)
+    generator(seed, Purpose.HELD_OUT).shuffle(order)
+    if ties is not None and ties.times is not None:
+        order = np.argsort(np.lexsort((order, -ties.begins())))
+    groups = held if ties is None else [np.unique(ties.groups[rows]) for rows in held]
+    chosen = np.zeros(len(order), dtype=bool)
+    for own in groups:
+        count = min(ceil(fraction * len(own)), len(own) - 1)
+        first_kept = np.partition(order[own], count)[count]
+        chosen[own[order[own] < first_kept]] = True
+    for own in groups:
+        if chosen[own].all():
+            # Others hold out all that this client has.
+            chosen[own[np.argmax(order[own])]] = False
+    return chosen if ties is None else chosen[ties.groups]
 
 
 def _without(chunks: tuple[IntArray, ...], out: NDArray[np.bool_]) -> tuple[IntArray, ...]:

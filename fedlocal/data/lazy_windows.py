@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.fx.node import map_aggregate
 
+from fedlocal.data.row_indices import Rows
 from fedlocal.data.window_source import WindowSource
 from fedlocal.data.window_table import WindowTable
-from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.torch_private import (
     TO_COPY,
     TensorWithoutMemory,
@@ -198,7 +198,7 @@ def lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
     return windows[:, :-1], windows[:, 1:]
 
 
-def subset_of(values: Tensor, rows: IntArray) -> Tensor:
+def subset_of(values: Tensor, rows: Rows) -> Tensor:
     """Return `values[rows]` for rows in 0..n-1; it is lazy if `values` is lazy."""
     if not isinstance(values, LazyWindows) or not len(rows) or not (columns := values._columns()):
         return values[rows]

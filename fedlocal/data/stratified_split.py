@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy_windows import subset_of
+from fedlocal.data.row_indices import Rows, all_rows, blocks, encode_groups, rows_where
 from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)
@@ -40,18 +41,26 @@ def stratified_split(
     >>> len(train), np.bincount(np.array([0, 0, 0, 0, 1, 1, 1, 1])[test]).tolist()
     (6, [1, 1])
     """
+    is_test = _is_test(labels, test_fraction, seed)
+    return np.flatnonzero(~is_test), np.flatnonzero(is_test)
+
+
+def _is_test(labels: NDArray[np.integer], test_fraction: float, seed: int) -> NDArray[np.bool_]:
+    """Return the test set of `stratified_split` as a mask, [n]."""
     check_test_fraction(test_fraction)
-    _, codes, counts = np.unique(labels, return_inverse=True, return_counts=True)
+    codes, counts = encode_groups(np.asarray(labels))
     share = counts * (math.ceil(test_fraction * len(labels)) / max(len(labels), 1))
     num_test = np.floor(share).astype(np.int64)
     missing = math.ceil(test_fraction * len(labels)) - int(num_test.sum())
     # Stable, so that ties go to the lower class on every machine.
     num_test[np.argsort(num_test - share, kind="stable")[:missing]] += 1
     rng = np.random.default_rng(seed)
-    test = [rng.permutation(np.flatnonzero(codes == c))[:m] for c, m in enumerate(num_test)]
     is_test = np.zeros(len(labels), dtype=bool)
-    is_test[np.concatenate([np.empty(0, dtype=np.int64), *test])] = True
-    return np.flatnonzero(~is_test), np.flatnonzero(is_test)
+    for code, count in enumerate(num_test):
+        rows = rows_where(codes == code)
+        rng.shuffle(rows)
+        is_test[rows[:count]] = True
+    return is_test
 
 
 def split_by_place(
@@ -118,7 +127,8 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     elif by_place:
         train, validation = split_by_place(owners, len(owners), fraction, seed=0)
     else:
-        train, validation = stratified_split(labels, fraction, seed=0)
+        is_validation = _is_test(labels, fraction, seed=0)
+        train, validation = rows_where(~is_validation), rows_where(is_validation)
     if ties is not None:
         train, validation = ties.examples(train, validation)
         if len(validation) == 0:
@@ -182,12 +192,12 @@ def limited(
     changed: dict[str, Any] = {"optimum": None}
     for part, y in sets.items():
         ids = owners[part]
-        rows = np.arange(len(y)) if ids is None else np.flatnonzero(np.isin(ids, kept))
-        classes = np.zeros(len(y))
+        rows = all_rows(len(y)) if ids is None else rows_where(np.isin(ids, kept))
+        classes = np.zeros(len(y), np.int8)
         if dataset.has_labels and not by_place:
             classes = y.numpy(force=True)
         groups = classes if ids is None else ids
-        rows = rows[_some(groups[rows], max(1, round(limit * len(y) / total)), rng)]
+        rows = _some(rows, groups, max(1, round(limit * len(y) / total)), rng)
         for name in (f"x_{part}", f"y_{part}"):
             changed[name] = subset_of(getattr(dataset, name), rows)
         if part == "train" and dataset.ties is not None:
@@ -200,15 +210,40 @@ def limited(
     return replace(dataset, **changed)
 
 
-def _some(groups: NDArray[Any], count: int, rng: np.random.Generator) -> IntArray:
-    """Return sorted indices of `count` examples, of each group in proportion and at least one.
+def _some(rows: Rows, groups: NDArray[Any], count: int, rng: np.random.Generator) -> Rows:
+    """Return `count` of the rows, sorted: of each group in proportion, and at least one.
 
     Where there are more groups than that, some have none.
+
+    Args:
+        rows: Examples to choose from, [m]. They are reordered in place.
+        groups: Group of each example of the set, [n].
+        count: Number of examples to choose.
+        rng: Generator of the choice.
     """
-    _, codes, sizes = np.unique(groups, return_inverse=True, return_counts=True)
-    order = rng.permutation(len(groups))
-    order = order[np.argsort(codes[order], kind="stable")]
+    if not len(rows):
+        return rows
+    rng.shuffle(rows)
+    codes = encode_groups(groups)[0][rows]
+    rows[:] = rows[np.argsort(codes, kind="stable")]
+    sizes = np.bincount(codes)
+    return np.sort(rows[_first_of_groups(sizes, min(count, len(rows)), rng)])
+
+
+def _first_of_groups(sizes: IntArray, count: int, rng: np.random.Generator) -> NDArray[np.bool_]:
+    """Return a mask of the `count` examples that come earliest in their groups, ties at random.
+
+    The examples are sorted by group, and the groups have these sizes, [G].
+    """
+    ends = np.cumsum(sizes)
     # Place of each example among those of its group, from 0 to 1.
-    starts = np.repeat(np.cumsum(sizes) - sizes, sizes)
-    place = (np.arange(len(groups)) - starts) / np.repeat(sizes, sizes)
-    return np.sort(order[np.lexsort((rng.random(len(groups)), place))[:count]])
+    places = np.empty(ends[-1])
+    for part in blocks(len(places)):
+        positions = np.arange(part.start, part.stop)
+        group = ends.searchsorted(positions, "right")
+        places[part] = (positions - ends[group] + sizes[group]) / sizes[group]
+    last = np.partition(places, count - 1)[count - 1]
+    chosen, tied = places < last, np.flatnonzero(places == last)
+    order = np.argsort(rng.random(out=places)[tied], kind="stable")
+    chosen[tied[order[: count - np.count_nonzero(chosen)]]] = True
+    return chosen

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
+from fedlocal.data.row_indices import Rows, blocks
 from fedlocal.data.scan_cache import cached
 from fedlocal.data.token_stream import BLOCK, Tokens, TokenStream
 from fedlocal.utils.arrays import IntArray
@@ -46,7 +47,7 @@ class WindowSource:
 
     spans: tuple[Span, ...]
     context: int
-    chosen: IntArray | None = None
+    chosen: Rows | None = None
 
     @cached_property
     def _views(self) -> list[Tokens]:
@@ -65,15 +66,18 @@ class WindowSource:
     def __len__(self) -> int:
         return int(self._starts[-1]) if self.chosen is None else len(self.chosen)
 
-    def subset(self, rows: IntArray) -> "WindowSource":
+    def subset(self, rows: Rows) -> "WindowSource":
         """Return the table of some rows, without reading them."""
-        return replace(self, chosen=rows if self.chosen is None else self.chosen[rows])
+        subset = replace(self, chosen=rows if self.chosen is None else self.chosen[rows])
+        # An evaluation takes a subset for each client, and there may be as many spans as clients.
+        vars(subset).update(_views=self._views, counts=self.counts, _starts=self._starts)
+        return subset
 
     def spans_of(self, rows: IntArray) -> IntArray:
         """Return the index of the span of each of these rows, [m]."""
         return self._starts.searchsorted(self._windows(rows), "right") - 1
 
-    def _windows(self, rows: IntArray) -> IntArray:
+    def _windows(self, rows: IntArray) -> Rows:
         return rows if self.chosen is None else self.chosen[rows]
 
     def read(self, rows: IntArray, columns: range) -> IntArray:
@@ -128,5 +132,6 @@ class WindowSource:
         spans = [(stream.scan.digest, start, stop) for _, stream, start, stop in self.spans]
         digest = hashlib.sha256(repr((spans, self.context, len(self))).encode())
         if self.chosen is not None:
-            digest.update(np.ascontiguousarray(self.chosen, "<i8").data)
+            for part in blocks(len(self.chosen)):
+                digest.update(np.ascontiguousarray(self.chosen[part], "<i8").data)
         return digest.hexdigest()

@@ -1,5 +1,6 @@
 """Windows as a tensor [n, width] on a device, whose rows are read until all of them are loaded."""
 
+import logging
 from collections.abc import Sequence
 from itertools import count
 from typing import Any
@@ -12,7 +13,9 @@ from torch import Tensor
 from fedlocal.data.window_source import WindowSource
 from fedlocal.utils.memory import free_memory
 
-# Bytes from which a read is compared with the free memory.
+log = logging.getLogger(__name__)
+
+# Bytes from which a read is reported, and compared with the free memory.
 _LARGE_READ = 1 << 26
 
 
@@ -31,6 +34,7 @@ class WindowTable:
         self.source, self.columns, self.device = source, columns, device
         self.width = len(columns)
         self.loaded: Tensor | None = None
+        self._has_warned = False
         number = next(_NUMBERS)
         _TABLES[number] = self
         # Stands for the table in a trace, whose constants are tensors.
@@ -78,14 +82,22 @@ class WindowTable:
         return all(np.array_equal(loaded[place].cpu().numpy(), block) for place, block in blocks)
 
     def _check_memory(self, rows: int) -> None:
-        """Refuse a read of more than half of the free memory; the model needs some."""
+        """Warn of a large read, and refuse one that takes more than half of the free memory."""
         needed, source = 8 * rows * self.width, self.source
-        if needed > _LARGE_READ and needed > (free := free_memory()) / 2:
+        if needed <= _LARGE_READ:
+            return
+        if needed > (free := free_memory()) / 2:
             fitting = int(free / 3 / needed * len(source) * source.context / len(source.spans))
             raise ValueError(
                 f"{source.spans[0].name}: {rows:,} windows are needed at once and take"
                 f" {needed / 1e9:.3g} GB, more than half of the {free / 1e9:.3g} GB that are free;"
                 f" take the start of each file: dataset.max_tokens={fitting}"
+            )
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%s: %s windows are needed at once and are read into memory, %.3g GB",
+                *(source.spans[0].name, f"{rows:,}", needed / 1e9),
             )
 
 

@@ -12,8 +12,7 @@ from fedlocal.vectors.trees import take, tree_map
 
 def accumulated(
     gradient: Callable[[Tensor, Tensor, Batch], StepGradient],
-    inputs: Tensor,
-    targets: Tensor,
+    examples: Callable[[slice], tuple[Tensor, Tensor]],
     batch: Batch,
     counts: Tensor,
     parts: int,
@@ -22,8 +21,7 @@ def accumulated(
 
     Args:
         gradient: Function of a part's inputs, targets and batch; it changes no buffer.
-        inputs: Of the whole batch, [B, ...].
-        targets: Of the whole batch, [B, ...].
+        examples: Returns the inputs and the targets of some rows of the batch.
         batch: Its mask and key.
         counts: Weight of each example's targets in the loss, [B].
         parts: Number of parts, at most B.
@@ -33,12 +31,12 @@ def accumulated(
 
     def share(index: int, rows: slice) -> StepGradient:
         indices, mask = take((batch.indices, batch.mask), rows)
-        found = gradient(inputs[rows], targets[rows], Batch(indices, mask, key=take(keys, index)))
+        found = gradient(*examples(rows), Batch(indices, mask, key=take(keys, index)))
         weight = counts[rows].sum().to(found.shared.dtype) / counts.sum()
         # A mean over no target may be NaN.
         return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)
 
-    first, *others = enumerate(_slices(len(inputs), parts))
+    first, *others = enumerate(_slices(len(counts), parts))
     total = share(*first)
     for part in others:
         total = tree_map(torch.add, total, share(*part))

@@ -317,7 +317,7 @@ def _tried(
     here = clients.present
     widths = clients.widths(batch_size)[here]
     rows = (
-        clients.examples(here[widths.argmax()])[:NUM_TRIAL_EXAMPLES].copy()
+        _first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
         if len(here)
         else np.zeros(NUM_TRIAL_EXAMPLES, int)
     )
@@ -328,9 +328,14 @@ def _tried(
         traits = inspect(in_train_mode(model, still), loss, *given)
     if len(here) and widths.min() < len(rows):
         smallest = here[widths.argmin()]
-        rows = clients.examples(smallest)[: widths.min()]
+        rows = _first_examples(clients, smallest, widths.min())
         _check_smallest(in_train_mode(model, still), loss, smallest, pool(rows))
     return traits, still
+
+
+def _first_examples(clients: Clients, client: int, count: int) -> IntArray:
+    """Return the first `count` examples of a client, without a copy of all of them."""
+    return np.concatenate([chunk[:count] for chunk in clients.chunks[client]])[:count]
 
 
 def _probe(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tensor]]) -> Tensor:

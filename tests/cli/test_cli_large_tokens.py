@@ -7,14 +7,17 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal.api import full_batch_check
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import lazy_windows, next_token, scan_cache, token_stream
 from fedlocal.data.window_source import WindowSource
 from fedlocal.data.window_table import WindowTable
+from fedlocal.objective import objective
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.checkpoints import checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, shared_digest
+from fedlocal.rounds.evaluations import in_parts
 from fedlocal.runtime import execution_plan, round_parts
 from tests import other_device
 from tests.flower.rig import Rig
@@ -26,12 +29,16 @@ RUN = (
     " checkpoint.every=1"
 )
 WINDOWS = 80_000
+DIGESTS = "rounds.checkpoints.fingerprint"
 OWN = """
 import torch
 
 def loss(output, target):
     assert type(target) is torch.Tensor
     return torch.nn.functional.cross_entropy(output.flatten(0, 1), target.flatten())
+
+def with_counts(output, target, context):
+    return loss(output if context is None else output + context.label_counts.log(), target)
 """
 
 
@@ -62,7 +69,7 @@ def in_memory(source):
 def outcome(folder):
     rows = [{key: row[key] for key in row.keys() - set(MEASURED)} for row in read_rows(folder)]
     summary = json.loads((folder / "summary.json").read_text())
-    return rows, summary["params_sha256"], summary["data_sha256"], summary["partition_sha256"]
+    return rows, summary["params_sha256"], summary.get("data_sha256"), summary["partition_sha256"]
 
 
 def simulation(more=""):
@@ -78,28 +85,114 @@ def simulation(more=""):
         "loss=cross_entropy loss.ignore_index=3 partition=quantity dataset.context=24",
         "loss=own loss._target_=own_loss.loss",
         "dataset.validation_fraction=0.001 dataset.train_limit=70000",
+        "evaluate.clients=true evaluate.client_fraction=0.001 metrics=[top_k]",
+        "loss=own loss._target_=own_loss.with_counts",
+        "loss=own loss._target_=own_loss.loss privacy=example privacy.delta=1e-9",
         pytest.param("runtime.program=compiled", marks=pytest.mark.slow),
     ],
 )
 def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_loaded, more):
     (here / "own_loss.py").write_text(OWN)
-    assert cli(*RUN.split(), *more.split(), "hydra.run.dir=mapped").err == ""
+    monkeypatch.setattr("fedlocal.data.target_check._BLOCK", 1 << 15)
+    mapped = cli(*RUN.split(), *more.split(), "hydra.run.dir=mapped")
+    assert mapped.code == 0 and ("privacy" in more or mapped.err == "")
     monkeypatch.setattr(next_token, "lazy_examples", in_memory)
     assert cli(*RUN.split(), *more.split(), "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
 
 
-@pytest.mark.parametrize("more", ["K=1 accumulate=2", "partition=iid"])
-def test_a_run_allocates_at_most_32_bytes_a_window(cli, here, never_loaded, more):
-    settings = *RUN.split(), *more.split(), "dataset.context=2", "dataset.test_fraction=0"
-    assert cli(*settings, "hydra.run.dir=imports").code == 0
-    write(here / "train.bin", 4_000_000, context=2)
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+@pytest.mark.parametrize(
+    ("more", "copies"),
+    [
+        ("K=1 accumulate=2", 1),
+        ("partition=iid", 1),
+        ("partition=dirichlet", 1),
+        ("partition=similarity", 1),
+        ("partition=honest_only", 1),
+        ("partition=redundant", 1.75),
+        ("dataset.validation_fraction=0.001", 1),
+        ("dataset.limit=1900000", 1),
+        ("dataset.train_limit=1000", 1),
+        ("K=null dataset.path=. dataset.held_out=small.bin", 1),
+        ("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
+        ("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
+    ],
+)
+def test_a_run_allocates_at_most_32_bytes_a_window(
+    cli, here, monkeypatch, never_loaded, more, copies
+):
+    # The run's labels are zeros that it never writes, for which the system provides no memory.
+    monkeypatch.setattr(
+        "fedlocal.config.build.labels_of", lambda data: np.broadcast_to(0, len(data.y_train))
+    )
+    monkeypatch.setattr("fedlocal.config.build.LARGE", 0)
+    settings = *RUN.split(), "runtime=loop", "dataset.context=2", "dataset.test_fraction=0"
+    write(here / "small.bin", 100)
+    assert cli(*settings, *more.split(), "hydra.run.dir=imports").code == 0
+    write(here / "train.bin", 2_000_000, context=2)
     tracemalloc.start()
-    ended = cli(*settings, "hydra.run.dir=run")
+    ended = cli(*settings, *more.split(), "hydra.run.dir=run")
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    # The run's labels are zeros that it never writes, for which the system provides no memory.
-    assert ended.code == 0 and peak / 4_000_000 - 8 <= 32
+    # Blocks take 8 MB however large the file is.
+    assert ended.code == 0 and peak - 8e6 <= 32 * 2_000_000 * copies
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        "evaluate.clients=true evaluate.client_fraction=0.5 evaluate.train_examples=0",
+        "batch_size=0 accumulate=4 K=1",
+        "batch_size=0 accumulate=4 strategy=adamw runtime.program=recorded",
+        "strategy=mime K=1 runtime.program=direct",
+        "sampling=power_of_choice participation=0.67",
+    ],
+)
+def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more):
+    write(here / "train.bin", 4000)
+    rows, read = [], WindowSource.read
+    monkeypatch.setattr(in_parts, "NUMBERS", 1 << 15)
+    monkeypatch.setattr(objective, "_TOKENS_AT_ONCE", 1 << 12)
+    # Scans and digests read blocks of 256 windows.
+    for module in ("data.window_source.BLOCK", "data.target_check._BLOCK", f"{DIGESTS}._BLOCK"):
+        monkeypatch.setattr(f"fedlocal.{module}", 1 << 11)
+    monkeypatch.setattr(
+        WindowSource, "read", lambda *given: rows.append(len(given[1])) or read(*given)
+    )
+    monkeypatch.setattr(WindowTable, "load", None)
+    settings = *RUN.split(), "evaluate.train_examples=0", "rounds=1", *more.split()
+    runtime = () if "runtime" in more else ("runtime=loop",)
+    assert cli(*settings, *runtime, "hydra.run.dir=mapped").code == 0
+    assert max(rows) <= 1024 + 512 * ("runtime" in more)
+    monkeypatch.setattr(next_token, "lazy_examples", in_memory)
+    assert cli(*settings, *runtime, "hydra.run.dir=loaded").code == 0
+    assert outcome(here / "mapped") == outcome(here / "loaded")
+
+
+def test_a_full_batch_that_cannot_fit_is_refused_before_it_is_read(cli, monkeypatch):
+    monkeypatch.setattr(full_batch_check, "free_memory", lambda: 10**7)
+    assert (
+        "batch_size=0 takes all 24,000 windows of a client as one batch, whose scores need at least"
+        " 0.0307 GB, and 0.01 GB are free; give a batch_size such as 32, a larger accumulate"
+    ) in cli(*RUN.split(), "batch_size=0").refused
+    assert simulation("batch_size=0 accumulate=4").batch_size is None
+
+
+def test_a_full_gradient_is_refused_only_if_it_is_one_batch_that_cannot_fit(cli, monkeypatch):
+    monkeypatch.setattr(full_batch_check, "free_memory", lambda: 10**7)
+    refused = cli(*RUN.split(), "strategy=mime", "runtime=loop").refused
+    assert "a full gradient takes all 24,000 windows" in refused and "runtime=vmapped" in refused
+    for fitting in ("strategy=mime accumulate=4", "diagnostics=[drift_norm]"):
+        simulation(f"runtime=loop {fitting}")
+    simulation("strategy=mime")
+
+
+def test_max_tokens_may_be_a_whole_float(cli):
+    whole, typed = (simulation(f"dataset.max_tokens={most}") for most in ("100000", "1e5"))
+    assert identity_of(typed).data == identity_of(whole).data
+    refused = cli(*RUN.split(), "dataset.max_tokens=100.5").refused
+    assert "dataset.max_tokens must be a whole number >= 2, got 100.5" in refused
 
 
 def test_later_runs_read_only_their_batches(cli, here, monkeypatch):

@@ -1,6 +1,8 @@
 """Evaluation of a model on a set of examples."""
 
+from array import array
 from dataclasses import dataclass
+from itertools import chain
 from math import isnan, nan
 from typing import NamedTuple
 
@@ -8,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.lazy_windows import LazyWindows, subset_of
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import Count, count_right, rule_of
 from fedlocal.objective.gradients import LocalParts
@@ -71,8 +74,7 @@ class Evaluate:
             held = np.sort(rng.choice(held, self.train_examples, replace=False))
         if len(held) == len(x):
             return Examples(x, y)
-        rows = torch.from_numpy(held).to(x.device)
-        return Examples(x[rows], y[rows])
+        return Examples(subset_of(x, held), subset_of(y, held))
 
 
 class Examples(NamedTuple):
@@ -149,16 +151,20 @@ def score_in_parts(
         evaluated = evaluated_on(objective, output, group.y[rows])
         return score_outputs(objective, evaluated, NO_METRICS, "", 0)
 
-    each = [
+    each = (
         scored(group, rows)
         for group, of_group in zip(groups, slices, strict=True)
         for rows in of_group or [slice(None)]
-    ]
-    total = Count(sum(one.right for _, one in each), sum(one.counted for _, one in each))
+    )
+    # A token file may have millions of parts, so only one number of each is kept.
+    first, losses, total = next(each), array("d"), Count(0, 0)
+    for values, one in chain([first], each):
+        total = Count(total.right + one.right, total.counted + one.counted)
+        if one.counted:
+            losses.append((values["loss"] or 0.0) * one.counted)
     if total.counted == 0:
-        return each[0]
-    loss = sum((values["loss"] or 0.0) * one.counted for values, one in each if one.counted)
-    return {"loss": loss / total.counted, "accuracy": total.right / total.counted}, total
+        return first
+    return {"loss": sum(losses) / total.counted, "accuracy": total.right / total.counted}, total
 
 
 def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
@@ -182,6 +188,9 @@ def _r2(evaluated: Evaluated) -> float | None:
 
 def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
     """Return outputs and targets of a set with the rule of the predictions."""
+    if isinstance(targets, LazyWindows):
+        # Metrics receive an ordinary tensor, which is small beside the outputs.
+        targets = targets.clone()
     return Evaluated(output, targets, rule_of(output, targets, objective.loss))
 
 

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.target_check import blocks_of
 from fedlocal.objective.context_argument import name_of
 from fedlocal.objective.dry_run import failing_as
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
@@ -175,7 +176,7 @@ def check_examples(sim: "Simulation") -> None:
         )
     if not is_mean(objective.loss, objective.y):
         _check_loss(sim)
-    if clients.sizes.sum() != len(clients.held):
+    if clients.sizes.sum() != np.count_nonzero(clients._is_held()):
         raise ValueError(
             "some examples are there several times, in one client or in several, and"
             " privacy=example accounts for one; use a partition without redundancy"
@@ -217,10 +218,17 @@ def _check_loss(sim: "Simulation") -> None:
 
 def _of_every_kind(targets: Tensor) -> Tensor:
     """Return some rows of the targets [n, ...] that differ much, also rare ones."""
-    flat, count = targets.reshape(-1).cpu().numpy(), len(targets)
-    _, first = np.unique(flat, return_index=True)
-    kinds, rows = (np.linspace(0, n - 1, KINDS).astype(int) for n in (len(first), count))
-    chosen = np.union1d(first[kinds] // (len(flat) // count), rows)
+    values, firsts, count = [], [], 0
+    for block in blocks_of(targets):
+        found, first = np.unique(block.reshape(-1).cpu().numpy(), return_index=True)
+        values.append(found)
+        firsts.append(count + first // block.shape[1:].numel())
+        count += len(block)
+        # The first row of each distinct value so far.
+        found, first = np.unique(np.concatenate(values), return_index=True)
+        values, firsts = [found], [np.concatenate(firsts)[first]]
+    kinds, rows = (np.linspace(0, n - 1, KINDS).astype(int) for n in (len(firsts[0]), count))
+    chosen = np.union1d(firsts[0][kinds], rows)
     return torch.from_numpy(chosen).to(targets.device)
 
 

@@ -1,0 +1,53 @@
+"""Indices of examples in little memory, for datasets with hundreds of millions of token windows.
+
+NumPy returns indices as int64, and its set operations make several copies of their input. The
+functions here return int32 where it suffices, and their temporary arrays are small.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+Rows = NDArray[np.signedinteger[Any]]
+
+# Number of examples that are handled at a time.
+BLOCK = 1 << 18
+
+
+def blocks(count: int) -> Iterator[slice]:
+    """Yield consecutive parts of 0..count-1."""
+    return (slice(first, min(first + BLOCK, count)) for first in range(0, count, BLOCK))
+
+
+def _index_type(count: int) -> type[np.signedinteger[Any]]:
+    return np.int32 if count < 2**31 else np.int64
+
+
+def all_rows(count: int) -> Rows:
+    """Return 0..count-1."""
+    return np.arange(count, dtype=_index_type(count))
+
+
+def rows_where(mask: NDArray[np.bool_]) -> Rows:
+    """Return the indices at which a mask [n] is true, in increasing order."""
+    rows, filled = np.empty(np.count_nonzero(mask), _index_type(len(mask))), 0
+    for part in blocks(len(mask)):
+        found = part.start + np.flatnonzero(mask[part])
+        rows[filled : filled + len(found)] = found
+        filled += len(found)
+    return rows
+
+
+def encode_groups(column: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int64]]:
+    """Return each example's group as 0..G-1 in a small type, [n], and the groups' sizes, [G].
+
+    >>> [each.tolist() for each in encode_groups(np.array([7, 5, 7]))]
+    [[1, 0, 1], [1, 2]]
+    """
+    values, sizes = np.unique(column, return_counts=True)
+    codes = np.empty(len(column), np.min_scalar_type(len(values)))
+    for part in blocks(len(column)):
+        codes[part] = values.searchsorted(column[part])
+    return codes, sizes
