@@ -105,11 +105,6 @@ _NUMBERS = count()
 _TABLES: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
 
 
-def reads_on_host(device: torch.device) -> bool:
-    """Return whether batches for a device are read by the host, which a CUDA graph cannot do."""
-    return any(table.device == device and table.loaded is None for table in _TABLES.values())
-
-
 def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
     return _TABLES[int(handle)]._gathered(rows, range(first, stop))
 

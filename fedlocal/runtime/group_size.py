@@ -12,6 +12,7 @@ from torch.fx import GraphModule, Node
 
 from fedlocal.runtime.tracing.graph_passes import VIEWS
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.device import device_memory
 
 Executor = Literal["auto", "vectorised", "chunked", "sequential"]
 EXECUTORS = ("auto", "vectorised", "chunked", "sequential")
@@ -28,8 +29,9 @@ FEWEST_GROUPS = 5
 ENOUGH_FLOPS = 1e6
 # The same from which a second thread does not wait for Python's lock most of the time.
 LEAST_FLOPS = 2e5
-# Share of a GPU's memory; the rest is for data, states and libraries.
-GPU_SHARE = 0.5
+# Share of a process's GPU memory. A CUDA graph keeps as much for itself while other work runs, and
+# the rest is for data, states and libraries.
+GPU_SHARE = 1 / 3
 
 
 def group_size(executor: Executor, clients: int, need: Callable[[], int], like: Tensor) -> int:
@@ -69,9 +71,7 @@ def width_of_heavy(clients: int, flops: float) -> int | None:
 
 def budget(device: torch.device) -> int:
     """Return the bytes that a group's step may take."""
-    if device.type == "cuda":
-        return int(GPU_SHARE * torch.cuda.get_device_properties(device).total_memory)
-    return CPU_BYTES
+    return CPU_BYTES if device.type == "cpu" else int(GPU_SHARE * device_memory(device))
 
 
 def groups(rows: IntArray, most: int) -> list[IntArray]:

@@ -39,6 +39,13 @@ def _automatic() -> torch.device:
     return torch.device("mps" if torch.backends.mps.is_available() else "cpu")
 
 
+def device_memory(device: torch.device) -> int:
+    """Return the bytes of a GPU's memory that this process may plan with."""
+    if device.type == "mps":
+        return torch.mps.recommended_max_memory()
+    return torch.get_device_module(device).get_device_properties(device).total_memory
+
+
 @cache
 def has_float64(device: torch.device) -> bool:
     """Return whether a device can hold numbers in float64, as Apple's GPUs (MPS) cannot."""

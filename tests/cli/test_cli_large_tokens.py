@@ -15,11 +15,9 @@ from fedlocal.data.window_source import WindowSource
 from fedlocal.data.window_table import WindowTable
 from fedlocal.objective import objective
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.checkpoints import checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, shared_digest
 from fedlocal.rounds.evaluations import in_parts
-from fedlocal.runtime import execution_plan, round_parts
-from tests import other_device
+from tests import fake_cuda
 from tests.flower.rig import Rig
 from tests.runs import MEASURED, final
 
@@ -245,24 +243,21 @@ def test_nodes_of_flower_give_the_bits_of_one_process(never_loaded):
 
 @pytest.mark.parametrize("copied", [True, False])
 def test_a_device_gives_the_numbers_of_the_host(monkeypatch, copied):
-    monkeypatch.setattr(checkpoint, "PLAIN", (*checkpoint.PLAIN, other_device.OtherTensor))
     monkeypatch.setattr(lazy_windows, "COPIED_TO_DEVICE", copied << 28)
     host = simulation()
-    with other_device.present():
-        sim = simulation("device=other")
+    with fake_cuda.present(float64=False):
+        sim = simulation("device=gpu")
         end = final(sim).server.anchor.cpu()
         assert identity_of(sim).data == identity_of(host).data
         assert copied or sim.objective.x._table.loaded is sim.objective.y._table.loaded is None
     torch.testing.assert_close(end, final(host).server.anchor)
 
 
-@pytest.mark.parametrize("on_host", [True, False])
-def test_steps_that_read_on_the_host_are_not_captured(monkeypatch, on_host):
-    captured, gpu = [], torch.device("cuda")
-    monkeypatch.setattr(round_parts, "reads_on_host", lambda device: on_host and device == gpu)
-    monkeypatch.setattr(round_parts, "CudaGraphed", lambda scan: captured.append(scan) or scan)
-    monkeypatch.setattr(
-        execution_plan, "parts_of", lambda *given: round_parts.parts_of(*given[:-1], gpu)
-    )
-    final(simulation("runtime.program=recorded"))
-    assert bool(captured) != on_host
+@pytest.mark.parametrize("copied", [True, False])
+def test_steps_that_read_on_the_host_are_not_captured(monkeypatch, copied):
+    monkeypatch.setattr(lazy_windows, "COPIED_TO_DEVICE", copied << 28)
+    with fake_cuda.present() as gpu:
+        sim = simulation("runtime.program=recorded", "device=gpu")
+        final(sim)
+    assert gpu.count["captures"] == copied
+    assert ("batches are read on the host" in sim.cohort.about) != copied

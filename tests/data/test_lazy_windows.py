@@ -28,7 +28,7 @@ from fedlocal.objective.padding_check import is_mean
 from fedlocal.rounds.checkpoints.fingerprint import examples_digest
 from fedlocal.runtime.tracing.trace import record
 from fedlocal.runtime.tracing.window_reads import with_indexed_windows
-from tests import other_device
+from tests import fake_cuda
 
 CONTEXT = 4
 # The extremes are in the first input, the last target, and the tokens after the last window.
@@ -244,18 +244,16 @@ def test_a_trace_reads_at_every_call_and_has_as_many_operations_as_in_memory():
 
 def test_few_windows_are_copied_to_a_device_and_many_are_read_on_the_host(monkeypatch, read):
     (_, y), (_, expected) = lazy(), in_memory()
-    with other_device.present():
-        device = torch.device("other:0")
-        few = y.to("other")
-        assert type(few) is other_device.OtherTensor and few.tolist() == expected.tolist()
-        assert not window_table.reads_on_host(device)
+    with fake_cuda.present(float64=False):
+        device = torch.device("gpu:0")
+        few = y.to("gpu")
+        assert type(few) is fake_cuda.GpuTensor and few.tolist() == expected.tolist()
         monkeypatch.setattr(lazy_windows, "COPIED_TO_DEVICE", y.nbytes - 1)
         read.clear()
-        many = y.to("other")
+        many = y.to("gpu")
         batch = many[ROWS.to(device)]
         assert many.device == batch.device == many[:2].clone().device == device
         assert batch.tolist() == expected[ROWS].tolist() and sum(read) == 6
-        assert window_table.reads_on_host(device)
         # A GPU hands the operation its own tensors, where this device hands it those of the host.
         assert many._table._gathered(ROWS.to(device), range(1, 5)).equal(batch)
 

@@ -31,7 +31,7 @@ from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort
 from fedlocal.vectors.trees import leaves, weighted_mean
-from tests import other_device, ragged
+from tests import fake_cuda, ragged
 from tests.flower import rig
 from tests.large_cohorts import as_if_large
 from tests.runs import final, held, largest_difference, served
@@ -227,8 +227,8 @@ def test_personal_parameters():
 
 @pytest.mark.parametrize("name", ["scaffold", "qsparse_local_sgd", "adamw", "mime", "sparta"])
 def test_on_another_device(name):
-    with as_if_large(TWO), other_device.present():
-        ours = simulate(strategy_of(name), 2, device="other").params.cpu()
+    with as_if_large(TWO), fake_cuda.present(float64=False):
+        ours = simulate(strategy_of(name), 2, device="gpu").params.cpu()
     torch.testing.assert_close(ours, simulate(strategy_of(name), 2).params)
 
 

@@ -1,80 +1,160 @@
-"""Local steps of a round as one CUDA graph: captured once, then replayed with other tensors.
+"""Local steps as replays of a CUDA graph, so that the host launches one graph for each step.
 
-The host launches one graph instead of thousands of kernels, and waits for nothing.
+A graph holds one step. It reads its arguments from buffers and writes the next state back to them,
+so it serves every client, round and number of steps. Nothing that a graph allocates outlives its
+replay, which lets all graphs of a run share one memory pool.
 """
 
-from collections import OrderedDict
-from collections.abc import Callable, Hashable
-from typing import NamedTuple
+import gc
+import logging
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import compress
+from threading import Lock
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from fedlocal.runtime.tracing.trace import shapes
-from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+from fedlocal.runtime.tracing.device_step import DeviceStep
+from fedlocal.runtime.tracing.trace import Traced, in_a_line
+from fedlocal.vectors.trees import Tree, leaves, like, rows, take
 
-# A captured graph keeps its memory for itself.
-KEPT = 8
+log = logging.getLogger(__name__)
 
-# Captures what a function does: how to do it again, and the tree that is filled by it.
-Capture = Callable[[Callable[[], Tree]], tuple[Callable[[], None], Tree]]
+# Graphs of a run; steps of further shapes are not captured. Most runs have one to three.
+MOST_GRAPHS = 32
 
 
-class Captured(NamedTuple):
-    """Captured call: its inputs, its replay, and its result."""
+def has_graphs(device: torch.device) -> bool:
+    """Return whether steps on a device can be captured as CUDA graphs."""
+    return hasattr(torch.get_device_module(device), "CUDAGraph")
 
-    inputs: Tree
+
+class _Graph(NamedTuple):
+    """A captured step: its replay, and the buffer of each argument."""
+
     replay: Callable[[], None]
-    result: Tree
+    buffers: list[Tensor]
 
 
-def cuda_capture(function: Callable[[], Tree]) -> tuple[Callable[[], None], Tree]:
-    """Capture `function` as a CUDA graph; its tensors are on the current GPU."""
-    stream = torch.cuda.Stream()
-    stream.wait_stream(torch.cuda.current_stream())
-    # Once beside the capture, so that libraries have their workspaces and steps are recorded.
-    with torch.cuda.stream(stream):
-        function()
-    torch.cuda.current_stream().wait_stream(stream)
-    graph = torch.cuda.CUDAGraph()
-    # By default all captures of a process take a stream of the GPU of the first.
-    with torch.cuda.graph(graph, stream=stream):
-        result = function()
-    return graph.replay, result
+class CapturedScan:
+    """`Traced.scan` of a step by replays, or by the step itself where it cannot be captured.
 
+    Attributes:
+        obstacle: Why a step was not captured; "" if all could be.
+    """
 
-class CudaGraphed:
-    """Function of trees of tensors, captured once for each shape of its arguments."""
+    def __init__(self, step: Traced, device: torch.device) -> None:
+        self._step, self._device = step, device
+        self._cuda: Any = torch.get_device_module(device)
+        self._graphs: dict[Hashable, _Graph] = {}
+        # Graphs run one after another, and share the buffers that have the same shape.
+        self._buffers: dict[Hashable, Tensor] = {}
+        self._lock = Lock()
+        self._pool = self._stream = None
+        self._has_failed = False
+        self.obstacle = ""
 
-    def __init__(self, function: Callable[..., Tree], capture: Capture = cuda_capture) -> None:
-        self._function = function
-        self._capture = capture
-        self._captured: OrderedDict[Hashable, Captured] = OrderedDict()
+    @property
+    def is_used(self) -> bool:
+        """Whether any step is captured."""
+        return bool(self._graphs)
 
     @torch.no_grad()
-    def __call__(self, *trees: Tree) -> Tree:
-        """Return the function's result for these trees, in new tensors."""
-        form = shapes(trees)
-        if form not in self._captured:
-            self._captured[form] = self._capture_of(trees)
-            if len(self._captured) > KEPT:
-                self._captured.popitem(last=False)
-        self._captured.move_to_end(form)
-        inputs, replay, result = self._captured[form]
-        for place, argument in zip(leaves(inputs), leaves(trees), strict=True):
-            place.copy_(argument)
-        replay()
-        # The next replay writes over the result.
-        return like(result, [t.clone() for t in leaves(result)])
+    def __call__(self, state: Tree, each: Tree, shared: Tree) -> Tree:
+        """See `Traced.scan`. All tensors are contiguous, and the result is in new tensors."""
+        trees = state, take(each, 0), shared
+        step = self._step.program(trees)
+        # Work on another GPU than the current one would not be captured.
+        with self._lock, torch.accelerator.device_index(self._device.index):
+            if isinstance(step, DeviceStep) and (graph := self._graph(step, [*leaves(trees)])):
+                return like(state, _replayed(graph, step.reads, state, each, shared))
+        return self._step.scan(state, each, shared)
 
-    def _capture_of(self, trees: Tree) -> Captured:
-        inputs = tree_map(_own, trees)
-        # Work on another GPU would not be captured, and each replay would return the first result.
-        with torch.accelerator.device_index(next(leaves(inputs)).device.index):
-            replay, result = self._capture(lambda: self._function(*inputs))
-        return Captured(inputs, replay, result)
+    def _graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph | None:
+        """Return the graph of a step, which is captured at the first call; None if it has none."""
+        if step.obstacle or self._has_failed:
+            self.obstacle = self.obstacle or step.obstacle
+            return None
+        # A graph reads addresses, and a callback may give a frozen parameter other memory.
+        key = step, *(constant.data_ptr() for constant in step.constants)
+        if key not in self._graphs and len(self._graphs) < MOST_GRAPHS:
+            try:
+                self._graphs[key] = self._capture(step, arguments)
+            except RuntimeError as error:
+                self._give_up(in_a_line(error))
+        return self._graphs.get(key)
+
+    def _capture(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph:
+        cuda = self._cuda
+        if self._stream is None:
+            self._pool, self._stream = cuda.graph_pool_handle(), cuda.Stream()
+        buffers = [self._buffer(place, like).copy_(like) for place, like in enumerate(arguments)]
+        graph = cuda.CUDAGraph()
+        with _on_stream(cuda, self._stream), _without_garbage_collection():
+            # Libraries choose their algorithms and allocate their workspaces in a first call.
+            step.advance(*buffers)
+            # Other threads, such as those of trackers, may use the GPU meanwhile.
+            with cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"):
+                step.advance(*buffers)
+        return _Graph(graph.replay, buffers)
+
+    def _buffer(self, place: int, like: Tensor) -> Tensor:
+        key = place, like.shape, like.dtype
+        if key not in self._buffers:
+            self._buffers[key] = torch.empty_like(like, memory_format=torch.contiguous_format)
+        return self._buffers[key]
+
+    def _give_up(self, reason: str) -> None:
+        """Free all graphs, and capture no more."""
+        log.warning(
+            "the local step could not be captured as a CUDA graph, and runs without one: %s", reason
+        )
+        self._has_failed, self.obstacle = True, reason
+        self._graphs.clear()
+        self._buffers.clear()
 
 
-def _own(t: Tensor) -> Tensor:
-    """Return a copy with its own memory for every entry, so that it can be written."""
-    return t.clone(memory_format=torch.contiguous_format)
+def _replayed(
+    graph: _Graph, reads: Sequence[bool], state: Tree, each: Tree, shared: Tree
+) -> list[Tensor]:
+    """Return the tensors of the state after one replay for each row of `each`."""
+    first, last = len([*leaves(state)]), len([*leaves((state, each))])
+
+    def load(places: slice, tensors: Sequence[Tensor]) -> None:
+        pairs = zip(graph.buffers[places], tensors, strict=True)
+        for buffer, tensor in compress(pairs, reads[places]):
+            buffer.copy_(tensor)
+
+    load(slice(first), [*leaves(state)])
+    load(slice(last, None), [*leaves(shared)])
+    for row in rows(each):
+        load(slice(first, last), row)
+        graph.replay()
+    return [buffer.clone() for buffer in graph.buffers[:first]]
+
+
+@contextmanager
+def _on_stream(cuda: Any, stream: Any) -> Iterator[None]:
+    """Run on another stream, in order with the current one; also if a capture fails."""
+    current = cuda.current_stream()
+    stream.wait_stream(current)
+    try:
+        with cuda.stream(stream):
+            yield
+    finally:
+        current.wait_stream(stream)
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Free the graphs of earlier runs now: freeing a graph during a capture makes this fail."""
+    was_enabled = gc.isenabled()
+    gc.collect()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()

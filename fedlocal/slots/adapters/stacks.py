@@ -144,20 +144,26 @@ class BesideMerged(Around):
         stepped = replace(spec, names=tuple(shapes), shapes=tuple(shapes.values()), adapters=())
         return replace(self, inner=self.inner.bind(stepped), spec=spec)
 
-    @cached_property
-    def _stepped(self) -> IntArray:
-        assert self.spec is not None
-        return _coordinates(self.spec, [n for n in self.spec.names if n not in self.spec.held])
-
     def init(self, x: Tensor) -> Tree:
         # Personal parameters begin with the optimiser of the shared ones.
         is_shared = self.spec is not None and len(x) == self.spec.size
-        return self.inner.init(_at(x, self._stepped) if is_shared else x)
+        return self.inner.init(self._stepped(x) if is_shared else x)
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
-        at = self._stepped
-        part, state = self.inner.step(_at(x, at), _at(direction, at), state, lr)
-        return _put(x, at, part), state
+        stepped, state = self.inner.step(self._stepped(x), self._stepped(direction), state, lr)
+        layers = self._layers(x)
+        new = iter(stepped.split_with_sizes([len(layer) for layer, held in layers if not held]))
+        return torch.cat([layer if held else next(new) for layer, held in layers]), state
+
+    def _stepped(self, v: Tensor) -> Tensor:
+        # By slices: indices would have to be copied to a GPU in every step.
+        return torch.cat([layer for layer, held in self._layers(v) if not held])
+
+    def _layers(self, v: Tensor) -> list[tuple[Tensor, bool]]:
+        """Return the parts of a vector [P], and whether only the server changes each."""
+        assert self.spec is not None
+        parts = zip(self.spec.names, v.split_with_sizes(self.spec.sizes), strict=True)
+        return [(part, name in self.spec.held) for name, part in parts]
 
 
 def _components(spec: ParamSpec, first: int, end: int) -> IntArray:

@@ -1,4 +1,4 @@
-"""Runs on a device that is not the CPU give the CPU's numbers: `tests/other_device.py`."""
+"""Runs on a device that is not the CPU give the CPU's numbers: `tests/fake_cuda.py`."""
 
 import pytest
 import torch
@@ -10,10 +10,9 @@ from fedlocal import Evaluate
 from fedlocal.objective import metrics
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.checkpoints import checkpoint
 from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.vectors.trees import leaves
-from tests import other_device, ragged
+from tests import fake_cuda, ragged
 from tests.flower.rig import Rig
 from tests.runs import MEASURED, final, held
 from tests.stacked.test_stacked import batched, stack
@@ -21,10 +20,8 @@ from tests.strategies_in_conf import one_of_each, strategy_of
 
 
 @pytest.fixture(autouse=True)
-def device(monkeypatch):
-    # A checkpoint takes tensors of torch's own class, as those of real devices are.
-    monkeypatch.setattr(checkpoint, "PLAIN", (*checkpoint.PLAIN, other_device.OtherTensor))
-    with other_device.present():
+def device():
+    with fake_cuda.present(float64=False):
         yield
 
 
@@ -45,12 +42,12 @@ def simulate(name, device, model=None, clients=None, **given):
 
 
 def test_it_refuses_what_gpus_refuse():
-    x = torch.ones(3, device="other")
+    x = torch.ones(3, device="gpu")
     for wide in (x.double, lambda: x.sum(dtype=torch.float64), lambda: x.to("cpu", torch.float64)):
         with pytest.raises(TypeError, match="float64"):
             wide()
     for mixed in (lambda: x + torch.ones(3), lambda: torch.cat([x, torch.ones(1)])):
-        with pytest.raises(RuntimeError, match="cpu and other:0"):
+        with pytest.raises(RuntimeError, match="cpu and gpu:0"):
             mixed()
     with pytest.raises(TypeError, match="to numpy"):
         x.numpy()
@@ -59,8 +56,8 @@ def test_it_refuses_what_gpus_refuse():
 
 @pytest.mark.parametrize("name", one_of_each("mixing", "uplink"))
 def test_every_strategy(name):
-    ours, theirs = simulate(name, "other"), simulate(name, "cpu")
-    assert ours.params.device == torch.device("other:0")
+    ours, theirs = simulate(name, "gpu"), simulate(name, "cpu")
+    assert ours.params.device == torch.device("gpu:0")
     torch.testing.assert_close(ours.params.cpu(), theirs.params)
     assert_near(ours.history, theirs.history)
 
@@ -77,7 +74,7 @@ NUMBERS = {"mse": metrics.MSE(), "mae": metrics.MAE(), "r2": metrics.R2()}
     ],
 )
 def test_evaluations(given):
-    ours, theirs = (simulate("scaffold", device, **given) for device in ("other", "cpu"))
+    ours, theirs = (simulate("scaffold", device, **given) for device in ("gpu", "cpu"))
     assert_near(ours.history, theirs.history)
 
 
@@ -85,7 +82,7 @@ def test_predicted_numbers():
     clients = [(x, x[:, :1] * 2) for x, _ in ragged.ragged_clients()]
     given = {"model": nn.Linear(5, 1), "clients": clients, "loss": nn.MSELoss()}
     ours, theirs = (
-        simulate("fedavg", device, **given, metrics=NUMBERS) for device in ("other", "cpu")
+        simulate("fedavg", device, **given, metrics=NUMBERS) for device in ("gpu", "cpu")
     )
     assert_near(ours.history, theirs.history)
 
@@ -98,7 +95,7 @@ def run_of(device, runtime):
 
 def assert_equal_states(ours, theirs):
     for one, other in zip(leaves(held(ours)), leaves(held(theirs)), strict=True):
-        assert not one.numel() or one.device.type == "other"
+        assert not one.numel() or one.device.type == "gpu"
         torch.testing.assert_close(one.cpu(), other)
 
 
@@ -106,18 +103,18 @@ def assert_equal_states(ours, theirs):
     "runtime", [Loop(), Vmapped(program="recorded"), Vmapped(clients_per_batch=2)]
 )
 def test_every_runtime(runtime):
-    assert_equal_states(final(run_of("other", runtime)), final(run_of("cpu", runtime)))
+    assert_equal_states(final(run_of("gpu", runtime)), final(run_of("cpu", runtime)))
 
 
 def test_stacked_jobs():
-    (one, other), _ = stack([batched(run_of("other", Vmapped()), name) for name in "01"])
+    (one, other), _ = stack([batched(run_of("gpu", Vmapped()), name) for name in "01"])
     expected = final(run_of("cpu", Vmapped()))
     assert_equal_states(one, expected)
     assert_equal_states(other, expected)
 
 
 def test_nodes_of_flower():
-    _, state, _ = Rig(run_of("other", Vmapped()), 2).run()
+    _, state, _ = Rig(run_of("gpu", Vmapped()), 2).run()
     expected = final(run_of("cpu", Vmapped()))
     for one, other in zip(leaves(state.server), leaves(expected.server), strict=True):
         torch.testing.assert_close(one.cpu(), other)
@@ -133,23 +130,23 @@ def group(tmp_path, monkeypatch):
 
 
 def test_processes_of_torchrun(group):
-    assert_equal_states(final(run_of("other", Distributed())), final(run_of("cpu", Vmapped())))
+    assert_equal_states(final(run_of("gpu", Distributed())), final(run_of("cpu", Vmapped())))
 
 
 def test_the_command_goes_on_from_a_checkpoint(cli, here):
     """The first command of the README, with fewer rounds."""
     quick = "H=2", "checkpoint.keep=true"
-    for device in ("cpu", "other"):
+    for device in ("cpu", "gpu"):
         for words in (*quick, "rounds=2", f"device={device}"), ("rounds=3",):
             place = f"hydra.run.dir={device}" if len(words) > 1 else f"resume={device}"
             outcome = cli(*words, place)
             assert outcome.code == 0, outcome.err
-    assert_near(read_rows(here / "other"), read_rows(here / "cpu"))
+    assert_near(read_rows(here / "gpu"), read_rows(here / "cpu"))
 
 
 def test_float64_is_refused(cli):
-    assert cli("device=other", "dtype=float64").refused == (
-        "fedlocal: the device other has no float64; run with dtype=float32 or device=cpu"
+    assert cli("device=gpu", "dtype=float64").refused == (
+        "fedlocal: the device gpu has no float64; run with dtype=float32 or device=cpu"
     )
 
 
@@ -161,33 +158,31 @@ class OfKernels(nn.Module):
         self.inner = nn.Linear(5, 3)
 
     def forward(self, x):
-        return self.inner(other_device.kernel(x))
+        return self.inner(fake_cuda.kernel(x))
 
 
 def test_the_device_of_a_run_is_the_current_one():
-    for device in ("other:1", "other:0"):
+    for device in ("gpu:1", "gpu:0"):
         assert simulate("local_sgd", device, OfKernels()).params.device == torch.device(device)
 
 
 def test_rounded_convolutions_are_batched_too(monkeypatch):
     """A GPU rounds the factors of one client's convolution, and not of those of several."""
-    compute, convolutions = other_device._computed, set()
+    on_host, convolutions = fake_cuda._on_host, set()
 
-    def rounding(operation, args, kwargs):
-        name = operation.overloadpacket.__name__
+    def rounding(operation, name, index, is_tf32, given, named):
         if name in ("convolution", "convolution_backward"):
-            alone, precision = args[-1 if name == "convolution" else -2] == 1, conv.fp32_precision
-            convolutions.add((alone, precision))
-            if alone and precision == "tf32":
-                args = [a.half().float() if torch.is_tensor(a) else a for a in args]
-        return compute(operation, tuple(args), kwargs)
+            alone = given[-1 if name == "convolution" else -2] == 1
+            convolutions.add((alone, is_tf32))
+            is_tf32 &= alone
+        return on_host(operation, name, index, is_tf32, given, named)
 
-    conv = torch.backends.cudnn.conv
-    monkeypatch.setattr(other_device, "_computed", rounding)
+    monkeypatch.setattr(fake_cuda, "_on_host", rounding)
+    fake_cuda.gpu.tf32 = True
     draws = torch.Generator().manual_seed(0)
     shape = 8, 3, 6, 6
     clients = [(torch.randn(shape, generator=draws), torch.arange(8) % 3) for _ in range(3)]
     model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(64, 3))
-    result = simulate("local_sgd", "other", model, clients)
+    result = simulate("local_sgd", "gpu", model, clients)
     assert "one client at a time" not in result.executor
-    assert {(True, "tf32"), (False, "tf32"), (True, "ieee")} <= convolutions
+    assert {(True, True), (False, True), (True, False)} <= convolutions

@@ -1,0 +1,73 @@
+"""Steps of a group in batches of three fixed widths, so that a GPU needs at most three graphs.
+
+Clients leave the group as they finish their steps. The others are covered by batches of the plan's
+width, of its square root, and of one. A batch with few free places fills them with copies of its
+last client, whose results are dropped.
+"""
+
+from collections.abc import Callable, Iterator
+from math import ceil, sqrt
+
+import torch
+from torch import Tensor
+
+from fedlocal.vectors.trees import Tree, concatenate, take, tree_map
+
+# Steps that may be computed for each one that counts.
+MOST_WASTE = 1.125
+
+# (state, per_step, shared) -> state; see `round_parts.Scan`.
+_Scan = Callable[[Tree, Tree, Tree], Tree]
+
+
+def cover(clients: int, widest: int) -> Iterator[tuple[slice, int]]:
+    """Yield the clients of each batch, and its width.
+
+    >>> [[(rows.stop - rows.start, width) for rows, width in cover(n, 10)] for n in (9, 8, 6)]
+    [[(9, 10)], [(4, 4), (4, 4)], [(4, 4), (1, 1), (1, 1)]]
+    """
+    first = 0
+    for width in (widest, ceil(sqrt(widest)), 1):
+        while first < clients and first + width <= MOST_WASTE * clients:
+            yield slice(first, min(first + width, clients)), width
+            first += width
+
+
+def in_fixed_widths(taken: _Scan, widest: int) -> _Scan:
+    """Return a scan of a group whose clients are sorted by falling number of steps.
+
+    Args:
+        taken: Takes steps of one batch. Its tensors are contiguous, and none is masked as finished.
+        widest: The plan's number of clients in a group.
+    """
+
+    def scan(state: Tree, each: Tree, shared: Tree) -> Tree:
+        batches, rates = each
+        steps, clients = rates.shape
+        counts = [steps] * clients if batches.active == () else batches.active.sum(0).tolist()
+        each, finished, first = (batches._replace(active=()), rates), [], 0
+        for last in sorted({*counts} - {0}):
+            going = sum(count >= last for count in counts)
+            if going < clients:
+                # A view would keep the whole batch in memory.
+                finished.append(tree_map(Tensor.clone, take(state, slice(going, clients))))
+            given = state, take(each, slice(first, last)), shared
+            state = _joined([_batch(taken, *given, *one) for one in cover(going, widest)])
+            first, clients = last, going
+        return _joined([state, *reversed(finished)])
+
+    return scan
+
+
+def _batch(taken: _Scan, state: Tree, each: Tree, shared: Tree, rows: slice, width: int) -> Tree:
+    """Return the state of some clients after their steps in a batch of this width."""
+    picked, count = rows, rows.stop - rows.start
+    if count < width:
+        places = torch.arange(rows.start, rows.start + width, device=each[1].device)
+        picked = places.clamp(max=rows.stop - 1)
+    given = take(state, picked), take(each, (slice(None), picked)), take(shared, picked)  # type: ignore[arg-type]
+    return take(taken(*tree_map(Tensor.contiguous, given)), slice(count))
+
+
+def _joined(parts: list[Tree]) -> Tree:
+    return parts[0] if len(parts) == 1 else concatenate(parts)

@@ -1,0 +1,152 @@
+"""A recorded step on a GPU, with a form that updates its state in place for a CUDA graph."""
+
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.fx import GraphModule, Node
+
+from fedlocal.data.window_table import READ_WINDOWS
+from fedlocal.runtime.tracing.constant_folding import fold
+from fedlocal.runtime.tracing.fast_functions import bind
+from fedlocal.runtime.tracing.graph_passes import VIEWS, aliases, writes
+from fedlocal.runtime.tracing.large_updates import WITH_OUT
+from fedlocal.runtime.tracing.trace import Flat
+from fedlocal.utils.torch_private import TO_COPY
+
+aten = torch.ops.aten
+
+# The only operations of `torch.linalg` that never wait for an error code.
+_PLAIN_LINALG = (aten.linalg_vector_norm.default, aten.linalg_cross.default)
+
+
+@dataclass(frozen=True, eq=False)
+class DeviceStep:
+    """A step whose result i is the next value of its argument i.
+
+    Attributes:
+        forward: Returns the results, and changes no argument.
+        advance: Writes the results into the arguments, which are contiguous and share no memory.
+        reads: Whether the step reads each argument.
+        constants: Other tensors that it reads, such as the examples and frozen parameters.
+        obstacle: Why the step cannot be captured; "" if nothing is known against it.
+    """
+
+    forward: Flat
+    advance: Callable[..., None]
+    reads: list[bool]
+    constants: list[Tensor]
+    obstacle: str
+
+    def __call__(self, *tensors: Tensor) -> Any:
+        """Take a step whose results are new tensors."""
+        return self.forward(*tensors)
+
+
+def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
+    """Return the step of a recorded graph, which runs by its compiled program if there is one."""
+    obstacle = _obstacle(graph)
+    reads = [bool(node.users) for node in graph.graph.find_nodes(op="placeholder")]
+    constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
+    if compiled is not None:
+        return DeviceStep(compiled, partial(_advance, compiled), reads, constants, obstacle)
+    fold(graph)
+    # The copy shares the constants.
+    in_place = GraphModule(graph, deepcopy(graph.graph))
+    _update_in_place(in_place)
+    bind(graph)
+    bind(in_place)
+    advance = partial(_advance, in_place.forward)
+    return DeviceStep(graph.forward, advance, reads, constants, obstacle)
+
+
+def _advance(step: Flat, *tensors: Tensor) -> None:
+    """Take a step, and copy each result into its argument unless it is there already."""
+    results = step(*tensors)
+    state = {tensor.untyped_storage().data_ptr() for tensor in tensors[: len(results)]}
+    copies = [
+        # A result may be another part of the state, which is about to be overwritten.
+        (old, new.clone() if new.untyped_storage().data_ptr() in state else new)
+        for old, new in zip(tensors, results, strict=False)
+        if new.data_ptr() != old.data_ptr() or not new.is_contiguous()
+    ]
+    for old, new in copies:
+        old.copy_(new)
+
+
+def _update_in_place(graph: GraphModule) -> None:
+    """Let elementwise results overwrite their arguments, which saves a copy of the model."""
+    if writes(graph):
+        return
+    order = {node: place for place, node in enumerate(graph.graph.nodes)}
+    updates: dict[Node, Node] = {}
+    for old, new in _state_of(graph):
+        while new.target in VIEWS and _has_entries_of(new, old):
+            new = new.all_input_nodes[0]
+        if new.target in WITH_OUT and _may_overwrite(new, old, order):
+            updates.setdefault(new, old)
+    for new, old in updates.items():
+        with graph.graph.inserting_before(new):
+            out = graph.graph.call_function(aten.view.default, (old, new.meta["val"].shape))
+        new.target, new.kwargs = WITH_OUT[new.target], {**new.kwargs, "out": out}
+
+
+def _may_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
+    """Return whether no entry of `old` is read after the elementwise `new` has written to it."""
+    views = aliases(old)
+    is_last = all(order[user] <= order[new] for view in views for user in view.users)
+    operands = views.intersection(new.all_input_nodes)
+    return is_last and all(_has_entries_of(one, old) for one in (new, *operands))
+
+
+def _has_entries_of(node: Node, other: Node) -> bool:
+    """Return whether both have equally many entries of one dtype, in order and without gaps."""
+    a, b = node.meta["val"], other.meta["val"]
+    is_dense = a.is_contiguous() and b.is_contiguous()
+    return is_dense and a.numel() == b.numel() and a.dtype == b.dtype
+
+
+def _state_of(graph: GraphModule) -> list[tuple[Node, Node]]:
+    """Return each argument of the state with its next value."""
+    results: Any = graph.graph.output_node().args[0]
+    return [*zip(graph.graph.find_nodes(op="placeholder"), results, strict=False)]
+
+
+def _obstacle(graph: GraphModule) -> str:
+    """Return why a CUDA graph could not repeat a step; "" if nothing is known against it."""
+    for node in graph.graph.nodes:
+        if node.target is READ_WINDOWS:
+            return "batches are read on the host"
+        if _uses_host(node):
+            return "the step uses a tensor on the CPU"
+        if "linalg" in str(node.target) and node.target not in _PLAIN_LINALG:
+            return f"{node.target} waits for the GPU"
+    for old, new in _state_of(graph):
+        if any(getattr(old.meta["val"], k) != getattr(new.meta["val"], k) for k in _FORM):
+            return "the step changes the shape or dtype of its state"
+    return ""
+
+
+_FORM = ("shape", "dtype", "device")
+
+
+def _uses_host(node: Node) -> bool:
+    """Return whether a node copies between host and device, or is a variable on the host.
+
+    A single number may be an operand on the host, but a graph keeps the value of its capture.
+    """
+    if node.op != "call_function":
+        is_literal = all(user.target is aten.lift_fresh_copy.default for user in node.users)
+        return _is_on_host(node) and not is_literal
+    is_copy = node.target in (TO_COPY, aten.copy.default, aten.copy_.default)
+    operands = [one for one in node.all_input_nodes if _is_on_host(one) != _is_on_host(node)]
+    return any(is_copy or (_is_on_host(one) and one.meta["val"].dim()) for one in operands)
+
+
+def _is_on_host(node: Node) -> bool:
+    value = node.meta.get("val")
+    return isinstance(value, Tensor) and value.device.type == "cpu"
