@@ -13,6 +13,7 @@ from torch.fx import GraphModule, Node
 from fedlocal.runtime.tracing.graph_passes import VIEWS
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import device_memory
+from fedlocal.utils.plurals import count_of
 
 Executor = Literal["auto", "vectorised", "chunked", "sequential"]
 EXECUTORS = ("auto", "vectorised", "chunked", "sequential")
@@ -98,7 +99,7 @@ def describe_groups(size: int, alike: Sequence[int]) -> str:
     if largest == 1 and sum(counts) > 1:
         return f"sequential: {sum(alike)} clients{apart}"
     if sum(counts) == 1:
-        return f"vectorised: {largest} clients at once"
+        return f"vectorised: {count_of(largest, 'client')} at once"
     most = f"up to {largest}" if several else largest
     return f"chunked: {sum(counts)} groups of {most} clients{apart}"
 

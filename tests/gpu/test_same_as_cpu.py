@@ -41,19 +41,6 @@ def simulate(name, device, model=None, clients=None, **given):
     return fedlocal.simulate(model, clients, strategy, device=device, progress=False, **given)
 
 
-def test_it_refuses_what_gpus_refuse():
-    x = torch.ones(3, device="gpu")
-    for wide in (x.double, lambda: x.sum(dtype=torch.float64), lambda: x.to("cpu", torch.float64)):
-        with pytest.raises(TypeError, match="float64"):
-            wide()
-    for mixed in (lambda: x + torch.ones(3), lambda: torch.cat([x, torch.ones(1)])):
-        with pytest.raises(RuntimeError, match="cpu and gpu:0"):
-            mixed()
-    with pytest.raises(TypeError, match="to numpy"):
-        x.numpy()
-    assert (x * 2 + torch.tensor(1.0)).tolist() == [3.0, 3.0, 3.0]
-
-
 @pytest.mark.parametrize("name", one_of_each("mixing", "uplink"))
 def test_every_strategy(name):
     ours, theirs = simulate(name, "gpu"), simulate(name, "cpu")

@@ -15,6 +15,7 @@ from fedlocal.runtime.tracing.constant_folding import fold
 from fedlocal.runtime.tracing.fast_functions import bind
 from fedlocal.runtime.tracing.graph_passes import VIEWS, aliases, writes
 from fedlocal.runtime.tracing.large_updates import WITH_OUT
+from fedlocal.runtime.tracing.split_parts import merge_parts
 from fedlocal.runtime.tracing.trace import Flat
 from fedlocal.utils.torch_private import TO_COPY
 
@@ -54,6 +55,7 @@ def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
     constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
     if compiled is not None:
         return DeviceStep(compiled, partial(_advance, compiled), reads, constants, obstacle)
+    merge_parts(graph)
     fold(graph)
     # The copy shares the constants.
     in_place = GraphModule(graph, deepcopy(graph.graph))
@@ -126,12 +128,10 @@ def _obstacle(graph: GraphModule) -> str:
         if "linalg" in str(node.target) and node.target not in _PLAIN_LINALG:
             return f"{node.target} waits for the GPU"
     for old, new in _state_of(graph):
-        if any(getattr(old.meta["val"], k) != getattr(new.meta["val"], k) for k in _FORM):
+        before, after = old.meta["val"], new.meta["val"]
+        if (before.shape, before.dtype) != (after.shape, after.dtype):
             return "the step changes the shape or dtype of its state"
     return ""
-
-
-_FORM = ("shape", "dtype", "device")
 
 
 def _uses_host(node: Node) -> bool:

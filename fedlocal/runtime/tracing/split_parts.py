@@ -1,0 +1,72 @@
+"""Equal operations on the parts of a small vector, as one operation on the whole vector.
+
+A step copies each running statistic out of the vector of buffers, and converts each counter to an
+integer and back. For ResNet-18 with batch normalization these are 120 of a GPU's 270 kernels.
+"""
+
+from collections import defaultdict
+from collections.abc import Hashable
+from operator import getitem
+from typing import Any
+
+import torch
+from torch.fx import GraphModule, Node
+
+from fedlocal.runtime.tracing.graph_passes import is_drawn, result_of, writes
+from fedlocal.utils.torch_private import TO_COPY
+
+aten = torch.ops.aten
+
+# Entries of the longest vector for which computing all parts costs less than a kernel's launch.
+LONGEST = 1 << 18
+_RESHAPES = (aten.view.default, aten.reshape.default)
+
+
+def merge_parts(graph: GraphModule) -> None:
+    """Apply an elementwise operation before a split, where several parts receive it after.
+
+    Results are equal to the bit. A graph that writes into a tensor stays as it is.
+    """
+    if writes(graph):
+        return
+    waiting = graph.graph.find_nodes(op="call_function", target=aten.split_with_sizes.default)
+    while waiting:
+        split = waiting.pop()
+        vector = split.all_input_nodes[0].meta["val"]
+        if vector.dim() == 1 and len(vector) <= LONGEST:
+            waiting += [_merged(split, alike) for alike in _equal_readers(split) if len(alike) > 1]
+    graph.graph.eliminate_dead_code()
+    graph.recompile()
+
+
+def _equal_readers(split: Node) -> list[dict[Node, Node]]:
+    """Return groups of parts, each with the only node that reads it; these do the same."""
+    groups: dict[Hashable, dict[Node, Node]] = defaultdict(dict)
+    for part in split.users:
+        # With a second reader the order would matter: batch normalization changes its statistics.
+        node = part
+        while len(node.users) == 1 and (node := next(iter(node.users))).target in _RESHAPES:
+            pass
+        is_elementwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
+        is_unary = node.all_input_nodes == [*node.args[:1]] and not is_drawn(node)
+        if is_unary and (is_elementwise or node.target is TO_COPY):
+            groups[node.target, repr((node.args[1:], node.kwargs))][part] = node
+    return [*groups.values()]
+
+
+def _merged(split: Node, readers: dict[Node, Node]) -> Node:
+    """Replace the readers of parts by one operation and another split, which is returned."""
+
+    def call(target: Any, *args: Any, **kwargs: Any) -> Node:
+        node = split.graph.call_function(target, args, kwargs)
+        node.meta["val"] = result_of(target, node)
+        return node
+
+    first = next(iter(readers.values()))
+    with split.graph.inserting_before(split):
+        whole = call(first.target, split.args[0], *first.args[1:], **first.kwargs)
+        parts = call(split.target, whole, *split.args[1:])
+        for part, reader in readers.items():
+            result = call(getitem, parts, part.args[1])
+            reader.replace_all_uses_with(call(aten.view.default, result, reader.meta["val"].shape))
+    return parts

@@ -1,0 +1,260 @@
+"""One captured step serves a whole run, and a step that cannot be captured never ends one."""
+
+import gc
+import logging
+from dataclasses import replace
+from math import ceil
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+import fedlocal
+import strategies
+from fedlocal.api import prepare
+from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.rounds.run_loop import advance
+from fedlocal.rounds.simulation import initial_state
+from fedlocal.runtime import Vmapped
+from fedlocal.runtime.fixed_widths import cover
+from fedlocal.runtime.tracing.backends import BackendSelector
+from fedlocal.runtime.tracing.cuda_graphs import CapturedScan
+from fedlocal.runtime.tracing.trace import Traced
+from fedlocal.slots.period import Epochs
+from fedlocal.vectors.trees import leaves, scan, tree_map
+from tests import fake_cuda, ragged
+from tests.runs import final, held
+from tests.strategies_in_conf import one_of_each, strategy_of
+
+CAPTURED = "recorded and captured as a CUDA graph"
+RECORDED = Vmapped(program="recorded")
+DEVICES = "gpu", "cpu"
+
+
+def captured(step, device="gpu:0"):
+    return CapturedScan(Traced(step, BackendSelector("recorded", 1)), torch.device(device))
+
+
+STEPS = {
+    "in place": lambda s, row, c: (s[0] + row * c, s[1] * 2),
+    "swapped": lambda s, row, c: (s[1], s[0]),
+    "previous value": lambda s, row, c: (s[0] - row, s[0]),
+    "one result twice": lambda s, row, c: (s[0] + row, s[0] + row),
+    "read after the update": lambda s, row, c: (s[0] + row, s[1] + s[0] * c),
+    "transposed operand": lambda s, row, c: (s[0] + s[0].T, s[1]),
+    "transposed result": lambda s, row, c: ((s[0] + row).T, s[1].T),
+    "a row as operand": lambda s, row, c: (s[0] + s[0][0], s[1] * s[1][:, :1]),
+    "other arguments": lambda s, row, c: (row, c),
+}
+
+
+@pytest.mark.parametrize("name", STEPS)
+def test_replays_equal_the_steps_and_change_no_argument(gpu, name):
+    replayed, results = captured(STEPS[name]), []
+    for steps in (3, 1, 4):
+        host = (torch.rand(2, 2), torch.rand(2, 2)), torch.rand(steps, 2, 2), torch.rand(2, 2)
+        arguments = tree_map(lambda t: t.to("gpu"), host)
+        results.append((replayed(*arguments), scan(STEPS[name], *host)))
+        assert all(a.cpu().equal(b) for a, b in zip(leaves(arguments), leaves(host), strict=True))
+    for ours, expected in results:
+        torch.testing.assert_close(tree_map(torch.Tensor.cpu, ours), expected, rtol=0, atol=0)
+    assert (gpu.count["captures"], gpu.count["replays"]) == (1, 8)
+
+
+def test_an_update_is_written_in_place(gpu):
+    ones = torch.ones(1, 5, device="gpu")
+    step = captured(lambda x, row, _: (x[0] + row[0]).unsqueeze(0))
+    assert step(ones, ones[None], ()).tolist() == [[2] * 5]
+    (graph,) = gpu.graphs
+    assert graph.work["kernels"] == 1
+
+
+def test_a_graph_on_the_second_gpu(gpu):
+    doubled = captured(lambda x, row, _: x * 2 + row, "gpu:1")
+    for value in (1.0, 5.0):
+        x = torch.full((2,), value, device="gpu:1")
+        assert doubled(x, x.new_ones(2, 2), ()).tolist() == [4 * value + 3] * 2
+    assert gpu.count["captures"] == 1 and fake_cuda.current_device() == 0
+
+
+def test_a_constant_that_gets_other_memory_is_captured_again(gpu, monkeypatch):
+    constant, one = torch.ones(2, device="gpu"), torch.ones(1, 2, device="gpu")
+    step = captured(lambda x, row, _: x + constant)
+    assert step(one[0], one, ()).tolist() == [2, 2]
+    # As `parameter.data = ...` does.
+    constant.held = torch.full((2,), 5.0)
+    assert step(one[0], one, ()).tolist() == [6, 6]
+
+
+def test_a_number_on_the_host_is_read_in_every_step(gpu):
+    factor, one = torch.tensor(2.0), torch.ones(1, 2, device="gpu")
+    step = captured(lambda x, row, _: x * factor)
+    assert step(one[0], one, ()).tolist() == [2, 2]
+    factor.fill_(3.0)
+    assert step(one[0], one, ()).tolist() == [3, 3]
+
+
+@pytest.mark.parametrize("name", one_of_each("inner", "correction", "companion"))
+def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
+    ours, theirs = (ragged.simulation(strategy_of(name), RECORDED, 2, device=d) for d in DEVICES)
+    assert_close(final(ours), final(theirs))
+    assert gpu.count["replays"] and CAPTURED in ours.cohort.about
+
+
+def assert_close(ours, theirs):
+    expected = [*leaves(held(theirs))]
+    torch.testing.assert_close([t.cpu() for t in leaves(held(ours))], expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("size", [None, 3, 1])
+@pytest.mark.parametrize("name", ["scaffold", "fednova"])
+def test_clients_with_unequal_steps_and_batches(gpu, name, size):
+    strategy = replace(getattr(strategies, name)(0.05), period=Epochs(3))
+    runtime = Vmapped(size, program="recorded")
+    ours, theirs = (ragged.simulation(strategy, runtime, 4, 0.8, device=d) for d in DEVICES)
+    assert_close(final(ours), final(theirs))
+    assert 1 <= gpu.count["captures"] <= 3
+
+
+@pytest.mark.parametrize("momentum", [0.1, None])
+def test_running_statistics(gpu, momentum):
+    def run(device):
+        torch.manual_seed(0)
+        layers = [(nn.Linear(5, 5), nn.BatchNorm1d(5), Centered(5, momentum)) for _ in range(3)]
+        model = nn.Sequential(*[layer for block in layers for layer in block])
+        runtime = Vmapped(1, program="recorded")
+        sim = ragged.simulation(strategies.fedavg(0.1, 3), runtime, 2, model=model, device=device)
+        return final(sim)
+
+    assert_close(*map(run, DEVICES))
+    assert gpu.count["replays"] or momentum is None
+
+
+class Centered(nn.BatchNorm1d):
+    """It reads its statistics after they have changed."""
+
+    def __init__(self, size, momentum):
+        super().__init__(size, momentum=momentum)
+
+    def forward(self, x):
+        return super().forward(x) - 2 * self.running_mean
+
+
+@given(st.integers(1, 300), st.integers(1, 300))
+def test_batches_cover_each_client_once_with_little_waste(clients, widest):
+    batches = [*cover(clients, widest)]
+    assert [k for rows, _ in batches for k in range(clients)[rows]] == [*range(clients)]
+    assert all(rows.stop - rows.start <= width for rows, width in batches)
+    assert sum(width for _, width in batches) <= 1.125 * clients
+
+
+@pytest.mark.parametrize("alpha", [0.5, 0.1])
+@pytest.mark.parametrize("executor", ["auto", "sequential"])
+def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatch, executor, alpha):
+    """Sizes as of CIFAR-10 among 100 clients, 10 in a round, one epoch in batches of 50."""
+    shares = np.random.default_rng(0).dirichlet([alpha] * 100, 10)
+    sizes = np.maximum((shares.sum(0) * 5000).astype(int), 10)
+    clients = [(torch.randn(n, 8), torch.randint(10, (n,))) for n in sizes]
+    # The default plan of a long run, of which 30 rounds are counted.
+    method = Method(strategies.fedavg(epochs=1), 1000, 50, 0.1, 0)
+    environment = Environment(Vmapped(executor=executor), "gpu")
+    sim = prepare(Problem(nn.Linear(8, 10), clients), method, environment, Observation())
+    sim, on_host, computed, counted = replace(sim, train=None), fake_cuda._on_host, [], 0
+
+    def counting(operation, name, *given):
+        if name == "_log_softmax":
+            # Clients of the batch, each with up to 50 rows of 10 logits.
+            computed.append(ceil(given[-2][0].numel() / 500))
+        return on_host(operation, name, *given)
+
+    monkeypatch.setattr(fake_cuda, "_on_host", counting)
+    state = initial_state(sim)
+    for _ in range(30):
+        state, _, record = advance(sim, state)
+        counted += record.steps.sum()
+    assert 1 <= gpu.count["captures"] <= (3 if executor == "auto" else 1)
+    assert len({graph.pool for graph in gpu.graphs}) == 1
+    assert counted <= sum(computed) <= 1.15 * counted
+
+
+def test_graphs_are_freed_with_their_run(gpu):
+    gc.collect()
+    before = gpu.used
+    result = simulate(ragged.small_model(), "gpu")
+    gc.collect()
+    assert gpu.count["captures"] and not gpu.graphs
+    del result
+    gc.collect()
+    assert gpu.used == before
+
+
+class WithLine(nn.Module):
+    """A perceptron with one line that is right in plain PyTorch."""
+
+    def __init__(self, line):
+        super().__init__()
+        self.first, self.last, self.line = nn.Linear(5, 8), nn.Linear(8, 3), line
+        for parameter in self.parameters():
+            nn.init.normal_(parameter, generator=torch.Generator().manual_seed(0))
+
+    def forward(self, x):
+        return self.last(self.line(self.first(x).tanh()))
+
+
+def simulate(model, device, **given):
+    strategy, clients = strategies.scaffold(0.1, 3), ragged.ragged_clients()
+    given |= {"runtime": RECORDED, "device": device, "dtype": torch.float64, "progress": False}
+    return fedlocal.simulate(model, clients, strategy, 3, 4, **given)
+
+
+ON_HOST, NOT_RECORDED = "the step uses a tensor on the CPU", "they cannot be recorded"
+LINES = {
+    "zeros": (lambda h: h + torch.zeros(8).to(h.device), ON_HOST),
+    "arange": (lambda h: h + torch.arange(8).to(h.device) / 8, ON_HOST),
+    "list as index": (lambda h: h[:, [*range(8)]], CAPTURED),
+    "list as tensor": (lambda h: h * torch.tensor([2.0] * 8, device=h.device), CAPTURED),
+    "if": (lambda h: h.nan_to_num() if h.isnan().any() else h, NOT_RECORDED),
+    "item": (lambda h: h / max(h.abs().max().item(), 1.0), NOT_RECORDED),
+    "mask": (lambda h: h - h[h > -9].mean(), NOT_RECORDED),
+    "svd": (lambda h: h / torch.linalg.svdvals(h.detach())[0], "waits for the GPU"),
+    "number as tensor": (lambda h: h * torch.tensor(2.0), CAPTURED),
+    "zeros on the device": (lambda h: h + torch.zeros(8, device=h.device), CAPTURED),
+}
+
+
+@pytest.mark.parametrize("name", LINES)
+def test_only_what_can_be_captured_is(gpu, name, caplog):
+    line, about = LINES[name]
+    ours, theirs = (simulate(WithLine(line), device) for device in DEVICES)
+    torch.testing.assert_close(ours.params.cpu(), theirs.params, rtol=0, atol=1e-12)
+    assert about in ours.executor and bool(gpu.count["captures"]) == (about == CAPTURED)
+    assert "CUDA graph" not in caplog.text
+
+
+@pytest.mark.parametrize("fails_at", [1, 2])
+@pytest.mark.parametrize("error", [RuntimeError, torch.OutOfMemoryError])
+def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog, error, fails_at):
+    def run():
+        strategy = replace(strategies.scaffold(0.1, momentum=0.5), period=Epochs(3))
+        sim = ragged.simulation(strategy, RECORDED, device="gpu")
+        return [t.cpu() for t in leaves(held(final(sim)))], sim.cohort.about
+
+    expected, add = run()[0], fake_cuda.Graph.add
+
+    def failing(graph, *given):
+        # After the state was written to.
+        if gpu.count["captures"] == fails_at and graph.overwritten:
+            raise error("operation not permitted when stream is capturing")
+        return add(graph, *given)
+
+    gpu.reset()
+    monkeypatch.setattr(fake_cuda.Graph, "add", failing)
+    with caplog.at_level(logging.WARNING):
+        found, about = run()
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert gpu.count["captures"] == fails_at and gc.isenabled()
+    assert caplog.text.count("could not be captured as a CUDA graph") == 1
+    assert about.endswith("without a CUDA graph: operation not permitted when stream is capturing")
