@@ -1,0 +1,1 @@
+"""`fedlocal-check`: correctness, reproducibility and speed of an installation on its device."""

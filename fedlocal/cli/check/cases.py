@@ -1,0 +1,134 @@
+"""The cases of `fedlocal-check`: a short run for every method and option.
+
+Datasets, partitions and trackers compute nothing on the device, and some need the network. The
+cases use scikit-learn's digits and the files of `inputs.py` instead.
+"""
+
+from importlib.util import find_spec
+from typing import NamedTuple
+
+from fedlocal.cli.check.models import IDIOMS
+from fedlocal.utils.own_packages import HOME
+
+# Groups of the configuration of which every option is a case.
+GROUPS = (
+    *("strategy", "uplink", "downlink", "mixing", "correction", "companion", "inner", "attack"),
+    *("privacy", "loss", "metrics", "period", "rate", "outer_rate", "sampling", "guard"),
+    *("deadline", "faults", "availability", "clock", "augment", "model"),
+)
+_NO_OPTIONS = ("own", "none")
+
+_RUN = "K=8 H=2 rounds=3 batch_size=8"
+_DIGITS = "dataset.limit=200 partition=iid"
+_OWN = "model=own model._target_=fedlocal.cli.check.models"
+_IMAGES = "dataset.flat=false K=2 H=1 rounds=2 batch_size=2 dataset.limit=40"
+_LARGE_IMAGES = "dataset=npz dataset.path=images.npz K=2 rounds=2 batch_size=4"
+_TOKENS = "dataset=tokens dataset.path=text.txt dataset.context=8 K=2 rounds=2"
+_CHARACTERS = (
+    "dataset=text dataset.path=text.txt dataset.speakers=false dataset.sequence_length=8"
+    " partition=iid K=2 rounds=2"
+)
+_NUMBERS = "dataset=quadratic"
+_VALIDATED = "dataset.validation_fraction=0.2"
+
+# The settings that an option needs next to it.
+_NEEDS = {
+    **{f"strategy={name}": f"{_OWN}.adapted" for name in ("ffa_lora", "flex_lora", "flora")},
+    "strategy=fedbn": "model.batch_norm=true",
+    "inner=muon": "strategy=diloco lr=0.001",
+    "mixing=fltrust": f"{_VALIDATED} mixing.root_examples=10",
+    "attack=backdoor": "dataset.flat=false",
+    "loss=bce": "dataset=npz dataset.path=two_classes.npz partition=iid",
+    "loss=nll": f"{_OWN}.log_probabilities",
+    **{f"loss={name}": _NUMBERS for name in ("huber", "mae", "mse", "squared_error")},
+    **{f"metrics={name}": f"{_NUMBERS} {_VALIDATED}" for name in ("mae", "mse", "r2")},
+    "period=gaps": "period.gaps=[1,2]",
+    "period=epochs": "partition=quantity",
+    "period=by_speed": "clock.spread=1",
+    "rate=stich": "rate.strong_convexity=1 rate.shift=50",
+    **{f"outer_rate={name}": "strategy=diloco lr=0.001" for name in ("cosine", "step")},
+    "deadline=late": "deadline.seconds=2",
+    "faults=dead": "faults.outages=[[0,1]]",
+    "faults=schedule": "faults.outages=[[3,1,2]]",
+    "availability=trace": "availability.path=availability.csv",
+    "clock=trace": "clock.law.path=times.csv",
+    "clock=regions": "strategy=hierarchical_fedavg",
+    **{f"augment={name}": "dataset.flat=false" for name in ("crop_flip", "resized_crop")},
+    **{f"model={name}": _IMAGES for name in ("resnet18_gn", "resnet20_gn")},
+    **{f"model={name}": _LARGE_IMAGES for name in ("cnn", "dropout_cnn", "lenet5")},
+    **{f"model={name}": _CHARACTERS for name in ("char_gru", "char_transformer")},
+    "model=gpt": f"{_TOKENS} model.layers=1 model.width=16",
+    "model=causal_lm": f"{_TOKENS} model.name=llama",
+    "model=text_cnn": "dataset=text_csv dataset.path=texts.csv partition=iid K=2 rounds=2",
+    "model=linear": _NUMBERS,
+}
+# Settings that are no option of a group.
+_SETTINGS = (
+    *("privacy=client privacy.clip=adaptive", "privacy=client privacy.place=clients"),
+    *("diagnostics=true", "evaluate.clients=true evaluate.fine_tune_steps=1", "accumulate=2"),
+    *("clip_norm=0.1", "batch_size=0", "partition=quantity batch_size=32", "model.l2=0.01"),
+    *("model.batch_norm=true", "model.personal=[last_layer]", "model.frozen=[last_layer]"),
+    *("runtime.executor=sequential", "runtime.program=direct", "spill=. strategy=scaffold"),
+)
+# The modules that a setting needs, and the extra that installs them.
+_EXTRAS = {
+    "privacy=": (("dp_accounting",), "privacy"),
+    "model=causal_lm": (("transformers", "peft"), "language"),
+}
+_QUICK = (
+    *("strategy=fedavg", "strategy=scaffold", "strategy=diloco", "strategy=d_psgd"),
+    *("strategy=fedasync", "uplink=qsgd", "mixing=median", "period=epochs", "model=lenet5"),
+    "model=gpt",
+)
+
+
+class Case(NamedTuple):
+    """A short run.
+
+    Attributes:
+        name: The overrides that it is about.
+        needs: Further overrides, which may name input files in the working directory.
+    """
+
+    name: str
+    needs: str = ""
+
+    @property
+    def overrides(self) -> str:
+        """All overrides of the run."""
+        given = f"{self.name} {self.needs}"
+        data = "" if "dataset=" in given else _DIGITS
+        # Later values replace earlier ones.
+        pairs = dict(one.split("=", 1) for one in f"{_RUN} {data} {given}".split())
+        small = "" if "model" in pairs or "dataset" in pairs else " model.hidden=[8]"
+        return " ".join(f"{key}={value}" for key, value in pairs.items()) + small
+
+    @property
+    def missing_extra(self) -> str:
+        """The extra that this case needs and that is not installed; "" if there is none."""
+        needed = (extra for start, extra in _EXTRAS.items() if self.name.startswith(start))
+        return next((name for modules, name in needed if not all(map(find_spec, modules))), "")
+
+
+def all_cases() -> list[Case]:
+    """Return a case for each option of `GROUPS`, for other settings, and for idioms of users."""
+    options = [
+        f"{group}={path.stem}"
+        for group in GROUPS
+        for path in sorted((HOME / "conf" / group).glob("*.yaml"))
+        if path.stem not in _NO_OPTIONS
+    ]
+    return [
+        *map(_case_of, options),
+        *map(Case, _SETTINGS),
+        *(Case(f"+model.idiom={name}", f"{_OWN}.WithIdiom") for name in IDIOMS),
+    ]
+
+
+def quick_cases() -> list[Case]:
+    """Return a few cases that need no extra."""
+    return [*map(_case_of, _QUICK)]
+
+
+def _case_of(option: str) -> Case:
+    return Case(option, "participation=0.5" if "sampling=" in option else _NEEDS.get(option, ""))

@@ -1,0 +1,33 @@
+"""The command `fedlocal-check`, which prints a report in Markdown and sends nothing anywhere."""
+
+import argparse
+import sys
+
+from fedlocal.utils.escaping import visible
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the command; exit with code 1 if a check fails, and with 2 for an unknown device."""
+    parser = argparse.ArgumentParser(
+        prog="fedlocal-check",
+        description="Run every method and option on a device and compare the results with those of"
+        " a plain loop over the clients on the CPU. Then check whether two runs give equal bits,"
+        " and time three models against plain PyTorch. The report is printed as Markdown; nothing"
+        " is downloaded or sent.",
+    )
+    parser.add_argument("--device", default="auto", help="auto (default), cpu, cuda, cuda:1 or mps")
+    parser.add_argument("--quick", action="store_true", help="ten cases and one model, in a minute")
+    options = parser.parse_args(arguments)
+    # After the arguments: torch takes seconds to import.
+    from fedlocal.cli.check.report import print_report
+    from fedlocal.utils.device import pick_device
+
+    try:
+        device = pick_device(options.device)
+    except ValueError as error:
+        reason = visible(str(error)).replace("device=", "--device ")
+        parser.exit(2, f"fedlocal-check: {reason}\n")
+    try:
+        sys.exit(0 if print_report(device, options.quick) else 1)
+    except KeyboardInterrupt:
+        parser.exit(130, "fedlocal-check: interrupted\n")

@@ -1,0 +1,36 @@
+"""Small generated files for the cases of `fedlocal-check`, so that nothing is downloaded."""
+
+from importlib.util import find_spec
+from pathlib import Path
+
+import numpy as np
+
+_WORDS = ("local", "steps", "client", "server", "round", "model", "update", "mean")
+
+
+def write_inputs(folder: Path) -> None:
+    """Write the images, texts and traces that `cases.py` names."""
+    rng = np.random.default_rng(0)
+    classes = np.arange(60) % 2
+    np.savez(folder / "images.npz", x=rng.random((60, 1, 28, 28), np.float32), y=classes)
+    np.savez(folder / "two_classes.npz", x=rng.random((60, 5), np.float32), y=classes)
+    lines = [" ".join(rng.choice(_WORDS, 6)) for _ in classes]
+    tables = {
+        "text.txt": lines[:20],
+        "texts.csv": ["label,text", *(f"{c + 1},{t}" for c, t in zip(classes, lines, strict=True))],
+        "times.csv": [",".join(f"{0.01 * (1 + client):.2f}" for client in range(8))],
+        "availability.csv": ["client,start,end", *(f"{k},{0.05 * k:.2f},100" for k in range(8))],
+    }
+    for name, rows in tables.items():
+        (folder / name).write_text("\n".join(rows) + "\n", encoding="utf-8")
+
+
+def write_language_model(folder: Path) -> None:
+    """Write a tiny untrained Llama, if transformers is installed; its import takes seconds."""
+    if find_spec("transformers") is None:
+        return
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+    config = LlamaConfig.from_dict({**sizes, "vocab_size": 256, "num_hidden_layers": 1})
+    LlamaForCausalLM(config).save_pretrained(folder / "llama")

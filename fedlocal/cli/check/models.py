@@ -1,0 +1,59 @@
+"""Models of `fedlocal-check` that stand for those of users."""
+
+from collections.abc import Callable, Sequence
+from math import prod
+
+import torch
+from torch import Tensor, nn
+
+_HIDDEN = 8
+
+# Lines that are common in models and right in plain PyTorch, but hard for vmap or a CUDA graph.
+IDIOMS: dict[str, Callable[[Tensor], Tensor]] = {
+    "zeros_to": lambda h: h + torch.zeros(_HIDDEN).to(h.device),
+    "arange_to": lambda h: h + torch.arange(_HIDDEN).to(h.device) / _HIDDEN,
+    "list_index": lambda h: h[:, [*range(_HIDDEN)]],
+    "if_any": lambda h: h.nan_to_num() if h.isnan().any() else h,
+    "item": lambda h: h / max(h.abs().max().item(), 1.0),
+    "mask_index": lambda h: h - h[h > -9].mean(),
+    "tensor_on_device": lambda h: h * torch.tensor([1.0] * _HIDDEN, device=h.device),
+}
+
+
+class WithIdiom(nn.Module):
+    """A perceptron whose hidden layer passes through one of the `IDIOMS`."""
+
+    def __init__(self, input_shape: Sequence[int], num_outputs: int, idiom: str) -> None:
+        super().__init__()
+        self.first = nn.Linear(prod(input_shape), _HIDDEN)
+        self.last = nn.Linear(_HIDDEN, num_outputs)
+        self.idiom = idiom
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.last(IDIOMS[self.idiom](self.first(x).tanh()))
+
+
+class _WithAdapter(nn.Module):
+    """A frozen layer with a low-rank adapter under the names of peft, which is an extra."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        down, up = nn.Linear(inputs, 2, bias=False), nn.Linear(2, outputs, bias=False)
+        nn.init.zeros_(up.weight)
+        self.base_layer = nn.Linear(inputs, outputs).requires_grad_(False)
+        self.lora_A, self.lora_B = nn.ModuleDict({"default": down}), nn.ModuleDict({"default": up})
+        self.scaling, self.fan_in_fan_out = {"default": 2.0}, False
+
+    def forward(self, x: Tensor) -> Tensor:
+        change = self.lora_B["default"](self.lora_A["default"](x))
+        return self.base_layer(x) + self.scaling["default"] * change
+
+
+def adapted(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
+    """Return a perceptron whose first layer has a low-rank adapter."""
+    return nn.Sequential(_WithAdapter(prod(input_shape), 24), nn.Tanh(), nn.Linear(24, num_outputs))
+
+
+def log_probabilities(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
+    """Return a linear classifier whose outputs are log-probabilities."""
+    return nn.Sequential(nn.Linear(prod(input_shape), num_outputs), nn.LogSoftmax(-1))

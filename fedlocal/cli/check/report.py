@@ -1,0 +1,153 @@
+"""The sections of the report of `fedlocal-check`; each is printed as soon as it is known."""
+
+import logging
+import platform
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
+from importlib.metadata import version
+from io import StringIO
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+
+from fedlocal.cli.check.cases import Case, all_cases, quick_cases
+from fedlocal.cli.check.comparison import Outcome, compare, described, dtype_on, repeats, tolerance
+from fedlocal.cli.check.inputs import write_inputs, write_language_model
+from fedlocal.cli.check.speed import WORKLOADS, Size, measure
+from fedlocal.runtime.tracing.cuda_graphs import has_graphs
+from fedlocal.utils.device import device_memory
+from fedlocal.utils.escaping import markdown, visible
+from fedlocal.utils.plurals import count_of
+
+# The cases that are run twice: a perceptron, convolutions and attention.
+REPEATED = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")
+ON_GPU, ON_CPU = Size(clients=10, steps=10, rounds=7), Size(clients=2, steps=3, rounds=3)
+# Cases between two lines of progress.
+_PROGRESS = 20
+
+
+def print_report(device: torch.device, quick: bool) -> bool:
+    """Run all checks and print their results; return whether none failed."""
+    cases = quick_cases() if quick else all_cases()
+    print(f"## fedlocal-check{' --quick' * quick}\n\n{_versions(device)}", flush=True)
+    with TemporaryDirectory(prefix="fedlocal-check-") as folder, chdir(folder):
+        with _quiet():
+            write_inputs(Path())
+            if not quick:
+                write_language_model(Path())
+        passed = [
+            _print_comparisons(cases, device),
+            _print_repeats([case for case in cases if case.name in REPEATED], device),
+            _print_speed(device, quick),
+        ]
+    print(f"\n**{'Passed' if all(passed) else 'Failed'}.**")
+    return all(passed)
+
+
+def _versions(device: torch.device) -> str:
+    libraries = [f"{name} {version(name)}" for name in ("fedlocal", "torch")]
+    system = f"Python {platform.python_version()}, {platform.system()} {platform.machine()}"
+    if device.type == "cuda":
+        libraries += [f"CUDA {torch.version.cuda}", f"cuDNN {torch.backends.cudnn.version()}"]
+    if device.type == "cpu":
+        size = count_of(torch.get_num_threads(), "thread")
+    else:
+        size = f"{device_memory(device) / 1e9:.0f} GB"
+    return f"Device: {markdown(str(device))}, {size}. {', '.join(libraries)}, {system}."
+
+
+def _print_comparisons(cases: Sequence[Case], device: torch.device) -> bool:
+    outcomes, dtype = [*_compared(cases, device)], dtype_on(device)
+    count = Counter(outcome.status for outcome in outcomes)
+    passed = [outcome for outcome in outcomes if outcome.status == "passed"]
+    largest = max((outcome.difference for outcome in passed), default=0.0)
+    print(
+        f"\n### Results\n\n`runtime=vmapped` on {device} against `runtime=loop` on the CPU, in"
+        f" {dtype} without TF32: {count['passed']} passed, {count['failed']} failed,"
+        f" {count['skipped']} skipped. The largest relative difference of a passed case is"
+        f" {largest:.1e}; the limit is {tolerance(dtype):.1e}."
+    )
+    notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
+    if has_graphs(device):
+        captured = sum("captured as" in outcome.detail for outcome in passed)
+        print(f"CUDA graphs were used in {count_of(captured, 'case')}.")
+        notes += [(o.case.name, o.status, o.detail) for o in passed if "without a CUDA" in o.detail]
+    _print_table(("case", "result", "detail"), notes)
+    return not count["failed"]
+
+
+def _compared(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
+    for done, case in enumerate(cases):
+        if done % _PROGRESS == 0:
+            _progress(f"case {done + 1} of {len(cases)}")
+        with _quiet():
+            outcome = compare(case, device)
+        yield outcome
+
+
+def _print_repeats(cases: Sequence[Case], device: torch.device) -> bool:
+    """Print whether runs repeat. Other bits are no failure: torch does not promise equal ones."""
+    rows, passed = [], True
+    for case in cases:
+        try:
+            with _quiet():
+                rows.append((case.name, "yes" if repeats(case, device) else "no"))
+        except Exception as error:
+            rows, passed = [*rows, (case.name, f"failed: {described(error)}")], False
+    print("\n### Reproducibility\n\nTwo runs in float32 with `deterministic=true`.")
+    _print_table(("case", "equal bits"), rows)
+    return passed
+
+
+def _print_speed(device: torch.device, quick: bool) -> bool:
+    size, rows, passed = ON_CPU if device.type == "cpu" else ON_GPU, [], True
+    for workload in WORKLOADS[: 1 if quick else None]:
+        name = f"{workload.name}, batch {workload.batch}"
+        _progress(f"timing {workload.name}")
+        try:
+            with _quiet():
+                ours, plain = measure(workload, size, device)
+        except Exception as error:
+            rows, passed = [*rows, (name, "", "", "", f"failed: {described(error)}")], False
+            continue
+        times = f"{1000 * ours.seconds:.2f} ({1000 * plain.seconds:.2f})"
+        memory = f"{ours.peak_bytes / 1e6:,.0f} ({plain.peak_bytes / 1e6:,.0f})"
+        rows.append((name, times, f"{ours.seconds / plain.seconds:.2f}", memory, ours.execution))
+    print(
+        f"\n### Speed\n\nFedAvg with {size.clients} clients and {size.steps} local steps in"
+        " float32, on random examples. A plain PyTorch loop is in parentheses; a ratio below 1 is"
+        " faster."
+    )
+    _print_table(("model", "ms per client and step", "ratio", "peak MB", "execution"), rows)
+    return passed
+
+
+def _print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    lines = [f"| {' | '.join(markdown(visible(cell)) for cell in row)} |" for row in rows]
+    if lines:
+        print("", f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines, sep="\n")
+    sys.stdout.flush()
+
+
+def _progress(text: str) -> None:
+    print(f"fedlocal-check: {text}", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def _quiet() -> Iterator[None]:
+    """Drop the advice that tiny runs get, and the progress bars of libraries."""
+    before = logging.root.manager.disable
+    logging.disable()
+    try:
+        with (
+            warnings.catch_warnings(action="ignore"),
+            redirect_stdout(StringIO()),
+            redirect_stderr(StringIO()),
+        ):
+            yield
+    finally:
+        logging.disable(before)

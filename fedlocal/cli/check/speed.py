@@ -1,0 +1,125 @@
+"""Time and peak memory of FedAvg on three models, in fedlocal and in a plain PyTorch loop."""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from statistics import median
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from fedlocal import models
+from fedlocal.api import prepare
+from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.cli.check.peak_memory import peak_memory
+from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.rounds.run_loop import advance
+from fedlocal.rounds.simulation import initial_state
+from fedlocal.slots import Strategy
+from fedlocal.slots.inner import SGD
+from fedlocal.slots.period import ConstantPeriod
+from fedlocal.utils.device import seconds_when_done
+
+_LEARNING_RATE, _TOKENS = 0.01, 65
+# Rounds that a run is told to have, so that it is planned like a long one.
+_LONG = 1000
+
+_Examples = tuple[Tensor, Tensor]
+# Takes a round each time it is advanced, and yields how its steps are executed.
+_Rounds = Iterator[str]
+
+
+class Workload(NamedTuple):
+    """A model with random examples of this shape; one dimension stands for tokens."""
+
+    name: str
+    model: Callable[[], nn.Module]
+    shape: tuple[int, ...]
+    batch: int
+
+
+WORKLOADS = (
+    Workload("LeNet-5", partial(models.lenet5, (1, 28, 28), 10), (1, 28, 28), 32),
+    Workload("ResNet-18", partial(models.resnet18_gn, (3, 32, 32), 10), (3, 32, 32), 50),
+    Workload("GPT", partial(models.gpt, (128,), _TOKENS, _TOKENS, "mini"), (128,), 8),
+)
+
+
+class Size(NamedTuple):
+    """Clients of a round, local steps of each, and rounds that are run."""
+
+    clients: int
+    steps: int
+    rounds: int
+
+
+class Cost(NamedTuple):
+    """Seconds of a round per client and step, peak bytes, and how the steps were executed."""
+
+    seconds: float
+    peak_bytes: int
+    execution: str
+
+
+def measure(workload: Workload, size: Size, device: torch.device) -> tuple[Cost, Cost]:
+    """Return the cost of fedlocal's default plan, and that of the plain loop."""
+    clients = [_examples(workload, size.steps) for _ in range(size.clients)]
+    plain = _cost(_plain_rounds(workload, clients, size.steps, device), size, device)
+    return _cost(_our_rounds(workload, clients, size.steps, device), size, device), plain
+
+
+def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
+    seconds, execution = [], ""
+    with peak_memory(device) as peak:
+        for number in range(1, size.rounds + 1):
+            began = seconds_when_done(device)
+            execution = next(rounds)
+            # Rounds 1, 2, 4 and 8 record the step, or compare the recording with the model.
+            if number & (number - 1):
+                seconds.append(seconds_when_done(device) - began)
+        return Cost(median(seconds) / (size.clients * size.steps), peak(), execution)
+
+
+def _examples(workload: Workload, steps: int) -> _Examples:
+    shape = steps * workload.batch, *workload.shape
+    if len(workload.shape) == 1:
+        return torch.randint(_TOKENS, shape), torch.randint(_TOKENS, shape)
+    return torch.randn(shape), torch.randint(10, shape[:1])
+
+
+def _our_rounds(
+    workload: Workload, clients: list[_Examples], steps: int, device: torch.device
+) -> _Rounds:
+    strategy = Strategy(SGD(_LEARNING_RATE), ConstantPeriod(steps))
+    sim = prepare(
+        Problem(workload.model(), clients),
+        Method(strategy, _LONG, workload.batch),
+        Environment(device=str(device)),
+        Observation(Evaluate(every=_LONG)),
+    )
+    state = initial_state(sim)
+    while True:
+        state = advance(sim, state)[0]
+        yield sim.cohort.about
+
+
+def _plain_rounds(
+    workload: Workload, clients: list[_Examples], steps: int, device: torch.device
+) -> _Rounds:
+    """FedAvg as one writes it by hand, with all examples on the device."""
+    model, clients = workload.model().to(device), [(x.to(device), y.to(device)) for x, y in clients]
+    optimizer = torch.optim.SGD(model.parameters(), _LEARNING_RATE)
+    server = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    while True:
+        mean = {name: torch.zeros_like(tensor) for name, tensor in server.items()}
+        for x, y in clients:
+            model.load_state_dict(server)
+            for rows in torch.randperm(len(x), device=device).view(steps, -1):
+                optimizer.zero_grad()
+                F.cross_entropy(model(x[rows]).flatten(0, -2), y[rows].flatten()).backward()
+                optimizer.step()
+            for name, tensor in model.state_dict().items():
+                mean[name].add_(tensor, alpha=1 / len(clients))
+        server = mean
+        yield "plain loop"
