@@ -1,7 +1,7 @@
 """Precision of local steps, and of comparisons."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Literal, get_args
 
 import torch
@@ -10,6 +10,14 @@ import torch
 DTYPES = (torch.float32, torch.float64, torch.float16)
 
 Precision = Literal["full", "tf32", "bf16"]
+
+# The owners of torch's settings `fp32_precision`. One that is not set shows the value of its
+# backend, or else that of all backends, and would stop following them if that value were written
+# back. So they are listed, and changed, from the general to the particular.
+_ALL: Any = torch.backends
+_BACKENDS = _ALL, _ALL.cudnn
+_PRODUCTS = _ALL.cuda.matmul, _ALL.mkldnn.matmul
+_LAYERS = _ALL.cudnn.conv, _ALL.cudnn.rnn, _ALL.mkldnn.conv, _ALL.mkldnn.rnn
 
 
 def check_precision(precision: str, dtype: torch.dtype) -> None:
@@ -23,21 +31,14 @@ def check_precision(precision: str, dtype: torch.dtype) -> None:
         )
 
 
-@contextmanager
-def products_in(precision: Precision) -> Iterator[None]:
+def products_in(precision: Precision) -> AbstractContextManager[None]:
     """Set the precision of float32 products; restore it afterwards.
 
-    With `tf32` torch may round the factors to 10 bits. The setting belongs to the process and takes
-    effect where products are computed, not where they are traced, so it encloses the whole run of a
-    cohort. GPUs follow it, most CPUs do not.
+    With `tf32` torch may round the factors to 10 bits; the others keep the program's own setting.
+    The setting belongs to the process and takes effect where products are computed, not where they
+    are traced, so it encloses the whole run of a cohort. GPUs follow it, most CPUs do not.
     """
-    before = torch.get_float32_matmul_precision()
-    if precision == "tf32":
-        torch.set_float32_matmul_precision("high")
-    try:
-        yield
-    finally:
-        torch.set_float32_matmul_precision(before)
+    return _matmul_precision("high") if precision == "tf32" else nullcontext()
 
 
 @contextmanager
@@ -47,13 +48,37 @@ def comparable() -> Iterator[None]:
     Of float32 convolutions a GPU rounds the factors to 10 bits by default, and of other products
     where the user allows it, but not in every one of its algorithms.
     """
-    cudnn, cuda = torch.backends.cudnn, torch.backends.cuda
-    operators: tuple[Any, ...] = cudnn.conv, cudnn.rnn, cuda.matmul
-    before = [operator.fp32_precision for operator in operators]
-    for operator in operators:
-        operator.fp32_precision = "ieee"
-    try:
+    with ExitStack() as undo:
+        undo.enter_context(_fp32_precision("ieee", *_BACKENDS, *_PRODUCTS, *_LAYERS))
+        if torch.get_float32_matmul_precision() != "highest":
+            undo.enter_context(_matmul_precision("highest"))
         yield
-    finally:
-        for operator, precision in zip(operators, before, strict=True):
-            operator.fp32_precision = precision
+
+
+@contextmanager
+def _fp32_precision(value: str, *owners: Any) -> Iterator[None]:
+    """Give each owner this precision, unless it has or inherits it; restore it afterwards."""
+    with ExitStack() as undo:
+        for owner in owners:
+            if owner.fp32_precision != value:
+                undo.callback(setattr, owner, "fp32_precision", owner.fp32_precision)
+                owner.fp32_precision = value
+        yield
+
+
+@contextmanager
+def _matmul_precision(name: str) -> Iterator[None]:
+    """Call `torch.set_float32_matmul_precision`; restore all that it changes afterwards.
+
+    It sets both the legacy flag and `fp32_precision`. Torch refuses to read the legacy flag while
+    the two contradict each other, as they do if a program has set only `fp32_precision`.
+    """
+    with ExitStack() as undo:
+        with _fp32_precision("none", *_BACKENDS):
+            for owner in _PRODUCTS:
+                undo.callback(setattr, owner, "fp32_precision", owner.fp32_precision)
+                # This contradicts no value of the legacy flag.
+                owner.fp32_precision = "ieee"
+        undo.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+        torch.set_float32_matmul_precision(name)
+        yield
