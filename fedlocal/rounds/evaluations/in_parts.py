@@ -9,6 +9,7 @@ from torch import Tensor
 
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.precision import comparable
 from fedlocal.objective.rowwise_check import agree
 from fedlocal.objective.target_weights import is_mean_over_tokens
 
@@ -22,6 +23,7 @@ def has_perplexity(objective: Objective) -> bool:
     return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
 
 
+@comparable()
 def parts_of(
     objective: Objective, x: Tensor, local: LocalParts, inputs: Tensor, batch_size: int
 ) -> Iterator[slice] | None:

@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.precision import comparable
 from fedlocal.objective.rowwise_check import SMALL_BATCH, agree
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.utils.torch_private import has_forward_hook
@@ -82,7 +83,16 @@ def _in_parts(
     # A model may look at the number of its examples, and change during a run.
     others = SMALL_BATCH if size > SMALL_BATCH else 2 * size
     count = min(others, size)
-    return torch.cat(parts) if agree(usual(inputs[:others])[:count], parts[0][:count]) else None
+
+    def is_usual(first: Tensor) -> bool:
+        return agree(usual(inputs[:others])[:count], first[:count])
+
+    if not is_usual(parts[0]):
+        # A GPU may use TF32 for batches of one size and not for those of another.
+        with comparable():
+            if not is_usual(each([inputs[:size]])[0]):
+                return None
+    return torch.cat(parts)
 
 
 def _channels_last(
