@@ -5,7 +5,7 @@ Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar, Zhang. Deep Learning with Diff
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
@@ -22,10 +22,13 @@ class PrivateGradients:
     Attributes:
         clip: C, the largest norm of an example's gradient.
         noise: z; the noise of the sum has the standard deviation z C in each coordinate.
+        has_float64: Whether the device has float64. Server and nodes compare the repr of this
+            object, and may have different devices.
     """
 
     clip: float
     noise: float
+    has_float64: bool = field(default=True, repr=False)
 
     def mean(self, rows: Tensor, drawn: Tensor, stream: Stream) -> Tensor:
         """Return the private mean of gradients, [P].
@@ -43,7 +46,7 @@ class PrivateGradients:
         total = (scales[:, None] * rows).nansum(0)
         if self.noise:
             # In float32 the numbers would end below 6 deviations, which an observer may notice.
-            precise = rows.dtype if rows.device.type == "mps" else torch.float64
+            precise = torch.float64 if self.has_float64 else rows.dtype
             normal = stream.normal((rows.shape[1],), precise).to(rows.dtype)
             total = total + self.noise * self.clip * normal
         return total / expected_size(drawn)

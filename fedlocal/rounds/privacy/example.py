@@ -30,6 +30,7 @@ from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.device import has_float64
 from fedlocal.utils.later_members import ours
 
 if TYPE_CHECKING:
@@ -178,7 +179,7 @@ class ExamplePrivacy(GaussianNoise):
             "released": f"all messages of every client, and {RELEASED}",
         }
         account = self.account(local_batches(sim), sim.strategy, sim.rounds, facts)
-        private = PrivateGradients(float(self.clip), account.noise)
+        private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
         return replace(sim, objective=replace(sim.objective, private=private), account=account)
 
     def check(self, sim: "Simulation") -> None:

@@ -47,7 +47,7 @@ class Shares(NamedTuple):
             held = held[~seen[held]]
             seen[held] = True
             for rows in np.array_split(held, 1 + len(held) // AT_ONCE):
-                x = np.c_[np.ones(len(rows)), clients.x[rows].double().numpy(force=True)]
+                x = np.c_[np.ones(len(rows)), clients.x[rows].cpu().double().numpy(force=True)]
                 yield rows, x[:, self.columns], clients.y[rows].numpy(force=True)
 
     def sums(self, at: FloatArray) -> Sums:

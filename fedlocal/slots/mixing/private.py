@@ -128,7 +128,7 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
         clip = float(state)
         released = self.released(changes, info, clip, self.change_noise)
         # Less one half each, a client changes the sum by one half and not by one.
-        short = ((length(changes) <= clip).double() - 0.5).sum().item()
+        short = int((length(changes) <= clip).sum()) - len(changes) / 2
         if self.noise:
             rng = generator(info.seed, Purpose.PRIVACY, COUNTS, info.round_index)
             short += self.count_noise * rng.standard_normal()

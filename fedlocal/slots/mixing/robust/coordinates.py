@@ -4,7 +4,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.utils.device import in_float64
+from fedlocal.utils.device import has_float64, in_float64
 
 # Smallest share of the weight that counts; sums of shares such as 1/7 miss by less.
 ROUNDING = 1e-6
@@ -24,7 +24,7 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
     lower = (below < 0.5 - ROUNDING).sum(0, keepdim=True)
     upper = (below <= 0.5 + ROUNDING).sum(0, keepdim=True)
     middle = values.take_along_dim(lower, 0) + values.take_along_dim(upper, 0)
-    return (middle / 2)[0]
+    return (middle / 2)[0].to(rows.device)
 
 
 def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
@@ -42,14 +42,16 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
     # Not a product with zero: what is cut off may be infinite.
     kept = torch.where(kept > ROUNDING, kept, 0.0)
     parts = torch.where(kept > 0, values, 0.0) * (kept / kept.sum(0)).to(rows.dtype)
-    return parts.sum(0)
+    return parts.sum(0).to(rows.device)
 
 
 def _sorted(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
     """Return each column of rows [S, ...] in order, and the share of the weight of each value.
 
-    Equal shares are [S, 1, ...].
+    Equal shares are [S, 1, ...]. Both are on the CPU if the rows' device has no float64: in float32
+    the sums of many shares miss by more than `ROUNDING`, and an outlier would keep some weight.
     """
+    rows = rows if has_float64(rows.device) else rows.cpu()
     shares = _shares(weights).to(rows.device)
     # NumPy takes a quarter to a half of the time for many short columns.
     on_cpu = rows.device.type == "cpu" and rows.dtype in (torch.float32, torch.float64)
