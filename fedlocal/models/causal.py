@@ -125,7 +125,11 @@ def _loaded(name: str) -> Any:
         raise ValueError(_not_causal(name, f"it is a {config.model_type}"))
     with parsing(Path(name), "a model of Transformers", advice):
         loaded: Any = AutoModelForCausalLM.from_pretrained(
-            place, dtype=torch.float32, trust_remote_code=False, output_loading_info=True
+            place,
+            dtype=torch.float32,
+            trust_remote_code=False,
+            use_kernels=False,
+            output_loading_info=True,
         )
     model, report = loaded
     if missing := sorted(report["missing_keys"]):

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fedlocal.objective.hub_kernels import without_hub_kernels
 from fedlocal.utils.checks import check_number
 
 
@@ -188,4 +189,6 @@ def place_loss(loss: Any, like: Tensor) -> Any:
             f"the loss {type(loss).__name__} has parameters, which a run would not train; make them"
             " buffers, or parts of the model"
         )
-    return deepcopy(loss).to(like.device, like.dtype) if isinstance(loss, nn.Module) else loss
+    if not isinstance(loss, nn.Module):
+        return loss
+    return without_hub_kernels(deepcopy(loss)).to(like.device, like.dtype)

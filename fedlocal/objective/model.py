@@ -12,6 +12,7 @@ from torch import nn
 
 from fedlocal.data.arrays import short
 from fedlocal.objective.dry_run import deep_copy
+from fedlocal.objective.hub_kernels import without_hub_kernels
 from fedlocal.objective.layout import match_names
 from fedlocal.objective.precision import DTYPES
 from fedlocal.objective.uncompiled import is_compiled, uncompiled
@@ -134,7 +135,7 @@ def place_model(model: nn.Module, device: torch.device, dtype: torch.dtype | Non
     Raises:
         ValueError: A tensor is in float64, and the device has none.
     """
-    copied = cast(uncompiled(deep_copy(model)), dtype)
+    copied = cast(without_hub_kernels(uncompiled(deep_copy(model))), dtype)
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(

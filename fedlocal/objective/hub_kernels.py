@@ -1,0 +1,23 @@
+"""Models of Transformers, kept from replacing their layers by downloaded kernels.
+
+From version 5.27 a loaded model does so by default, for its present device, at each change between
+`train()` and `eval()`. Such kernels are made neither for `torch.vmap` nor for tracing.
+"""
+
+from typing import Any
+
+from torch import nn
+
+
+def without_hub_kernels(copy: nn.Module) -> nn.Module:
+    """Return the module with torch's own layers in each model of Transformers; changed in place."""
+    modules: list[Any] = [*copy.modules()]
+    for module in modules:
+        # A wrapper may pass on the attribute of the model inside it, but not an assignment.
+        if _is_of_transformers(module) and getattr(module, "use_kernels", False):
+            module.use_kernels = False
+    return copy
+
+
+def _is_of_transformers(module: nn.Module) -> bool:
+    return any(base.__module__ == "transformers.modeling_utils" for base in type(module).__mro__)
