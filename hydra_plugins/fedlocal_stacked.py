@@ -48,13 +48,22 @@ class StackedLauncher(LocalLauncher):
 
     def _run(self, jobs: Sequence[Job], held: list[int] | None = None) -> list[JobReturn]:
         from fedlocal.cli.stacked_sweep import train_stacked
+        from fedlocal.utils.determinism import cudnn_mode
         from fedlocal.utils.interrupt import defer_signals
 
         if held is None:
             with _no_progress_bars(), defer_signals() as held:
                 return self._run(jobs, held)
         setup_globals()
-        return train_stacked([partial(self._job, *job, held) for job in jobs])
+        # The flags belong to the process: a job that ends must leave them to those that go on.
+        with cudnn_mode(self._deterministic):
+            return train_stacked([partial(self._job, *job, held) for job in jobs])
+
+    @property
+    def _deterministic(self) -> bool | None:
+        """The setting of the sweep; a job with another one runs by itself, without taking turns."""
+        assert self.config is not None
+        return self.config.deterministic
 
     def _job(self, number: int, overrides: Sequence[str], held: list[int]) -> JobReturn:
         from fedlocal.cli.main import attempt
@@ -71,7 +80,7 @@ class StackedLauncher(LocalLauncher):
         def prepare(cfg: DictConfig) -> Any:
             assert self.task_function is not None
             callbacks.on_job_start(config=config, task_function=self.task_function)
-            return attempt(cfg, [], held, stacked=True)
+            return attempt(cfg, [], held, stacked=cfg.deterministic is self._deterministic)
 
         # It only prepares the job: Hydra's configuration is one for all, and would be that of
         # another job after a wait. Without callbacks, which it would call now, not at the end.

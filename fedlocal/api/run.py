@@ -35,6 +35,7 @@ from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.slots import Companion, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.determinism import cudnn_mode
 
 
 def simulate(
@@ -82,6 +83,7 @@ def simulate(
     companion: Companion | None = None,
     extensions: Sequence[Extension] = (),
     accumulate: int = 1,
+    deterministic: bool | None = None,
 ) -> Result:
     """Train `model` over `clients` with `strategy`.
 
@@ -152,6 +154,9 @@ def simulate(
         extensions: Your own features of the round; see `fedlocal.Extension`.
         accumulate: Number of parts in which a mini-batch is computed, for less memory. They are
             weighted by the targets that count, so the step is that of the whole batch.
+        deterministic: True asks cuDNN for deterministic kernels, and False turns on
+            `torch.backends.cudnn.benchmark`; both flags are restored afterwards. None leaves them
+            as the program has set them.
 
     Ctrl-C ends the run after the present round, and returns what there is.
 
@@ -169,23 +174,26 @@ def simulate(
     users_callbacks = check_callbacks(callbacks) + ([] if on_round is None else [OnRound(on_round)])
     options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
     steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
-    sim = prepare(
-        Problem(model, clients, loss, test, options, validation, client_test),
-        Method(
-            *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling, privacy),
-            companion=companion,
-        ),
-        Environment(
-            *(runtime, device, dtype, clock, faults, deadline, spill, guard, attack, availability),
-            extensions=extensions,
-        ),
-        Observation(evaluate, diagnostics, goal, metrics or {}, checkpoint),
-    )
-    if users_callbacks:
-        users_callbacks.append(
-            ChangeCheck(Changes(sim, model, sim.objective.loss if loss is None else loss))
+    with cudnn_mode(deterministic):
+        sim = prepare(
+            Problem(model, clients, loss, test, options, validation, client_test),
+            Method(
+                *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
+                privacy=privacy,
+                companion=companion,
+            ),
+            Environment(
+                *(runtime, device, dtype, clock, faults, deadline, spill, guard, attack),
+                availability=availability,
+                extensions=extensions,
+            ),
+            Observation(evaluate, diagnostics, goal, metrics or {}, checkpoint),
         )
-    return run_to_result(sim, users_callbacks, checkpoint, resume, progress)
+        if users_callbacks:
+            users_callbacks.append(
+                ChangeCheck(Changes(sim, model, sim.objective.loss if loss is None else loss))
+            )
+        return run_to_result(sim, users_callbacks, checkpoint, resume, progress)
 
 
 def _check_callback(on_round: Any) -> None:

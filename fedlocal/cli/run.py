@@ -45,6 +45,7 @@ from fedlocal.runtime.distributed import Distributed, from_first
 from fedlocal.runtime.thread_count import choose_threads
 from fedlocal.utils.atomic import remove_drafts, write_atomically
 from fedlocal.utils.checksums import CHECKSUMS
+from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted
@@ -80,7 +81,7 @@ def run_job(
         ConfigError: The folder holds another run.
         Interrupted: A signal arrived; the run has a checkpoint, or is a finished job of a sweep.
     """
-    with _alone_in(folder):
+    with _alone_in(folder), cudnn_mode(job.deterministic):
         return _run(job, folder, about, sweep, held)
 
 
@@ -182,7 +183,10 @@ def run_without_files(job: Job) -> None:
     if progress is not None:
         # Every process must leave tracing at the same moment.
         checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
-        with Callbacks(job.simulation, progress, checks) as callbacks:
+        with (
+            cudnn_mode(job.deterministic),
+            Callbacks(job.simulation, progress, checks) as callbacks,
+        ):
             run(job.simulation, progress, callbacks.after_round)
 
 

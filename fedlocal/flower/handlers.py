@@ -35,6 +35,7 @@ from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.trees import leaves, take
@@ -48,7 +49,7 @@ def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
         _node.cache_clear()
     try:
         overrides = read_run_spec(node_request.content).overrides
-        node, digest = _node(
+        node, digest, deterministic = _node(
             overrides,
             node_request.partition,
             node_request.num_partitions,
@@ -65,7 +66,8 @@ def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
         overview = _job(overrides, node_request.partition, *files).overview
         for line in () if overview is None else overview.lines():
             print(visible(line), flush=True)
-    return answer_as(node, digest, node_request)
+    with cudnn_mode(deterministic):
+        return answer_as(node, digest, node_request)
 
 
 def _for_the_server(error: Exception, data: str) -> str:
@@ -151,14 +153,15 @@ def _job(overrides: str, partition: int, data: str, classes: str, columns: str) 
 @lru_cache(maxsize=64)
 def _node(
     overrides: str, partition: int, num_partitions: int, data: str, classes: str, columns: str
-) -> tuple[Node, str]:
+) -> tuple[Node, str, bool | None]:
     # Nodes in one process share the data set, except data of their own.
     job = _job(overrides, partition if data else 0, data, classes, columns)
     sim = job.simulation
     clients = clients_of(len(sim.clients), partition, num_partitions)
     held_out = sim.client_test if data and sim.clients.ties is not None else None
     tested = None if held_out is None else len(held_out.rows[partition])
-    return Node(sim, clients, outline(job.preparation, tested) if data else ""), shared_digest(sim)
+    node = Node(sim, clients, outline(job.preparation, tested) if data else "")
+    return node, shared_digest(sim), job.deterministic
 
 
 def _mismatch(own: str, other: str) -> RecordDict | None:

@@ -25,6 +25,7 @@ from fedlocal.objective.dry_run import (
 )
 from fedlocal.objective.random_ops import is_keyed
 from fedlocal.objective.seeded_random import DrawingOperations, seeded
+from fedlocal.utils.determinism import cudnn_mode
 
 # Number of inspections in which a global random state has to change before the model is refused.
 # Other threads of the process may draw from it as well, as Flower's connections do.
@@ -118,10 +119,12 @@ def _traits(
     return Traits(changed, random, next(iter(others), ""))
 
 
+@cudnn_mode(deterministic=True)
 def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     """Raise ValueError unless equal calls have equal outcomes, whatever is called in between.
 
-    Clients are computed in an order and number of calls that a run chooses.
+    Clients are computed in an order and number of calls that a run chooses. The comparison is
+    exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail.
     """
     # Another size too: targets [8] may fit an output [8, 8] by chance, and [7] do not.
     count = max(2, len(dry_run.inputs) - 1)

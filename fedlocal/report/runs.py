@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import encodable
-from fedlocal.utils.formats import check_format, with_lost_metrics
+from fedlocal.utils.formats import LATER_DEFAULTS, check_format, with_lost_metrics
 from fedlocal.utils.former_paths import present_name
 from fedlocal.utils.reading import parsing, read_json, read_text
 from fedlocal.utils.used_settings import used_settings
@@ -167,7 +167,9 @@ def _read(folder: Path, label: str) -> FinishedRun:
         summary |= dict.fromkeys(lost)
     summary["used"] = used_settings(summary)
     if "config" in summary:
-        summary["config"] = _with_present_names(summary["config"]) | summary["used"]
+        config = _with_present_names(summary["config"])
+        lacking = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
+        summary["config"] = config | lacking | summary["used"]
     return FinishedRun(folder, label, rows, summary)
 
 
