@@ -31,6 +31,7 @@ from fedlocal.cli.failures import (
     remove_unused,
     tell,
 )
+from fedlocal.cli.lazy_help import lazy_help_allowed
 from fedlocal.cli.restarts import note_folder, with_former_folder
 from fedlocal.cli.resume_arguments import resume_arguments
 from fedlocal.config.arguments import (
@@ -96,7 +97,7 @@ def main() -> None:
             arguments = with_former_folder(typed, arguments)
         # Hydra's parser accepts a flag only before or after all overrides.
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
-        with NOTICES.once_each():
+        with NOTICES.once_each(), lazy_help_allowed():
             app()
     except REFUSED as error:
         codes.append(refuse(error))

@@ -1,0 +1,29 @@
+"""Hydra's argument parser on Python 3.14 (docs/decisions/0012-private-apis.md)."""
+
+from argparse import Action, ArgumentParser
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+
+@contextmanager
+def lazy_help_allowed() -> Iterator[None]:
+    """Let argparse accept a help text that is no string, as it did before Python 3.14.
+
+    That of Hydra's `--shell-completion` is an object that computes its text when it is shown.
+    """
+    parser: Any = ArgumentParser
+    check = getattr(parser, "_check_help", None)
+    if check is None:
+        yield
+        return
+
+    def check_strings(self: ArgumentParser, action: Action) -> None:
+        if isinstance(action.help, str):
+            check(self, action)
+
+    parser._check_help = check_strings
+    try:
+        yield
+    finally:
+        parser._check_help = check
