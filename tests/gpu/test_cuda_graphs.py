@@ -61,7 +61,7 @@ def test_replays_equal_the_steps_and_change_no_argument(gpu, name):
         assert all(a.cpu().equal(b) for a, b in zip(leaves(arguments), leaves(host), strict=True))
     for ours, expected in results:
         torch.testing.assert_close(tree_map(torch.Tensor.cpu, ours), expected, rtol=0, atol=0)
-    assert (gpu.count["captures"], gpu.count["replays"]) == (1, 8)
+    assert (gpu.count["captures"], gpu.count["replays"]) == (1, 1 + 8)
 
 
 def test_an_update_is_written_in_place(gpu):
@@ -87,6 +87,23 @@ def test_a_constant_that_gets_other_memory_is_captured_again(gpu, monkeypatch):
     # As `parameter.data = ...` does.
     constant.held = torch.full((2,), 5.0)
     assert step(one[0], one, ()).tolist() == [6, 6]
+
+
+def test_a_graph_whose_replay_is_wrong_is_not_used(gpu, monkeypatch, caplog):
+    monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: None)
+    one = torch.ones(1, 2, device="gpu")
+    assert captured(lambda x, row, _: x + row)(one[0], one, ()).tolist() == [2, 2]
+    assert "runs without one: its replay gives other numbers" in caplog.text
+
+
+def test_a_changed_python_value_is_noticed(gpu):
+    line = WithLine(lambda h: h * factors[0])
+    factors, strategy = [1.0], strategies.fedavg(0.1, 2)
+    sim = ragged.simulation(strategy, RECORDED, model=line, device="gpu")
+    state = advance(sim, initial_state(sim))[0]
+    factors[0] = 2.0
+    with pytest.raises(RuntimeError, match="reads a Python value that has changed"):
+        advance(sim, state)
 
 
 def test_a_number_on_the_host_is_read_in_every_step(gpu):

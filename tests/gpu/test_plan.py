@@ -15,7 +15,7 @@ from fedlocal.objective import construction
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
-from fedlocal.runtime.tracing import backends
+from fedlocal.runtime.tracing import backends, cuda_graphs
 from fedlocal.runtime.vmapped import VmappedRunner
 from tests import fake_cuda
 
@@ -27,6 +27,7 @@ def only_counted(monkeypatch):
     """Count replays without computing them; other tests check their numbers, and the trials."""
     gpu = fake_cuda.gpu
     monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: gpu.count.update(graph.work))
+    monkeypatch.setattr(cuda_graphs, "_is_near", lambda *_: True)
     monkeypatch.setattr(VmappedRunner, "_compares", lambda *_: False)
     monkeypatch.setattr(construction, "is_rowwise", lambda *_: True)
     monkeypatch.setattr(construction, "check_gradient", lambda *_: None)

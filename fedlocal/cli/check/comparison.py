@@ -16,6 +16,7 @@ from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.runtime.tracing.trace import in_a_line
+from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import has_float64
 
 # Steps are recorded, and captured where the device can, as in every long run.
@@ -81,8 +82,9 @@ def described(error: Exception) -> str:
 
 
 def _result(overrides: str) -> Result:
-    sim = build(compose(overrides).cfg).simulation
-    return result_of(sim, run(sim, initial_progress(sim)))
+    job = build(compose(overrides).cfg)
+    with cudnn_mode(job.deterministic):
+        return result_of(job.simulation, run(job.simulation, initial_progress(job.simulation)))
 
 
 def _numbers(result: Result, dtype: str) -> list[Tensor]:

@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 
 # Graphs of a run; steps of further shapes are not captured. Most runs have one to three.
 MOST_GRAPHS = 32
+# Share of a step's change by which its first replay may differ from it.
+_DEVIATION = 0.01
 
 
 def has_graphs(device: torch.device) -> bool:
@@ -91,13 +93,20 @@ class CapturedScan:
         if self._stream is None:
             self._pool, self._stream = cuda.graph_pool_handle(), cuda.Stream()
         buffers = [self._buffer(place, like).copy_(like) for place, like in enumerate(arguments)]
-        graph = cuda.CUDAGraph()
+        state, graph = buffers[: step.results], cuda.CUDAGraph()
         with _on_stream(cuda, self._stream), _without_garbage_collection():
             # Libraries choose their algorithms and allocate their workspaces in a first call.
             step.advance(*buffers)
             # Other threads, such as those of trackers, may use the GPU meanwhile.
             with cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"):
                 step.advance(*buffers)
+        expected = [buffer.clone() for buffer in state]
+        for buffer, argument in zip(state, arguments, strict=False):
+            buffer.copy_(argument)
+        graph.replay()
+        # What a user's operation does on the host is missing in a graph, without an error.
+        if not all(map(_is_near, state, expected, arguments)):
+            raise RuntimeError("its replay gives other numbers")
         return _Graph(graph.replay, buffers)
 
     def _buffer(self, place: int, like: Tensor) -> Tensor:
@@ -114,6 +123,12 @@ class CapturedScan:
         self._has_failed, self.obstacle = True, reason
         self._graphs.clear()
         self._buffers.clear()
+
+
+def _is_near(found: Tensor, expected: Tensor, before: Tensor) -> bool:
+    """Return whether a replay has the result of the step, up to the order of atomic additions."""
+    found, expected, before = (t.float().nan_to_num() for t in (found, expected, before))
+    return not bool((found - expected).norm() > _DEVIATION * (expected - before).norm())
 
 
 def _replayed(

@@ -32,6 +32,7 @@ class DeviceStep:
     Attributes:
         forward: Returns the results, and changes no argument.
         advance: Writes the results into the arguments, which are contiguous and share no memory.
+        results: Their number.
         reads: Whether the step reads each argument.
         constants: Other tensors that it reads, such as the examples and frozen parameters.
         obstacle: Why the step cannot be captured; "" if nothing is known against it.
@@ -39,6 +40,7 @@ class DeviceStep:
 
     forward: Flat
     advance: Callable[..., None]
+    results: int
     reads: list[bool]
     constants: list[Tensor]
     obstacle: str
@@ -53,8 +55,12 @@ def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
     obstacle = _obstacle(graph)
     reads = [bool(node.users) for node in graph.graph.find_nodes(op="placeholder")]
     constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
-    if compiled is not None:
-        return DeviceStep(compiled, partial(_advance, compiled), reads, constants, obstacle)
+    forward, in_place = (compiled, compiled) if compiled else _pure_and_in_place(graph)
+    results = len(_state_of(graph))
+    return DeviceStep(forward, partial(_advance, in_place), results, reads, constants, obstacle)
+
+
+def _pure_and_in_place(graph: GraphModule) -> tuple[Flat, Flat]:
     merge_parts(graph)
     fold(graph)
     # The copy shares the constants.
@@ -62,8 +68,7 @@ def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
     _update_in_place(in_place)
     bind(graph)
     bind(in_place)
-    advance = partial(_advance, in_place.forward)
-    return DeviceStep(graph.forward, advance, reads, constants, obstacle)
+    return graph.forward, in_place.forward
 
 
 def _advance(step: Flat, *tensors: Tensor) -> None:
