@@ -254,8 +254,7 @@ def read_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
     if rounds is None or rounds["run"] != run:
         return like
     arrays = records.array_records["kept"]
-    device = next((leaf.device for leaf in leaves(like.states)), None)
-    tensors = (torch.from_numpy(arrays[key].numpy().copy()).to(device) for key in sorted(arrays))
+    tensors = (torch.from_numpy(arrays[key].numpy()) for key in sorted(arrays))
     states, anchor = tree_map(lambda _: next(tensors), (like.states, like.anchor))
     return NodeState(
         rounds=np.array([rounds["older"], rounds["newer"]], dtype=np.int64),
@@ -266,4 +265,4 @@ def read_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
 
 
 def _array(leaf: Tensor) -> Array:
-    return Array(leaf.detach().cpu().numpy())
+    return Array(leaf.detach().numpy())

@@ -1,0 +1,160 @@
+"""Flower's nodes on the stand-in for a GPU: the CPU's numbers, and the bytes that they move."""
+
+from dataclasses import replace
+from functools import cache
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import strategies
+from fedlocal.api import prepare
+from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.rounds.run_loop import advance
+from fedlocal.rounds.simulation import initial_state
+from fedlocal.runtime import Vmapped
+from fedlocal.slots.compress import QSGD
+from fedlocal.vectors.trees import leaves
+from tests import fake_cuda, ragged
+from tests.flower.conftest import pauses_cost_nothing  # noqa: F401 - a fixture
+from tests.flower.rig import Rig, in_process
+from tests.runs import served
+from tests.strategies_in_conf import CONF, NAMES, SETTINGS, strategy_of
+
+RECORDED = Vmapped(program="recorded")
+WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_float64"])
+
+SMALL = "dataset.limit=200 partition=iid K=8 H=2 rounds=3 batch_size=8 runtime.program=recorded"
+GROUPS = "uplink", "downlink", "mixing", "correction", "companion", "inner", "attack", "privacy"
+# Further settings of the options that have one of these words.
+NEEDS = {
+    "fedbn": "model.batch_norm=true",
+    "muon": "strategy=diloco lr=0.001",
+    "fltrust": "dataset.validation_fraction=0.2 mixing.root_examples=10",
+    "backdoor": "dataset.flat=false",
+}
+OPTIONS = [
+    *(f"strategy={name}" for name in SETTINGS),
+    *(
+        f"{group}={file.stem}"
+        for group in GROUPS
+        for file in sorted((CONF / group).glob("*.yaml"))
+        if file.stem not in ("own", "none", "auto")
+    ),
+    *(f"loss={name}" for name in ("moon", "fedlc", "fedrs", "fedntd", "feddecorr")),
+    *(f"sampling={name} participation=0.5" for name in ("oort", "power_of_choice")),
+    "privacy=client privacy.clip=adaptive",
+    "guard=clip",
+    "diagnostics=true",
+    "deadline=late deadline.seconds=2",
+    "evaluate.clients=true",
+    "accumulate=2",
+    "model.batch_norm=true",
+    "model.personal=[last_layer]",
+    "period=epochs",
+    "dataset.flat=false model=resnet20_gn augment=crop_flip H=1 K=2 batch_size=2",
+]
+
+
+def quick(cases, *chosen):
+    """All cases; those that are not chosen are slow."""
+    assert {*chosen} <= {*cases}
+    return [one if one in chosen else pytest.param(one, marks=pytest.mark.slow) for one in cases]
+
+
+def over_nodes(sim):
+    """Run on two nodes. A failure of a node would only count as a client that is absent."""
+    try:
+        rig = Rig(sim, 2)
+    except ValueError as refusal:
+        pytest.skip(f"refused over nodes: {refusal}")
+    _, state, ledger = rig.run()
+    assert not [one.error.reason for one in rig.messages if one.has_error()]
+    assert not [one.content["refused"] for one in rig.messages if "refused" in one.content]
+    return state, ledger
+
+
+def assert_as_on_the_cpu(sim, expected):
+    (state, ledger), (_, their_state, their_ledger) = over_nodes(sim), expected()
+    assert state.server.anchor.device.type == "gpu"
+    for ours, theirs in zip(leaves(served(state)), leaves(served(their_state)), strict=True):
+        torch.testing.assert_close(ours.cpu(), theirs, rtol=1e-4, atol=1e-5, check_dtype=False)
+    for ours, theirs in zip(ledger.records, their_ledger.records, strict=True):
+        np.testing.assert_equal(ours.steps, theirs.steps)
+
+
+def ragged_run(strategy, device):
+    return ragged.simulation(strategy, RECORDED, rounds=3, dtype=torch.float32, device=device)
+
+
+@cache
+def method_on_the_cpu(name):
+    return in_process(ragged_run(strategy_of(name), "cpu"))
+
+
+@WIDTHS
+@pytest.mark.parametrize(
+    "name", quick(NAMES, "scaffold", "double_compression", "squarm_sgd", "mime", "async_local_sgd")
+)
+def test_every_method(name, float64):
+    with fake_cuda.present(float64=float64):
+        assert_as_on_the_cpu(ragged_run(strategy_of(name), "gpu"), lambda: method_on_the_cpu(name))
+
+
+@cache
+def composed(line):
+    words = [SMALL, line, *(more for word, more in NEEDS.items() if word in line)]
+    return compose(" ".join(words) + " model.hidden=[8]" * ("model=" not in line)).cfg
+
+
+def option_run(line, device):
+    cfg = composed(line).copy()
+    cfg.device = device
+    return build(cfg).simulation
+
+
+@cache
+def option_on_the_cpu(line):
+    return in_process(option_run(line, "cpu"))
+
+
+@WIDTHS
+@pytest.mark.parametrize("line", quick(OPTIONS, "downlink=qsgd", "evaluate.clients=true"))
+def test_every_option(line, float64):
+    with fake_cuda.present(float64=float64):
+        assert_as_on_the_cpu(option_run(line, "gpu"), lambda: option_on_the_cpu(line))
+
+
+def test_a_compressed_downlink_to_clients_without_a_state(gpu):
+    """Only the stored anchor is on the nodes, so no state of a client tells its device."""
+    method = replace(strategies.fedavg(period=2), downlink=QSGD(8))
+    assert_as_on_the_cpu(ragged_run(method, "gpu"), lambda: in_process(ragged_run(method, "cpu")))
+
+
+def models_of_a_round(gpu, strategy, clients):
+    """Return what a round of 10 members copies to the host and the device, and holds there."""
+    examples = [(torch.randn(2, 8), torch.arange(2))] * clients
+    problem = Problem(nn.Sequential(nn.Linear(8, 100), nn.Linear(100, 2)), examples)
+    method = Method(strategy, 1000, 2, 10 / clients, 0)
+    sim = prepare(problem, method, Environment(Vmapped(program="direct"), "gpu"), Observation())
+    rig = Rig(replace(sim, train=None), 2)
+    with rig.grid.running():
+        sim = rig.over_nodes()
+        state = initial_state(sim)
+        for _ in range(3):
+            gpu.reset()
+            before = gpu.used
+            state, _, _ = advance(sim, state)
+    counted = gpu.count["to host bytes"], gpu.count["to device bytes"], gpu.peak - before
+    return [count / sim.start.nbytes for count in counted]
+
+
+def test_only_the_states_of_the_cohort_move(gpu):
+    few, many = (models_of_a_round(gpu, strategies.scaffold(period=1), K) for K in (20, 200))
+    # A member's state and its upload of two vectors, and a few for the broadcast.
+    assert max(many[:2]) < 10 * 3 + 10
+    assert many[:2] == pytest.approx(few[:2], abs=1)
+    assert many[2] < 1.5 * few[2]
