@@ -2,9 +2,11 @@
 
 Every process runs the same rounds. Each trains its share of the cohort, and all receive the results
 of the others, so that every process goes on with the same state. Only rank 0 writes files.
+Processes may share a GPU; they then divide its memory, and exchange results through the host.
 """
 
 import os
+import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -21,6 +23,7 @@ from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import ClientParts, CohortWork, Runner, RunSize
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.device import MEMORY_SHARE, gpu_count, has_float64
 from fedlocal.vectors.trees import Tree, leaves, like, take
 
 T = TypeVar("T")
@@ -52,8 +55,9 @@ class Distributed:
     def connect(self) -> None:
         """Connect to the other processes, once per process."""
         if not dist.is_initialized():
-            # Tensors of each kind of device travel by its own library.
-            backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
+            # Each type of device has its own library; NCCL starts at its first use.
+            has_nccl = torch.cuda.is_available() and dist.is_nccl_available()
+            backend = "cpu:gloo,cuda:nccl" if has_nccl else "gloo"
             timeout = timedelta(seconds=self.timeout_seconds)
             dist.init_process_group(backend, timeout=timeout, **_after_restart(timeout))
 
@@ -69,6 +73,7 @@ class DistributedRunner:
 
     def __init__(self, inner: Runner) -> None:
         self._inner = inner
+        self._exchange_on: torch.device | None = None
 
     @property
     def about(self) -> str:
@@ -90,7 +95,7 @@ class DistributedRunner:
             of_process, received = take((states, broadcast), ids)
             return self._inner.run(of_process, received, _work_of_rows(plan, rows))
 
-        return _divided(of_rows, len(plan.clients))
+        return _divided(of_rows, len(plan.clients), self._joined(broadcast.model.device))
 
     def gradients(
         self, models: Tensor, other_parts: LocalParts, examples: list[IntArray], keys: IntArray
@@ -103,7 +108,30 @@ class DistributedRunner:
             parts = [examples[row] for row in rows]
             return self._inner.gradients(models[ids], take(other_parts, ids), parts, picked)
 
-        return _divided(of_rows, len(examples))
+        return _divided(of_rows, len(examples), self._joined(models.device))
+
+    def _joined(self, device: torch.device) -> torch.device:
+        """Return the device of exchanges; the first call takes this process's share of its GPU.
+
+        This waits for all processes, so it belongs to a round: rank 0 alone may make a runner.
+        """
+        if self._exchange_on is None:
+            cards = [""] * dist.get_world_size()
+            dist.all_gather_object(cards, _card(device))
+            os.environ[MEMORY_SHARE] = str(1 / cards.count(_card(device)))
+            # NCCL refuses two processes on one GPU.
+            direct = "nccl" in dist.get_backend() and len({*cards}) == len(cards)
+            self._exchange_on = device if direct and device.type == "cuda" else torch.device("cpu")
+        return self._exchange_on
+
+
+def _card(device: torch.device) -> str:
+    """Return a name of a device that is the same in all processes that use it.
+
+    An index is not: a scheduler may show each process another GPU as number 0.
+    """
+    known = gpu_count(device) and torch.get_device_module(device).get_device_properties(device)
+    return f"{socket.gethostname()} {getattr(known, 'uuid', device)}"
 
 
 def _after_restart(timeout: timedelta) -> dict[str, Any]:
@@ -128,23 +156,24 @@ def from_first(runtime: Distributed, value: T) -> T:
     return values[0]
 
 
-def _divided(of_rows: Callable[[IntArray], Tree], count: int) -> Tree:
+def _divided(of_rows: Callable[[IntArray], Tree], count: int, via: torch.device) -> Tree:
     """Compute a share of `count` rows in each process, and return all of them in each."""
     shares = np.array_split(np.arange(count), dist.get_world_size())
     # A process without a row computes the first one, which says what the others will send.
     of_process = shares[dist.get_rank()] if len(shares[dist.get_rank()]) else np.array([0])
-    return _gathered(of_rows(of_process), [len(share) for share in shares])
+    return _gathered(of_rows(of_process), [len(share) for share in shares], via)
 
 
-def _gathered(of_process: Tree, counts: list[int]) -> Tree:
+def _gathered(of_process: Tree, counts: list[int], via: torch.device) -> Tree:
     """Return the rows of all processes, in one exchange of bytes.
 
     Args:
         of_process: Rows of this process, every tensor [n, ...].
         counts: Number of rows of each process.
+        via: Device on which the bytes are exchanged.
     """
     parts = [t.reshape(len(t), -1).contiguous().view(torch.uint8) for t in leaves(of_process)]
-    sent = _sendable(torch.cat(parts, 1))
+    sent = torch.cat(parts, 1).to(via)
     # Every process sends equally many rows.
     sent = torch.cat([sent, sent[:1].expand(max(counts) - len(sent), -1)])[: max(counts)]
     received = [torch.empty_like(sent) for _ in counts]
@@ -154,11 +183,6 @@ def _gathered(of_process: Tree, counts: list[int]) -> Tree:
     return like(
         of_process, [_restored(each, t) for each, t in zip(split, leaves(of_process), strict=True)]
     )
-
-
-def _sendable(t: Tensor) -> Tensor:
-    """Return the tensor where a library can send it: on a GPU of CUDA, or on the CPU."""
-    return t if t.device.type == "cuda" else t.cpu()
 
 
 def _restored(data: Tensor, example: Tensor) -> Tensor:
@@ -185,7 +209,7 @@ def _work_of_rows(plan: CohortWork, rows: IntArray) -> CohortWork:
 
 def _check_agreement(models: Tensor, clients: IntArray) -> None:
     """Raise RuntimeError if the processes are about to train from different models or clients."""
-    total = float(_sendable(models).sum(dtype=torch.float64))
+    total = float((models if has_float64(models.device) else models.cpu()).sum(dtype=torch.float64))
     ours = torch.tensor([total, clients.sum(), len(clients)], dtype=torch.float64)
     first = ours.clone()
     dist.broadcast(first, 0)

@@ -1,4 +1,4 @@
-"""Selection of a run's device by name, and the time when its work is done."""
+"""A run's device: its selection, description and memory, and the time when its work is done."""
 
 import os
 from functools import cache
@@ -7,43 +7,76 @@ from time import perf_counter
 import torch
 from torch import Tensor
 
+# Environment variable with the fraction of a GPU's memory that a process may plan with.
+MEMORY_SHARE = "FEDLOCAL_MEMORY_SHARE"
+
 
 def pick_device(device: str) -> torch.device:
     """Return the device of this name; "auto" is CUDA if available, else MPS, else the CPU.
 
-    Each process of `torchrun` has a CUDA device of its own. The device becomes the thread's current
-    one, which kernels of users' models work on.
+    The processes of `torchrun` take a machine's GPUs in turn, unless the name has an index. The
+    device becomes the thread's current one, which kernels of users' models work on.
 
     Raises:
         ValueError: No tensor can be created on the device and read back.
     """
     if not isinstance(device, str | torch.device):
         raise ValueError(f"device must be a name such as 'cpu' or 'cuda:0', got {device!r}")
-    if device == "auto":
-        chosen = _automatic()
-    else:
-        try:
-            torch.zeros(1, device=device).item()
-        except (RuntimeError, AssertionError) as error:
-            raise ValueError(_no_device(str(device))) from error
-        chosen = torch.device(device)
+    try:
+        chosen = _of_local_rank(torch.device(_automatic() if device == "auto" else device))
+        if device != "auto":
+            torch.zeros(1, device=chosen).item()
+    except (RuntimeError, AssertionError) as error:
+        raise ValueError(_no_device(str(device))) from error
     if chosen.type != "cpu" and chosen.index is not None:
         torch.accelerator.set_device_index(chosen)
     return chosen
 
 
-def _automatic() -> torch.device:
+def _automatic() -> str:
     if torch.cuda.is_available():
-        own = os.environ.get("LOCAL_RANK")
-        return torch.device("cuda" if own is None else f"cuda:{own}")
-    return torch.device("mps" if torch.backends.mps.is_available() else "cpu")
+        return "cuda"
+    return "mps" if torch.backends.mps.is_available() else "cpu"
+
+
+def _of_local_rank(device: torch.device) -> torch.device:
+    rank = os.environ.get("LOCAL_RANK")
+    if rank is None or device.index is not None or not (count := gpu_count(device)):
+        return device
+    return torch.device(device.type, int(rank) % count)
+
+
+def gpu_count(device: torch.device) -> int:
+    """Return the number of visible GPUs of a device's type; 0 for the CPU and MPS.
+
+    Processes are assigned to these by index. All processes of a Mac use its one GPU without that.
+    """
+    return 0 if device.type in ("cpu", "mps") else torch.get_device_module(device).device_count()
+
+
+def product_name(device: torch.device) -> str:
+    """Return the name of a GPU, such as "NVIDIA A100"; "" where torch knows none."""
+    module = torch.get_device_module(device)
+    return module.get_device_name(device) if hasattr(module, "get_device_name") else ""
+
+
+def describe_device(device: torch.device) -> str:
+    """Return a device with its product name, such as "cuda:0 (NVIDIA A100)".
+
+    >>> describe_device(torch.device("cpu"))
+    'cpu'
+    """
+    name = product_name(device)
+    return f"{device} ({name})" if name else str(device)
 
 
 def device_memory(device: torch.device) -> int:
-    """Return the bytes of a GPU's memory that this process may plan with."""
+    """Return the bytes of a GPU's memory that this process may plan with: its share of them."""
     if device.type == "mps":
-        return torch.mps.recommended_max_memory()
-    return torch.get_device_module(device).get_device_properties(device).total_memory
+        total = torch.mps.recommended_max_memory()
+    else:
+        total = torch.get_device_module(device).get_device_properties(device).total_memory
+    return int(total * float(os.environ.get(MEMORY_SHARE, "1")))
 
 
 @cache

@@ -118,6 +118,11 @@ def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
             if (member := archive.testzip()) is not None:
                 raise ValueError(f"the checksum of {member} is wrong")
         saved = _read_pickled(path) if is_pickled(path) else _read(path)
+    return saved._replace(progress=copied_to(saved.progress, device))
+
+
+def copied_to(progress: Progress, device: torch.device) -> Progress:
+    """Return the progress with copies of its states on a device."""
 
     def placed(leaf: Any) -> Any:
         if isinstance(leaf, ClientTable):
@@ -125,8 +130,8 @@ def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
         # A copy, so that the tensor is not mapped from the file.
         return leaf.to(device, copy=True) if isinstance(leaf, Tensor) else leaf
 
-    state, best = tree_map(placed, (saved.progress.state, saved.progress.best or ()))
-    return saved._replace(progress=saved.progress._replace(state=state, best=best or None))
+    state, best = tree_map(placed, (progress.state, progress.best or ()))
+    return progress._replace(state=state, best=best or None)
 
 
 def _read(path: Path) -> Checkpoint:
