@@ -19,7 +19,7 @@ from fedlocal.cli.run_files import DATA, PARTITION, write_data, write_outcome
 from fedlocal.config.build import Job
 from fedlocal.config.compose import name_choices
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.first_line import print_first_lines, print_table_once
+from fedlocal.config.first_line import print_first_lines, print_sweep_lines
 from fedlocal.config.partitions_used import digest, load_npz
 from fedlocal.config.unread import with_lengths
 from fedlocal.report.listing import ERROR
@@ -33,7 +33,7 @@ from fedlocal.rounds.callbacks.progress_checks import (
     progress_checks,
     snapshot_keepers,
 )
-from fedlocal.rounds.checkpoints.checkpoint import has_checkpoint, load_checkpoint
+from fedlocal.rounds.checkpoints.checkpoint import copied_to, has_checkpoint, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
@@ -117,7 +117,7 @@ def _run(
     choose_threads(job.simulation)
     progress = resumable_progress(folder, job, origin, about["used"])
     if isinstance(job.simulation.runtime, Distributed):
-        from_first(job.simulation.runtime, progress)
+        progress = _of_first_rank(job.simulation.runtime, progress, job.simulation.start.device)
     if progress is None:
         _remove_checkpoint(job, folder)
         return read_rows(folder)
@@ -126,7 +126,7 @@ def _run(
         if progress.history:
             print(f"goes on after round {len(progress.history)}")
     else:
-        print_table_once(job)
+        print_sweep_lines(job)
     # The files of the run change from here on; a run that is extended is no longer finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         (folder / name).unlink(missing_ok=True)
@@ -179,7 +179,7 @@ def run_without_files(job: Job) -> None:
     if not isinstance(job.simulation.runtime, Distributed):
         raise ConfigError("torchrun started several processes; they need runtime=distributed")
     choose_threads(job.simulation)
-    progress = from_first(job.simulation.runtime, None)
+    progress = _of_first_rank(job.simulation.runtime, None, job.simulation.start.device)
     if progress is not None:
         # Every process must leave tracing at the same moment.
         checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
@@ -188,6 +188,16 @@ def run_without_files(job: Job) -> None:
             Callbacks(job.simulation, progress, checks) as callbacks,
         ):
             run(job.simulation, progress, callbacks.after_round)
+
+
+def _of_first_rank(
+    runtime: Distributed, progress: Progress | None, device: torch.device
+) -> Progress | None:
+    """Return the progress of rank 0 on this process's device, which may be another GPU."""
+    if device.type == "cpu":
+        return from_first(runtime, progress)
+    received = from_first(runtime, progress and copied_to(progress, torch.device("cpu")))
+    return received and copied_to(received, device)
 
 
 def resumable_progress(

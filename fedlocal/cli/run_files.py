@@ -16,6 +16,7 @@ from fedlocal.data.tables.preparation import PREPARATION
 from fedlocal.report.curves import draw
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.results.coefficients import COEFFICIENTS, coefficients_of
+from fedlocal.rounds.results.devices import node_devices
 from fedlocal.rounds.results.predictions import predictions_of
 from fedlocal.rounds.results.predictions_file import PREDICTIONS
 from fedlocal.rounds.results.result import Result
@@ -78,6 +79,7 @@ def _summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     return {
         "format": FORMAT,
         **result.summary(),
+        **({"node_devices": [*devices]} if (devices := node_devices(sim)) else {}),
         "partition_sha256": digest(job.partition),
         # Examples that several clients hold, and their copies beside the first of each.
         "shared_examples": job.shared,

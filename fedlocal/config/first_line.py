@@ -8,6 +8,7 @@ from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.callbacks.progress_checks import snapshot_keepers
 from fedlocal.rounds.extensions.attack import attack_of
 from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.results.devices import describe_devices
 from fedlocal.rounds.retained import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.slots import Period
 from fedlocal.slots.period import ConstantPeriod, SwitchPeriod
@@ -32,9 +33,10 @@ def print_first_lines(job: Job, choices: Mapping[str, str]) -> None:
         print(visible(line), flush=True)
 
 
-def print_table_once(job: Job) -> None:
-    """Print what was done to a table, but for the lines that an earlier job has printed."""
-    for line in filter(NOTICES.is_new, _prepared(job, alone=False)):
+def print_sweep_lines(job: Job) -> None:
+    """Print what was done to a table, and the device, unless an earlier job has printed them."""
+    lines = *_prepared(job, alone=False), describe_devices(job.simulation)
+    for line in filter(NOTICES.is_new, lines):
         print(visible(line), flush=True)
 
 
@@ -92,7 +94,7 @@ def _memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
 
 
 def headline(job: Job, choices: Mapping[str, str]) -> str:
-    """Return one line that says what a run trains.
+    """Return one line that says what a run trains, and on which device.
 
     Args:
         job: The run.
@@ -110,7 +112,8 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {count_of(len(sim.clients), 'client')} by {split}, {method},"
-        f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note}"
+        f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
+        f" {describe_devices(sim)}"
     )
 
 

@@ -36,6 +36,7 @@ from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.determinism import cudnn_mode
+from fedlocal.utils.device import describe_device
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.trees import leaves, take
@@ -180,6 +181,7 @@ def _introduction(node: Node, node_request: NodeRequest) -> RecordDict:
         "num-partitions": node_request.num_partitions,
         "examples": _held(node.sim, node_request.partition) if node_request.data else 0,
         "outline": node.outline,
+        "device": describe_device(node.sim.start.device),
     }
     return RecordDict({"machine": ConfigRecord(machine)})
 
@@ -196,7 +198,7 @@ def _stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
     stored = len(records.array_records.get("kept", ()))
     if stored <= len([*leaves((like.states, like.anchor))]) or not are_reset(sim.strategy):
         return read_state(records, run, like)
-    states = all_with_buffers(like.states, sim.strategy, sim.start, like.rounds.size)
+    states = all_with_buffers(like.states, sim.strategy, sim.start.cpu(), like.rounds.size)
     state = read_state(records, run, like._replace(states=states))
     return state._replace(states=without_buffers(state.states))
 

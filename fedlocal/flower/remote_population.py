@@ -25,7 +25,7 @@ from fedlocal.flower.round_requests import (
     settle,
     upload_reader,
 )
-from fedlocal.flower.transport import Machine, exchange, introduce, meet
+from fedlocal.flower.transport import Meeting, exchange, introduce, meet
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.checkpoints.fingerprint import shared_digest
 from fedlocal.rounds.client_columns import client_metrics
@@ -57,6 +57,7 @@ class FlowerNodes:
         start: The state of the clients before the first round.
         timeout_seconds: A machine that has not answered by then has dropped out of the round.
         patience_seconds: Methods that need every client wait so long for one that dropped out.
+        node_devices: The device that each node reported before the first round, [W].
     """
 
     grid: Grid
@@ -64,6 +65,7 @@ class FlowerNodes:
     start: RemoteClients
     timeout_seconds: float = 600.0
     patience_seconds: float = 3600.0
+    node_devices: tuple[str, ...] = ()
 
     def init(self, sim: Simulation) -> RemoteClients:
         """See `Population.init`."""
@@ -226,7 +228,7 @@ def population(
     grid: Grid,
     patience_seconds: float = 600.0,
     timeout_seconds: float = 600.0,
-    met: tuple[Machine, ...] = (),
+    met: Meeting | None = None,
 ) -> FlowerNodes:
     """Return the clients of a run, built from these overrides, on the nodes of a grid.
 
@@ -246,6 +248,6 @@ def population(
         )
     run_spec = RunSpec(with_preparation(overrides), shared_digest(sim))
     expected = None if sim.clients.here is None else len(sim.clients)
-    machines = met or meet(grid, run_spec, patience_seconds, expected)
+    machines, devices = met or meet(grid, run_spec, patience_seconds, expected)
     start = RemoteClients(uuid4().hex, machines, np.full(len(sim.clients), FRESH))
-    return FlowerNodes(grid, run_spec, start, timeout_seconds, patience_seconds)
+    return FlowerNodes(grid, run_spec, start, timeout_seconds, patience_seconds, devices)

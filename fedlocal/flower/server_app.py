@@ -13,8 +13,9 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
 from fedlocal.flower.node_counts import build_with_counts
 from fedlocal.flower.remote_population import population
+from fedlocal.flower.resumed_settings import as_begun
 from fedlocal.flower.runtime import FlowerEngine
-from fedlocal.flower.transport import Machine, NodesMissing
+from fedlocal.flower.transport import Meeting, NodesMissing
 from fedlocal.report.tracking.stdout import Echo
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.utils.escaping import visible
@@ -33,18 +34,19 @@ def main(grid: Grid, context: Context) -> None:
     folder = _folder(str(context.run_config.get("folder", "")))
     sweep = str(context.run_config.get("sweep", "")) or None
     print(visible(f"run folder: {folder}"), flush=True)
-    met: tuple[Machine, ...] = ()
+    met: dict[str, Meeting] = {}
     for index, line in enumerate(lines):
         place = folder if len(lines) == 1 else folder / str(index)
         place.mkdir(parents=True, exist_ok=True)
-        met = _run(grid, line, place, sweep, met)
+        _run(grid, line, place, sweep, met)
 
 
-def _run(
-    grid: Grid, line: str, folder: Path, sweep: str | None, met: tuple[Machine, ...]
-) -> tuple[Machine, ...]:
-    """Compose and build a run, find its nodes, run it and write its folder; return the nodes."""
-    composed = compose(line)
+def _run(grid: Grid, line: str, folder: Path, sweep: str | None, met: dict[str, Meeting]) -> None:
+    """Compose and build a run, find its nodes, run it and write its folder.
+
+    `met` has the nodes of earlier runs by their `device` setting, and receives those of this run.
+    """
+    composed = as_begun(compose(line), folder)
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     if job.simulation.account is not None and job.simulation.clients.here is not None:
@@ -54,9 +56,9 @@ def _run(
             " random seed of 18 digits (docs/privacy.md)",
             job.simulation.seed,
         )
-    nodes = population(
-        job.simulation, line, grid, engine.patience_seconds, engine.timeout_seconds, met
-    )
+    device, waits = composed.cfg.device, (engine.patience_seconds, engine.timeout_seconds)
+    nodes = population(job.simulation, line, grid, *waits, met.get(device))
+    met[device] = Meeting(nodes.start.machines, nodes.node_devices)
     job = build_with_counts(job, composed.cfg, nodes.start.machines)
     simulation = replace(job.simulation, population=nodes)
     if simulation.keep_best is not None and has_own_models(simulation):
@@ -72,7 +74,6 @@ def _run(
         checkpoint=replace(job.checkpoint, every=1),
     )
     run_job(job, folder, about(composed), sweep)
-    return nodes.start.machines
 
 
 def _show_warnings() -> None:

@@ -117,7 +117,7 @@ def test_the_main_job_says_what_it_trains(cli):
     first = cli(*QUICK, "strategy=vrl_sgd", "partition=natural").out.splitlines()[0]
     assert first == (
         "quadratic (160 examples), linear (20 parameters), 4 clients by natural, vrl_sgd, H=2, 2"
-        " rounds"
+        " rounds; device cpu"
     )
     assert ", loss mae, " in cli(*QUICK, "loss=mae").out.splitlines()[0]
     assert ", H=2 (at first 1), " in cli(*QUICK, "period=warmup").out.splitlines()[0]
@@ -160,4 +160,4 @@ def test_a_golden_run_that_is_not_there(monkeypatch, tmp_path):
 def test_counts_of_one_are_in_the_singular(cli):
     done = cli("dataset=synthetic", "model=logistic", "K=1", "H=1", "rounds=1")
     first = done.out.splitlines()[0]
-    assert " 1 client by " in first and first.endswith("H=1, 1 round")
+    assert " 1 client by " in first and first.endswith("H=1, 1 round; device cpu")

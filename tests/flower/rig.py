@@ -69,14 +69,14 @@ class Rig:
 
     def over_nodes(self) -> Simulation:
         run_spec = RunSpec("", run_digest(self.sim))
+        machines, devices = meet(self.grid, run_spec, 5.0)
         population = FlowerNodes(
             self.grid,
             run_spec,
-            RemoteClients(
-                "run", meet(self.grid, run_spec, 5.0), np.full(len(self.sim.clients), FRESH)
-            ),
+            RemoteClients("run", machines, np.full(len(self.sim.clients), FRESH)),
             self.timeout_seconds,
             self.patience_seconds,
+            devices,
         )
         return replace(self.sim, population=population)
 

@@ -27,6 +27,7 @@ from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.device import product_name
 from fedlocal.vectors.lazy_rows import GatheredWhenRead, LazyRows
 from fedlocal.vectors.trees import Tree, expand, take
 
@@ -236,6 +237,7 @@ class Result:
             "num_parameters": len(self.params),
             "params_sha256": params_sha256(self.params),
             "device": str(self.params.device),
+            **({"device_name": name} if (name := product_name(self.params.device)) else {}),
             "executor": self.executor,
             "divergence": self.divergence,
             **({"privacy": self.privacy} if self.privacy else {}),

@@ -1,0 +1,31 @@
+"""The devices of a run's server and nodes, for its first line and its summary."""
+
+import re
+from collections import Counter
+from typing import Protocol, runtime_checkable
+
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.device import describe_device
+
+# Matches what `describe_devices` returns for a run with nodes.
+WITH_NODES = re.compile(r"\bdevice [^;]+; nodes: .+")
+
+
+@runtime_checkable
+class _OnNodes(Protocol):
+    """Population whose nodes have reported their devices."""
+
+    @property
+    def node_devices(self) -> tuple[str, ...]: ...
+
+
+def node_devices(sim: Simulation) -> tuple[str, ...]:
+    """Return the device of each node, by partition id; () if the clients are in this process."""
+    return sim.population.node_devices if isinstance(sim.population, _OnNodes) else ()
+
+
+def describe_devices(sim: Simulation) -> str:
+    """Return a text such as "device cpu; nodes: 2 on cuda:0 (NVIDIA A100), 1 on cpu"."""
+    own = f"device {describe_device(sim.start.device)}"
+    nodes = ", ".join(f"{count} on {name}" for name, count in Counter(node_devices(sim)).items())
+    return f"{own}; nodes: {nodes}" if nodes else own
