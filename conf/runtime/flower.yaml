@@ -1,7 +1,7 @@
 _target_: fedlocal.flower.runtime.FlowerEngine
 supernodes: 2           # nodes, with K / supernodes clients each
 cpus: 1                 # cores per SuperNode
-gpus: 0.0               # GPUs per SuperNode; with 0.5 two SuperNodes share one
+gpus: null              # GPUs per SuperNode; with 0.5 two share one; null: equal shares of `device`
 timeout_seconds: 600    # timeout of a SuperNode in a round; after it, its clients count as absent
 patience_seconds: 600   # maximum wait for SuperNodes to connect, or to return if all are needed
 inner:

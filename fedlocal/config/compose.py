@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from hydra import compose as hydra_compose
 from hydra import initialize_config_module
+from hydra.core.hydra_config import HydraConfig
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
@@ -52,6 +53,11 @@ def compose(line: str) -> Composed:
     composed = Composed(cfg, own, choices)
     tell_unread(*composed)
     return composed
+
+
+def is_command() -> bool:
+    """Return whether this process runs a job of the command, and not one from `compose`."""
+    return HydraConfig.initialized()
 
 
 def filled_in(overrides: Sequence[str], cfg: DictConfig) -> list[str]:

@@ -9,8 +9,8 @@ import re
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
 
@@ -58,12 +58,12 @@ class Engine:
         supernodes: Number of nodes. Each has a partition-id, which any actor may serve.
         cpus: Cores that Ray reserves per actor; they determine the number of actors.
         gpus: GPUs that Ray reserves per actor; 0.25 lets four actors share one, with 0 they see
-            none.
+            none. None: a share that suits the device of fedlocal's job, and 0 for other apps.
     """
 
     supernodes: int = 2
     cpus: int = 1
-    gpus: float = 0.0
+    gpus: float | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for an engine without nodes, or nodes without a core."""
@@ -71,17 +71,54 @@ class Engine:
             raise ValueError(f"supernodes must be >= 1, got {self.supernodes}")
         if self.cpus < 1 or self.cpus != int(self.cpus):
             raise ValueError(f"cpus must be a whole number >= 1, got {self.cpus}")
-        if self.gpus < 0:
+        if self.gpus is not None and not self.gpus >= 0:
             raise ValueError(f"gpus must be >= 0, got {self.gpus}; 0.5 lets two share one")
 
     def federation_config(self) -> str:
         """Return the value of `flwr run --federation-config`."""
-        # Ray fills all cores with actors, so it is given no more cores than the nodes can use;
-        # and at least as many as one actor needs.
-        cores = max(self.cpus, min(self.supernodes * self.cpus, _cores()))
-        return (
-            f"num-supernodes={self.supernodes} client-resources-num-cpus={int(self.cpus)}"
-            f" client-resources-num-gpus={float(self.gpus)} init-args-num-cpus={int(cores)}"
+        return _federation_config(self, actor_count(self))
+
+
+@dataclass(frozen=True)
+class PlacedEngine(Engine):
+    """Engine whose actors are assigned to this machine's GPUs; see `gpu_shares.placed`.
+
+    Attributes:
+        actors: Number of actors.
+        cards: Number of GPUs that Ray distributes; 0 lets it count them.
+        environment: Further environment variables of the server and the actors.
+    """
+
+    actors: int = 1
+    cards: int = 0
+    environment: Mapping[str, str] = field(default_factory=dict)
+
+    def federation_config(self) -> str:
+        """See `Engine.federation_config`."""
+        cards = f" init-args-num-gpus={self.cards}" if self.cards else ""
+        return _federation_config(self, self.actors) + cards
+
+
+def actor_count(engine: Engine) -> int:
+    """Return the number of actors that the cores allow: one at least, and one per node at most."""
+    return max(1, min(engine.supernodes, _cores() // int(engine.cpus)))
+
+
+def _federation_config(engine: Engine, actors: int) -> str:
+    # Ray fills all cores with actors, so it is given only those that the actors need.
+    cpus = int(engine.cpus)
+    return (
+        f"num-supernodes={engine.supernodes} client-resources-num-cpus={cpus}"
+        f" client-resources-num-gpus={float(engine.gpus or 0)} init-args-num-cpus={actors * cpus}"
+    )
+
+
+def check_system() -> None:
+    """Raise ValueError on Windows, which lacks the process groups that end the engine."""
+    if not hasattr(os, "fork"):
+        raise ValueError(
+            "Flower's engine needs Linux or macOS; on Windows run it in WSL 2, or use"
+            " runtime=vmapped, which runs the same job in one process"
         )
 
 
@@ -98,7 +135,9 @@ def run_app(app: Path, engine: Engine = Engine(), on_line: Callable[[str], None]
     Raises:
         EngineError: The engine did not start, or the ServerApp raised.
         TooBusy: Ray has not started in time, twice.
+        ValueError: The system is Windows.
     """
+    check_system()
     try:
         _run_on_free_port(app, engine, on_line)
     except TooBusy:
@@ -118,6 +157,8 @@ def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None])
 def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
     home, port, mark = new_home(), free_port(), secrets.token_hex(8)
     env = private_environment(home) | {MARK: mark}
+    if isinstance(engine, PlacedEngine):
+        env |= engine.environment
     own = {"address": f"127.0.0.1:{port}", "insecure": True}
     with process_group(home) as start, open(home / "engine.log", "w", encoding="utf-8") as log:
         settings = tomli_w.dumps({"superlink": {"own": own}})

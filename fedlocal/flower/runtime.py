@@ -8,14 +8,18 @@ from typing import Any
 
 from fedlocal.cli.run import CHECKPOINT
 from fedlocal.config.build import Job
+from fedlocal.config.compose import is_command
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.app_bundle import write_app
-from fedlocal.flower.engine import Engine, TooBusy, run_app
+from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
+from fedlocal.flower.gpu_shares import placed
 from fedlocal.report.runs import read_rows
 from fedlocal.report.tracking.stdout import ROUND
 from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.results.devices import WITH_NODES
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runtime import Vmapped
+from fedlocal.utils.outputs import NOTICES
 
 SERVER_APP = "fedlocal.flower.server_app:app"
 CLIENT_APP = "fedlocal.flower.client_app:app"
@@ -38,15 +42,23 @@ class FlowerEngine(Engine):
     patience_seconds: float = 600.0
     inner: Runtime = field(default_factory=Vmapped)
 
+    def __post_init__(self) -> None:
+        """Raise ValueError for invalid settings, and for the command on Windows."""
+        super().__post_init__()
+        # Only the command starts the engine; a ServerApp and nodes just read these settings.
+        if is_command():
+            check_system()
+
     def run_job(
         self, job: Job, folder: Path, about: dict[str, Any], sweep: str | None
     ) -> list[Row]:
         """See `fedlocal.cli.run.run_job`; every process builds the job again.
 
         Raises:
-            ConfigError: The machine is too busy for the engine to start.
+            ConfigError: The machine lacks the given GPUs, or is too busy for the engine to start.
             EngineError: The run failed; the message holds the end of its log.
         """
+        engine = placed(self, about["config"]["device"], job.simulation.start.device)
         config = {
             "overrides": shlex.join(about["overrides"]),
             "folder": str(folder.absolute()),
@@ -57,13 +69,15 @@ class FlowerEngine(Engine):
         with TemporaryDirectory() as place:
             app = write_app(Path(place), "fedlocal", SERVER_APP, CLIENT_APP, config)
             try:
-                run_app(app, self, _show)
+                run_app(app, engine, _show)
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
         return read_rows(folder)
 
 
 def _show(line: str) -> None:
-    """Print the lines of Flower's log for the user: finished rounds, warnings and errors."""
+    """Print the lines of Flower's log for the user: devices, rounds, warnings and errors."""
     if line.startswith(ROUND) or "WARNING" in line or "ERROR" in line:
         print(line, flush=True)
+    elif (devices := WITH_NODES.search(line)) and NOTICES.is_new(devices[0]):
+        print(devices[0], flush=True)

@@ -1,0 +1,96 @@
+"""Assignment of this machine's GPUs to the Ray actors that run the engine's nodes."""
+
+import logging
+from math import ceil
+
+import torch
+
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower.engine import Engine, PlacedEngine, actor_count
+from fedlocal.utils.device import MEMORY_SHARE, gpu_count
+
+log = logging.getLogger(__name__)
+
+# Ray counts a GPU in this many units.
+UNITS = 10_000
+# Ray shows an actor only its own GPU, as number 0. With these variables every actor sees all GPUs,
+# so that an index means the same in all processes.
+ALL_VISIBLE = {
+    f"RAY_EXPERIMENTAL_NOSET_{name}": "1"
+    for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ONEAPI_DEVICE_SELECTOR")
+}
+
+
+def placed(engine: Engine, setting: str, device: torch.device) -> PlacedEngine:
+    """Return the engine with the share of a GPU for each actor.
+
+    Args:
+        engine: The nodes; where its `gpus` is None, the actors divide the GPUs equally.
+        setting: The run's `device`. With an index, all actors use that one GPU.
+        device: The device that the setting gives in this process, and so in the server's.
+
+    Raises:
+        ConfigError: The nodes cannot run with the given `gpus`.
+    """
+    actors, cards, gpus = actor_count(engine), gpu_count(device), engine.gpus
+    if not cards or gpus == 0:
+        _check_without_gpus(gpus, setting, device)
+        # On a Mac all actors and the server use its one GPU.
+        shared = {MEMORY_SHARE: str(1 / (actors + 1))} if device.type == "mps" else {}
+        return PlacedEngine(engine.supernodes, engine.cpus, 0.0, actors, 0, shared)
+    if gpus is None:
+        gpus = _share(ceil(actors / (1 if ":" in setting else cards)))
+    _check_available(gpus, cards)
+    if ":" in setting:
+        gpus, cards = _on_one_card(gpus, setting), 1
+    # A share lies within one GPU. Flower would start more actors, and wait for them forever.
+    per_card = int(1 / gpus)
+    actors = min(actors, cards * per_card if per_card else cards // int(gpus))
+    # The server takes a share of the first GPU, too.
+    memory = min(gpus, 1 / (min(actors, per_card or 1) + 1))
+    environment = {MEMORY_SHARE: str(memory)} | (ALL_VISIBLE if ":" in setting else {})
+    return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, cards, environment)
+
+
+def _share(actors: int) -> float:
+    """Return the share of a GPU with which this many actors fit on it.
+
+    Flower sends the share in float32, where five times 0.2 exceeds 1. Powers of two are exact.
+
+    >>> _share(1), _share(2), _share(3), _share(5)
+    (1.0, 0.5, 0.3333, 0.1999)
+    """
+    return 1 / actors if actors.bit_count() == 1 else (UNITS - 1) // actors / UNITS
+
+
+def _check_without_gpus(gpus: float | None, setting: str, device: torch.device) -> None:
+    """Warn of a given `gpus` that contradicts the device; refuse it where the nodes would fail."""
+    if gpus:
+        log.warning(
+            "runtime.gpus=%s has no effect: with device=%s the nodes train on %s",
+            *(gpus, setting, device.type),
+        )
+    elif gpu_count(device) and setting == "auto":
+        log.warning(
+            "runtime.gpus=0 hides the GPUs from the nodes, which train on the CPU;"
+            " runtime.gpus=null gives each node a share"
+        )
+    elif gpu_count(device):
+        raise ConfigError(
+            f"runtime.gpus=0 hides the GPUs from the nodes, and device={setting} needs one; use"
+            " runtime.gpus=null or device=cpu"
+        )
+
+
+def _check_available(gpus: float, cards: int) -> None:
+    if not 1 / UNITS < gpus <= cards or (gpus > 1 and gpus != int(gpus)):
+        raise ConfigError(
+            f"runtime.gpus must be a fraction of one GPU above {1 / UNITS}, or a whole number up to"
+            f" this machine's {cards}, got {gpus}; runtime.gpus=null gives each node a share"
+        )
+
+
+def _on_one_card(gpus: float, setting: str) -> float:
+    if gpus > 1:
+        log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, setting)
+    return min(gpus, 1.0)

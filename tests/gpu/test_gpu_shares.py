@@ -1,0 +1,184 @@
+"""Which GPU and how much of it a process gets, on Flower's engine and under torchrun."""
+
+import os
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+
+from fedlocal.cli import run
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower import engine as engines
+from fedlocal.flower.engine import Engine
+from fedlocal.flower.gpu_shares import ALL_VISIBLE, placed
+from fedlocal.rounds.run_loop import initial_progress
+from fedlocal.runtime import Distributed
+from fedlocal.runtime.distributed import DistributedRunner
+from fedlocal.runtime.group_size import budget
+from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
+from fedlocal.vectors.trees import leaves
+from tests import ragged
+from tests.runs import final, held
+from tests.strategies_in_conf import strategy_of
+
+CUDA = torch.device("cuda:0")
+
+
+@pytest.fixture(autouse=True)
+def machine(monkeypatch):
+    """Return a function that gives the machine a number of CUDA devices; it has 64 cores."""
+    monkeypatch.setenv(MEMORY_SHARE, "1")
+    monkeypatch.setattr(engines, "_cores", lambda: 64)
+    return lambda cards: monkeypatch.setattr(torch.cuda, "device_count", lambda: cards)
+
+
+def told(engine):
+    """Return the numbers that Flower is given, by the first and last word of their keys."""
+    pairs = (one.split("=") for one in engine.federation_config().split())
+    return {key.split("-")[0] + " " + key.split("-")[-1]: float(value) for key, value in pairs}
+
+
+def started_and_placed(engine):
+    """Return the actors that Flower starts, and those for which Ray has room."""
+    numbers = told(engine)
+    share, cards = float(np.float32(numbers["client gpus"])), numbers["init gpus"]
+    started = min(numbers["init cpus"] // numbers["client cpus"], int(cards / share))
+    return started, cards * (10_000 // int(share * 10_000)) if share < 1 else cards // share
+
+
+@pytest.mark.parametrize("cards", [1, 2, 3, 8])
+def test_every_node_gets_a_share(machine, cards):
+    machine(cards)
+    for nodes in range(1, 65):
+        engine = placed(Engine(nodes), "auto", CUDA)
+        started, room = started_and_placed(engine)
+        # No GPU has more actors than an equal division gives it.
+        assert started == nodes <= room < nodes + cards
+        assert float(engine.environment[MEMORY_SHARE]) == pytest.approx(1 / (room / cards + 1))
+        assert not engine.environment.keys() & ALL_VISIBLE
+
+
+def test_shares_are_for_the_actors_that_the_cores_allow(machine):
+    machine(1)
+    assert placed(Engine(100, cpus=16), "cuda", CUDA).gpus == 0.25
+
+
+@pytest.mark.parametrize(
+    ("gpus", "actors", "memory"), [(0.1, 8, 0.1), (0.25, 8, 0.2), (0.6, 2, 0.5), (2, 1, 0.5)]
+)
+def test_a_given_share_stays_and_no_actor_waits(machine, gpus, actors, memory, caplog):
+    machine(2)
+    engine = placed(Engine(8, gpus=gpus), "auto", CUDA)
+    started, room = started_and_placed(engine)
+    assert engine.gpus == gpus and started == actors <= room
+    assert float(engine.environment[MEMORY_SHARE]) == memory and not caplog.text
+
+
+def test_an_index_names_the_same_gpu_in_every_process(machine, caplog):
+    machine(4)
+    engine = placed(Engine(4), "cuda:1", torch.device("cuda:1"))
+    assert (engine.gpus, told(engine)["init gpus"]) == (0.25, 1)
+    assert engine.environment == {MEMORY_SHARE: "0.2"} | ALL_VISIBLE
+    assert placed(Engine(4, gpus=2), "cuda:1", torch.device("cuda:1")).gpus == 1
+    assert caplog.messages == ["runtime.gpus=2 counts as 1: all nodes use device=cuda:1"]
+
+
+def test_ray_reads_the_variable_that_keeps_gpus_visible():
+    from ray._private.accelerators import nvidia_gpu
+
+    assert nvidia_gpu.NOSET_CUDA_VISIBLE_DEVICES_ENV_VAR in ALL_VISIBLE
+
+
+@pytest.mark.parametrize(("name", "environment"), [("cpu", {}), ("mps", {MEMORY_SHARE: "0.25"})])
+def test_devices_that_ray_does_not_count(machine, name, environment, caplog):
+    machine(2)
+    engine = placed(Engine(3), name, torch.device(name))
+    assert engine.federation_config() == Engine(3, gpus=0.0).federation_config()
+    assert engine.environment == environment and not caplog.text
+    assert placed(Engine(3, gpus=0.5), "auto", torch.device(name)) == engine
+    assert caplog.messages == [
+        f"runtime.gpus=0.5 has no effect: with device=auto the nodes train on {name}"
+    ]
+
+
+def test_nodes_without_a_gpu_warn_or_are_refused(machine, caplog):
+    machine(1)
+    assert placed(Engine(gpus=0), "auto", CUDA).gpus == 0
+    assert "hides the GPUs from the nodes, which train on the CPU" in caplog.text
+    with pytest.raises(ConfigError, match=r"device=cuda needs one; use runtime\.gpus=null"):
+        placed(Engine(gpus=0), "cuda", CUDA)
+
+
+@pytest.mark.parametrize("gpus", [3, 1.5, 1e-5])
+def test_a_share_that_ray_cannot_give_is_refused(machine, gpus):
+    machine(2)
+    with pytest.raises(ConfigError, match=f"up to this machine's 2, got {gpus}"):
+        placed(Engine(gpus=gpus), "auto", CUDA)
+
+
+def test_the_command_passes_the_share_to_the_engines_processes(gpu, cli, monkeypatch, tmp_path):
+    def start(command, env, **_):
+        raise ConfigError(f"share {env[MEMORY_SHARE]}")
+
+    monkeypatch.setattr(engines, "new_home", lambda: tmp_path)
+    monkeypatch.setattr(engines, "process_group", lambda home: nullcontext(start))
+    outcome = cli("runtime=flower", "runtime.supernodes=3", "device=gpu", "dataset=synthetic")
+    assert outcome.err == "fedlocal: share 0.25\n"
+
+
+def test_groups_follow_the_share(gpu, monkeypatch):
+    device = torch.device("gpu:0")
+    whole = budget(device)
+    monkeypatch.setenv(MEMORY_SHARE, "0.25")
+    assert (device_memory(device), budget(device)) == (gpu.total_memory // 4, whole // 4)
+
+
+@pytest.mark.parametrize(
+    ("name", "cards", "indices"),
+    [
+        ("auto", 1, [0, 0, 0]),
+        ("auto", 2, [0, 1, 0]),
+        ("cuda", 4, [0, 1, 2]),
+        ("cuda:1", 4, [1, 1, 1]),
+    ],
+)
+def test_ranks_take_the_gpus_in_turn(machine, monkeypatch, name, cards, indices):
+    machine(cards)
+    current, touched = [], set()
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.accelerator, "set_device_index", current.append)
+    monkeypatch.setattr(torch, "zeros", lambda n, device: touched.add(device) or torch.ones(n))
+    for rank in range(3):
+        monkeypatch.setenv("LOCAL_RANK", str(rank))
+        assert pick_device(name) == current[-1] == torch.device("cuda", indices[rank])
+    assert touched <= {*current}
+
+
+@pytest.mark.parametrize(
+    ("uuids", "via", "share"), [("abc", CUDA, 1), ("aab", "cpu", 0.5), ("abb", "cpu", 1)]
+)
+def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via, share):
+    def gather(cards, own):
+        cards[:] = [own.removesuffix("a") + uuid for uuid in uuids]
+
+    machine(1)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="a"))
+    monkeypatch.setattr(dist, "get_world_size", lambda: len(uuids))
+    monkeypatch.setattr(dist, "get_backend", lambda: "cpu:gloo,cuda:nccl")
+    monkeypatch.setattr(dist, "all_gather_object", gather)
+    assert DistributedRunner(None)._joined(CUDA) == torch.device(via)
+    assert float(os.environ[MEMORY_SHARE]) == share
+
+
+def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch):
+    sent = []
+    monkeypatch.setattr(run, "from_first", lambda _, value: sent.append(value) or sent[0])
+    sim = ragged.simulation(strategy_of("scaffold"), rounds=2, device="gpu:0")
+    resumed = initial_progress(sim)._replace(state=final(sim))
+    first = run._of_first_rank(Distributed, resumed, sim.start.device)
+    second = run._of_first_rank(Distributed, None, torch.device("gpu:1"))
+    for progress, device in ((sent[0], "cpu"), (first, "gpu:0"), (second, "gpu:1")):
+        assert {str(t.device) for t in leaves(held(progress.state))} == {device}

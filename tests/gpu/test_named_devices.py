@@ -1,0 +1,157 @@
+"""First lines and summaries name the devices; runs from before `runtime.gpus=null` resume."""
+
+import json
+import os
+import shlex
+import tomllib
+
+import pytest
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.hydra_config import HydraConfig
+from torch import nn
+
+import fedlocal
+import strategies
+from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.flower import handlers, runtime
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.engine import run_app
+from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.server_app import app as server_app
+from fedlocal.utils.outputs import Notices
+from tests import ragged
+from tests.flower.rig import Rig
+
+QUICK = "dataset=synthetic", "model=logistic", "K=2", "H=1", "rounds=2"
+GPU = "gpu:0 (Fake GPU)"
+
+
+@pytest.fixture(autouse=True)
+def nodes_forget_their_runs():
+    yield
+    handlers._job.cache_clear()
+    handlers._node.cache_clear()
+
+
+def summary_in(folder):
+    return json.loads((folder / "summary.json").read_text())
+
+
+def test_a_run(gpu, cli, here):
+    outcome = cli(*QUICK, "device=gpu", "hydra.run.dir=run")
+    assert outcome.out.splitlines()[0].endswith(f"2 rounds; device {GPU}")
+    summary = summary_in(here / "run")
+    assert (summary["device"], summary["device_name"]) == ("gpu:0", "Fake GPU")
+    assert "node_devices" not in summary
+
+
+def test_a_sweep_names_each_device_once(gpu, cli):
+    lines = cli("-m", *QUICK, "device=gpu,cpu", "seed=0,1").out.splitlines()
+    assert [one for one in lines if one.startswith("device ")] == [f"device {GPU}", "device cpu"]
+
+
+@pytest.mark.parametrize(("device", "name"), [("gpu", "Fake GPU"), ("cpu", None)])
+def test_a_result(gpu, device, name, tmp_path):
+    run = nn.Linear(5, 3), ragged.ragged_clients(), strategies.fedavg(period=1), 1
+    result = fedlocal.simulate(*run, device=device, progress=False)
+    assert summary_in(result.save(tmp_path)).get("device_name") == name
+
+
+def serve(folder, *lines):
+    overrides = "\n".join(shlex.join([*QUICK, *line.split()]) for line in lines)
+    run_in_process(server_app, client_app, 2, {"overrides": overrides, "folder": str(folder)})
+
+
+def test_nodes_report_their_device_for_each_run(gpu, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("fedlocal.cli.run_files.draw", lambda groups, path: path.touch())
+    serve(tmp_path, "device=gpu", "device=cpu")
+    out = capsys.readouterr().out
+    for index, device in enumerate([GPU, "cpu"]):
+        assert f"2 rounds; device {device}; nodes: 2 on {device}\n" in out
+        assert summary_in(tmp_path / str(index))["node_devices"] == [device, device]
+
+
+@pytest.mark.parametrize(
+    ("reported", "shown"), [(None, "an unknown device"), ("a\n" + "b" * 999, "a " + "b" * 98)]
+)
+def test_a_node_may_report_nothing_or_anything(reported, shown):
+    def tamper(partition, kind, content):
+        if kind == "query" and partition:
+            del content["machine"]["device"]
+            content["machine"].update({"device": reported} if reported else {})
+        return content
+
+    sim, state, _ = Rig(ragged.simulation(strategies.fedavg(period=1)), 2, tamper=tamper).run()
+    assert sim.population.node_devices == ("cpu", shown) and state.round_index == sim.rounds
+
+
+@pytest.fixture
+def engine_in_process(monkeypatch, capsys):
+    """The command's Flower app runs in this process; returns the engines that it asked for."""
+    engines = []
+
+    def run_here(app, engine, on_line):
+        engines.append(engine)
+        config = tomllib.loads((app / "pyproject.toml").read_text())["tool"]["flwr"]["app"][
+            "config"
+        ]
+        before = capsys.readouterr().out
+        with monkeypatch.context() as apart:
+            # The server is another process, which knows nothing of the command's.
+            apart.setattr("fedlocal.config.first_line.NOTICES", Notices())
+            apart.setattr(HydraConfig.instance(), "cfg", None)
+            apart.setattr(GlobalHydra.instance(), "hydra", None)
+            run_in_process(server_app, client_app, engine.supernodes, config)
+        log = capsys.readouterr().out
+        print(before, end="")
+        for line in log.splitlines():
+            on_line(line)
+
+    monkeypatch.setattr(runtime, "run_app", run_here)
+    return engines
+
+
+def test_the_command_shows_what_the_nodes_report(gpu, cli, engine_in_process):
+    first, second, *_ = cli(*QUICK, "runtime=flower", "device=gpu").out.splitlines()
+    assert first.endswith(f"; device {GPU}") and second == f"device {GPU}; nodes: 2 on {GPU}"
+    assert engine_in_process[0].gpus == 0.5
+
+
+def as_of_former_default(folder):
+    """Make a run look interrupted, and begun when `runtime.gpus` was 0 by default."""
+    origin = load_origin(folder)
+    origin.config["runtime"]["gpus"] = 0.0
+    save_origin(folder, origin)
+    (folder / "summary.json").unlink()
+    return origin.overrides
+
+
+def test_a_sweep_that_began_without_gpus_resumes(cli, here, engine_in_process):
+    sweep = "-m", *QUICK, "runtime=flower", "seed=0,1", "hydra.sweep.dir=sweep"
+    assert cli(*sweep).out.count("device cpu; nodes: 2 on cpu\n") == 1
+    before = summary_in(here / "sweep/1")
+    overrides = as_of_former_default(here / "sweep/1")
+    for finished in (1, 2):
+        outcome = cli(*sweep)
+        assert outcome.code == 0 and f"{finished} of 2 runs are in" in outcome.out + outcome.err
+    after = summary_in(here / "sweep/1")
+    assert (after["overrides"], after["config"]["runtime"]["gpus"]) == (overrides, 0.0)
+    assert (after["name"], after["params_sha256"]) == (before["name"], before["params_sha256"])
+
+
+def test_a_deployed_run_that_began_without_gpus_resumes(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedlocal.cli.run_files.draw", lambda groups, path: path.touch())
+    serve(tmp_path, "runtime=flower")
+    as_of_former_default(tmp_path)
+    serve(tmp_path, "runtime=flower")
+    assert summary_in(tmp_path)["config"]["runtime"]["gpus"] == 0.0
+
+
+def test_windows_is_refused_before_the_data_are_read(cli, monkeypatch, tmp_path):
+    monkeypatch.delattr(os, "fork")
+    assert cli("runtime=flower", "K=2", "dataset=npz", "dataset.path=missing.npz").refused == (
+        "fedlocal: runtime: Flower's engine needs Linux or macOS; on Windows run it in WSL 2, or"
+        " use runtime=vmapped, which runs the same job in one process"
+    )
+    with pytest.raises(ValueError, match="needs Linux or macOS"):
+        run_app(tmp_path)
