@@ -85,6 +85,7 @@ nav:
       - adapters.md
       - extending.md
   - Flower and devices:
+      - gpu.md
       - flower.md
       - deployment.md
   - Look up:

@@ -19,6 +19,7 @@ import fedlocal.cli.stacked_sweep
 import fedlocal.config.build
 import fedlocal.report.show  # noqa: F401
 from fedlocal.runtime.thread_count import share_cores
+from fedlocal.utils.device import MEMORY_SHARE
 from fedlocal.utils.interrupt import SIGNALS, Interrupted, defer_signals
 
 T = TypeVar("T")
@@ -36,7 +37,7 @@ def run_in_processes(
 
     Args:
         jobs: The jobs, which begin in this order.
-        at_once: So many run side by side, each on its share of the cores.
+        at_once: So many run side by side, each with its share of the cores and of a GPU's memory.
         lost: Returns the result of a job whose process was killed, given its index and exit code.
 
     Raises:
@@ -95,6 +96,7 @@ def _work(job: Job[Any], at_once: int, pipe: Connection) -> None:
     # Several progress bars would overwrite one another.
     os.environ["TTY_COMPATIBLE"] = "0"
     share_cores(at_once)
+    os.environ[MEMORY_SHARE] = str(1 / at_once)
     try:
         pipe.send(job(held))
     except Interrupted as stop:

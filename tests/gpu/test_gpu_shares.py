@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from fedlocal.cli import run
+from fedlocal.cli.processes import run_in_processes
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower import engine as engines
 from fedlocal.flower.engine import Engine
@@ -182,3 +183,8 @@ def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch):
     second = run._of_first_rank(Distributed, None, torch.device("gpu:1"))
     for progress, device in ((sent[0], "cpu"), (first, "gpu:0"), (second, "gpu:1")):
         assert {str(t.device) for t in leaves(held(progress.state))} == {device}
+
+
+def test_parallel_jobs_of_a_sweep_divide_the_memory(gpu):
+    job = lambda held: device_memory(torch.device("gpu"))  # noqa: E731
+    assert run_in_processes([job] * 2, 2, lambda *how: 0) == [gpu.total_memory // 2] * 2

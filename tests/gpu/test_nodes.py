@@ -11,6 +11,8 @@ from torch import nn
 import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.cli.check.cases import all_cases
+from fedlocal.cli.check.inputs import write_inputs
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.run_loop import advance
@@ -22,41 +24,18 @@ from tests import fake_cuda, ragged
 from tests.flower.conftest import pauses_cost_nothing  # noqa: F401 - a fixture
 from tests.flower.rig import Rig, in_process
 from tests.runs import served
-from tests.strategies_in_conf import CONF, NAMES, SETTINGS, strategy_of
+from tests.strategies_in_conf import NAMES, strategy_of
 
 RECORDED = Vmapped(program="recorded")
 WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_float64"])
 
-SMALL = "dataset.limit=200 partition=iid K=8 H=2 rounds=3 batch_size=8 runtime.program=recorded"
-GROUPS = "uplink", "downlink", "mixing", "correction", "companion", "inner", "attack", "privacy"
-# Further settings of the options that have one of these words.
-NEEDS = {
-    "fedbn": "model.batch_norm=true",
-    "muon": "strategy=diloco lr=0.001",
-    "fltrust": "dataset.validation_fraction=0.2 mixing.root_examples=10",
-    "backdoor": "dataset.flat=false",
+# The methods have a test of their own, nodes keep no files of states, and two models take minutes.
+LEFT_OUT = ("spill=", "model=resnet18_gn", "model=causal_lm")
+OPTIONS = {
+    case.name: case
+    for case in all_cases()
+    if case.name.removeprefix("strategy=") not in NAMES and not case.name.startswith(LEFT_OUT)
 }
-OPTIONS = [
-    *(f"strategy={name}" for name in SETTINGS),
-    *(
-        f"{group}={file.stem}"
-        for group in GROUPS
-        for file in sorted((CONF / group).glob("*.yaml"))
-        if file.stem not in ("own", "none", "auto")
-    ),
-    *(f"loss={name}" for name in ("moon", "fedlc", "fedrs", "fedntd", "feddecorr")),
-    *(f"sampling={name} participation=0.5" for name in ("oort", "power_of_choice")),
-    "privacy=client privacy.clip=adaptive",
-    "guard=clip",
-    "diagnostics=true",
-    "deadline=late deadline.seconds=2",
-    "evaluate.clients=true",
-    "accumulate=2",
-    "model.batch_norm=true",
-    "model.personal=[last_layer]",
-    "period=epochs",
-    "dataset.flat=false model=resnet20_gn augment=crop_flip H=1 K=2 batch_size=2",
-]
 
 
 def quick(cases, *chosen):
@@ -106,8 +85,7 @@ def test_every_method(name, float64):
 
 @cache
 def composed(line):
-    words = [SMALL, line, *(more for word, more in NEEDS.items() if word in line)]
-    return compose(" ".join(words) + " model.hidden=[8]" * ("model=" not in line)).cfg
+    return compose(f"runtime.program=recorded {OPTIONS[line].overrides}").cfg
 
 
 def option_run(line, device):
@@ -123,7 +101,8 @@ def option_on_the_cpu(line):
 
 @WIDTHS
 @pytest.mark.parametrize("line", quick(OPTIONS, "downlink=qsgd", "evaluate.clients=true"))
-def test_every_option(line, float64):
+def test_every_option(line, float64, here):
+    write_inputs(here)
     with fake_cuda.present(float64=float64):
         assert_as_on_the_cpu(option_run(line, "gpu"), lambda: option_on_the_cpu(line))
 

@@ -19,7 +19,7 @@ from fedlocal.cli.check.comparison import Outcome, compare, described, dtype_on,
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.cli.check.speed import WORKLOADS, Size, measure
 from fedlocal.runtime.tracing.cuda_graphs import has_graphs
-from fedlocal.utils.device import device_memory
+from fedlocal.utils.device import describe_device, device_memory
 from fedlocal.utils.escaping import markdown, visible
 from fedlocal.utils.plurals import count_of
 
@@ -57,7 +57,7 @@ def _versions(device: torch.device) -> str:
         size = count_of(torch.get_num_threads(), "thread")
     else:
         size = f"{device_memory(device) / 1e9:.0f} GB"
-    return f"Device: {markdown(str(device))}, {size}. {', '.join(libraries)}, {system}."
+    return f"Device: {markdown(describe_device(device))}, {size}. {', '.join(libraries)}, {system}."
 
 
 def _print_comparisons(cases: Sequence[Case], device: torch.device) -> bool:
