@@ -12,6 +12,7 @@ It has another name because autograd asks the driver about tensors on `cuda`. It
   takes only the work of its stream's device. Waits and copies to or from the host are errors in it.
 - The memory that a capture allocates belongs to a pool, which stays while one of its graphs lives.
 - With `tf32=True`, convolutions round their factors to 10 bits where torch's flags allow it.
+- With `reordered=True`, matrix products add in reverse, and top-k breaks ties the other way.
 - With `float64=False` it refuses float64, as Apple's GPUs (MPS) do.
 
 It knows nothing of time, cuDNN (workspaces, LSTM), autocast, fused attention, Triton and NCCL.
@@ -62,10 +63,10 @@ class Gpu:
 
     name, used = "Fake GPU", 0
 
-    def configure(self, float64=True, tf32=False, jitter=0.0, total_memory=24 << 30):
+    def configure(self, float64=True, tf32=False, jitter=0.0, reordered=False):
         """`jitter` is a relative error of convolutions, as from another order of their sums."""
         self.float64, self.tf32, self.jitter = float64, tf32, jitter
-        self.total_memory, self.graphs = total_memory, weakref.WeakSet()
+        self.reordered, self.total_memory, self.graphs = reordered, 24 << 30, weakref.WeakSet()
         self.reset()
 
     def reset(self):
@@ -246,6 +247,12 @@ def _on_host(operation, name, index, is_tf32, given, named):
         factors = (2 if name == "convolution" else 3) if is_tf32 else 0
         result = operation(*map(to_tf32, given[:factors]), *given[factors:], **named)
         return _each(_jittered, result) if gpu.jitter else result
+    if gpu.reordered and name in ("mm", "bmm", "addmm"):
+        given = [*given[:-2], given[-2].flip(-1), given[-1].flip(-2)]
+    if gpu.reordered and name == "topk":
+        dim = given[2] if len(given) > 2 else -1
+        values, places = operation(given[0].flip(dim), *given[1:], **named)
+        return values, given[0].shape[dim] - 1 - places
     draws = torch.Tag.nondeterministic_seeded in operation.tags
     with _generator(index) if draws else nullcontext():
         return operation(*given, **named)

@@ -3,6 +3,7 @@
 import gc
 import logging
 from dataclasses import replace
+from functools import partial
 from math import ceil
 
 import numpy as np
@@ -21,7 +22,7 @@ from fedlocal.rounds.simulation import initial_state
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.fixed_widths import cover
 from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.cuda_graphs import CapturedScan
+from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_near
 from fedlocal.runtime.tracing.trace import Traced
 from fedlocal.slots.period import Epochs
 from fedlocal.vectors.trees import leaves, scan, tree_map
@@ -94,6 +95,26 @@ def test_a_graph_whose_replay_is_wrong_is_not_used(gpu, monkeypatch, caplog):
     one = torch.ones(1, 2, device="gpu")
     assert captured(lambda x, row, _: x + row)(one[0], one, ()).tolist() == [2, 2]
     assert "runs without one: its replay gives other numbers" in caplog.text
+
+
+def test_noise_that_adam_amplifies_in_a_few_entries_keeps_the_graph(gpu):
+    before, expected = torch.zeros(100), torch.full((100,), 0.001)
+    assert _is_near(torch.cat([-expected[:8], expected[8:]]), expected, before)
+    assert not _is_near(1.1 * expected, expected, before)
+    assert not _is_near(expected, before, before)
+
+
+def test_weights_that_a_model_converts_to_another_memory_format(gpu):
+    class ChannelsLast(nn.Conv2d):
+        def forward(self, x):
+            return nn.functional.conv2d(x, self.weight.to(memory_format=torch.channels_last))
+
+    layers = ChannelsLast(2, 2, 2, bias=False), ChannelsLast(2, 3, 2, bias=False), nn.Flatten()
+    clients = [(torch.randn(4, 2, 3, 3), torch.arange(4) % 3)] * 2
+    given = {"runtime": Vmapped(1, program="recorded"), "progress": False}
+    run = partial(fedlocal.simulate, nn.Sequential(*layers), clients, strategies.fedavg(), 1)
+    ours, theirs = (run(device=device, **given) for device in DEVICES)
+    torch.testing.assert_close(ours.params.cpu(), theirs.params)
 
 
 def test_a_changed_python_value_is_noticed(gpu):

@@ -67,14 +67,16 @@ def test_a_large_convolutional_network_costs_what_plain_pytorch_does(gpu, make):
 
 
 def test_running_statistics_take_no_further_kernels(gpu):
-    about, kernels, _ = shares_of_plain(gpu, torchvision.models.resnet18(num_classes=10))
+    about, kernels, moved = shares_of_plain(gpu, torchvision.models.resnet18(num_classes=10))
     assert about.startswith("sequential") and 0.9 <= kernels <= 1.1
+    # Its activations are so small that the flat gradient and the round's copies of the model count.
+    assert moved <= 1.4
 
 
 @pytest.mark.parametrize("make", [models.lenet5, models.mlp])
 def test_a_small_model_is_batched(gpu, make):
-    about, kernels, _ = shares_of_plain(gpu, make(IMAGE, 10))
-    assert about.startswith("vectorised: 10 clients at once") and kernels < 0.25
+    about, kernels, moved = shares_of_plain(gpu, make(IMAGE, 10))
+    assert about.startswith("vectorised: 10 clients at once") and kernels < 0.25 and moved < 1.7
 
 
 def test_groups_fit_into_a_third_of_the_memory(gpu):

@@ -1,7 +1,8 @@
 """The cases of `fedlocal-check`: a short run for every method and option.
 
 Datasets, partitions and trackers compute nothing on the device, and some need the network. The
-cases use scikit-learn's digits and the files of `inputs.py` instead.
+cases use the files of `inputs.py` instead. These hold random numbers: equal pixels would give
+gradients with ties, which the rounding of another device breaks differently in top-k.
 """
 
 from importlib.util import find_spec
@@ -19,15 +20,16 @@ GROUPS = (
 _NO_OPTIONS = ("own", "none")
 
 _RUN = "K=8 H=2 rounds=3 batch_size=8"
-_DIGITS = "dataset.limit=200 partition=iid"
+_VECTORS = "dataset=npz dataset.path=vectors.npz partition=iid"
 _OWN = "model=own model._target_=fedlocal.cli.check.models"
-_IMAGES = "dataset.flat=false K=2 H=1 rounds=2 batch_size=2 dataset.limit=40"
-_LARGE_IMAGES = "dataset=npz dataset.path=images.npz K=2 rounds=2 batch_size=4"
+_IMAGES = "dataset.path=small_images.npz"
+_LARGE_IMAGES = "dataset.path=images.npz K=2 rounds=2 batch_size=4"
 _TOKENS = "dataset=tokens dataset.path=text.txt dataset.context=8 K=2 rounds=2"
 _CHARACTERS = (
     "dataset=text dataset.path=text.txt dataset.speakers=false dataset.sequence_length=8"
     " partition=iid K=2 rounds=2"
 )
+_TWO_STEPS = "K=2 H=1 rounds=2 batch_size=2 dataset.limit=40"
 _NUMBERS = "dataset=quadratic"
 _VALIDATED = "dataset.validation_fraction=0.2"
 
@@ -37,8 +39,8 @@ _NEEDS = {
     "strategy=fedbn": "model.batch_norm=true",
     "inner=muon": "strategy=diloco lr=0.001",
     "mixing=fltrust": f"{_VALIDATED} mixing.root_examples=10",
-    "attack=backdoor": "dataset.flat=false",
-    "loss=bce": "dataset=npz dataset.path=two_classes.npz partition=iid",
+    "attack=backdoor": _IMAGES,
+    "loss=bce": "dataset.path=two_classes.npz",
     "loss=nll": f"{_OWN}.log_probabilities",
     **{f"loss={name}": _NUMBERS for name in ("huber", "mae", "mse", "squared_error")},
     **{f"metrics={name}": f"{_NUMBERS} {_VALIDATED}" for name in ("mae", "mse", "r2")},
@@ -53,12 +55,13 @@ _NEEDS = {
     "availability=trace": "availability.path=availability.csv",
     "clock=trace": "clock.law.path=times.csv",
     "clock=regions": "strategy=hierarchical_fedavg",
-    **{f"augment={name}": "dataset.flat=false" for name in ("crop_flip", "resized_crop")},
-    **{f"model={name}": _IMAGES for name in ("resnet18_gn", "resnet20_gn")},
+    **{f"augment={name}": _IMAGES for name in ("crop_flip", "resized_crop")},
+    **{f"model={name}": f"{_IMAGES} {_TWO_STEPS}" for name in ("resnet18_gn", "resnet20_gn")},
     **{f"model={name}": _LARGE_IMAGES for name in ("cnn", "dropout_cnn", "lenet5")},
     **{f"model={name}": _CHARACTERS for name in ("char_gru", "char_transformer")},
     "model=gpt": f"{_TOKENS} model.layers=1 model.width=16",
-    "model=causal_lm": f"{_TOKENS} model.name=llama",
+    # Llama normalizes in float32 whatever its dtype is.
+    "model=causal_lm": f"{_TOKENS} model.name=llama dtype=float32",
     "model=text_cnn": "dataset=text_csv dataset.path=texts.csv partition=iid K=2 rounds=2",
     "model=linear": _NUMBERS,
 }
@@ -97,10 +100,10 @@ class Case(NamedTuple):
     def overrides(self) -> str:
         """All overrides of the run."""
         given = f"{self.name} {self.needs}"
-        data = "" if "dataset=" in given else _DIGITS
+        data = "" if "dataset=" in given else _VECTORS
         # Later values replace earlier ones.
         pairs = dict(one.split("=", 1) for one in f"{_RUN} {data} {given}".split())
-        small = "" if "model" in pairs or "dataset" in pairs else " model.hidden=[8]"
+        small = " model.hidden=[8]" if data and "model" not in pairs else ""
         return " ".join(f"{key}={value}" for key, value in pairs.items()) + small
 
     @property

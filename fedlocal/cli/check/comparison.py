@@ -28,7 +28,7 @@ class Outcome(NamedTuple):
 
     Attributes:
         detail: The reason of a failure or a skip; else how the steps were executed.
-        difference: Largest difference from the reference, relative to the largest value.
+        difference: Largest difference from the reference, as a share of the case's `tolerance`.
     """
 
     case: Case
@@ -51,7 +51,7 @@ def compare(case: Case, device: torch.device) -> Outcome:
     """Run a case with `runtime=vmapped` on the device, and with `runtime=loop` on the CPU."""
     if extra := case.missing_extra:
         return Outcome(case, "skipped", f"needs the extra fedlocal[{extra}]")
-    dtype = dtype_on(device)
+    dtype = "float32" if "dtype=float32" in case.needs else dtype_on(device)
     line = f"{case.overrides} dtype={dtype}"
     plain = " ".join(one for one in line.split() if not one.startswith("runtime."))
     try:
@@ -63,8 +63,8 @@ def compare(case: Case, device: torch.device) -> Outcome:
     pairs = zip(_numbers(found, dtype), _numbers(expected, dtype), strict=True)
     difference = max(_difference(*pair) for pair in pairs)
     if difference > tolerance(dtype):
-        return Outcome(case, "failed", f"differs by {difference:.1e}", difference)
-    return Outcome(case, "passed", found.executor, difference)
+        return Outcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
+    return Outcome(case, "passed", found.executor, difference / tolerance(dtype))
 
 
 def repeats(case: Case, device: torch.device) -> bool:

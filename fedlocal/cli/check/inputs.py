@@ -6,14 +6,22 @@ from pathlib import Path
 import numpy as np
 
 _WORDS = ("local", "steps", "client", "server", "round", "model", "update", "mean")
+# Shape of the inputs and number of classes of each file.
+_ARRAYS = {
+    "vectors.npz": ((200, 64), 10),
+    "two_classes.npz": ((200, 64), 2),
+    "small_images.npz": ((200, 1, 8, 8), 10),
+    "images.npz": ((60, 1, 28, 28), 10),
+}
 
 
 def write_inputs(folder: Path) -> None:
     """Write the images, texts and traces that `cases.py` names."""
     rng = np.random.default_rng(0)
+    for name, (shape, count) in _ARRAYS.items():
+        labels = np.arange(shape[0]) % count
+        np.savez(folder / name, x=rng.standard_normal(shape, np.float32), y=labels)
     classes = np.arange(60) % 2
-    np.savez(folder / "images.npz", x=rng.random((60, 1, 28, 28), np.float32), y=classes)
-    np.savez(folder / "two_classes.npz", x=rng.random((60, 5), np.float32), y=classes)
     lines = [" ".join(rng.choice(_WORDS, 6)) for _ in classes]
     tables = {
         "text.txt": lines[:20],

@@ -68,8 +68,8 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> bool:
     print(
         f"\n### Results\n\n`runtime=vmapped` on {device} against `runtime=loop` on the CPU, in"
         f" {dtype} without TF32: {count['passed']} passed, {count['failed']} failed,"
-        f" {count['skipped']} skipped. The largest relative difference of a passed case is"
-        f" {largest:.1e}; the limit is {tolerance(dtype):.1e}."
+        f" {count['skipped']} skipped. The relative tolerance is {tolerance(dtype):.1e}; passed"
+        f" cases use at most {largest:.2%} of theirs."
     )
     notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
     if has_graphs(device):

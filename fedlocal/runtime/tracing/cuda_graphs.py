@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 # Graphs of a run; steps of further shapes are not captured. Most runs have one to three.
 MOST_GRAPHS = 32
-# Share of a step's change by which its first replay may differ from it.
+# Share of an entry's change by which the first replay may differ from the step.
 _DEVIATION = 0.01
 
 
@@ -126,9 +126,14 @@ class CapturedScan:
 
 
 def _is_near(found: Tensor, expected: Tensor, before: Tensor) -> bool:
-    """Return whether a replay has the result of the step, up to the order of atomic additions."""
+    """Return whether a replay has the result of the step in most of the entries that change.
+
+    Atomic additions round differently at each call, and Adam amplifies that in gradients near zero.
+    """
     found, expected, before = (t.float().nan_to_num() for t in (found, expected, before))
-    return not bool((found - expected).norm() > _DEVIATION * (expected - before).norm())
+    change = (expected - before).abs()
+    wrong = (found - expected).abs() > _DEVIATION * change
+    return bool(2 * wrong.count_nonzero() <= change.count_nonzero())
 
 
 def _replayed(

@@ -20,6 +20,7 @@ aten = torch.ops.aten
 # Entries of the longest vector for which computing all parts costs less than a kernel's launch.
 LONGEST = 1 << 18
 _RESHAPES = (aten.view.default, aten.reshape.default)
+_ANY_SHAPE = (None, torch.preserve_format, torch.contiguous_format)
 
 
 def merge_parts(graph: GraphModule) -> None:
@@ -49,7 +50,9 @@ def _equal_readers(split: Node) -> list[dict[Node, Node]]:
             pass
         is_elementwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
         is_unary = node.all_input_nodes == [*node.args[:1]] and not is_drawn(node)
-        if is_unary and (is_elementwise or node.target is TO_COPY):
+        # A memory format, such as channels last, may need the part's dimensions.
+        is_plain = node.kwargs.get("memory_format") in _ANY_SHAPE and "val" in node.meta
+        if is_unary and is_plain and (is_elementwise or node.target is TO_COPY):
             groups[node.target, repr((node.args[1:], node.kwargs))][part] = node
     return [*groups.values()]
 
