@@ -530,6 +530,9 @@ def present(**settings):
 
 @cache
 def _register():
+    # The first backward pass starts a thread for each device, and then fails in forked processes.
+    with torch.enable_grad():
+        torch.ones(1, requires_grad=True).sum().backward()
     module = SimpleNamespace(
         **AS_IN_CUDA,
         is_initialized=lambda: True,

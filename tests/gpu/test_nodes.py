@@ -100,7 +100,7 @@ def option_on_the_cpu(line):
 
 
 @WIDTHS
-@pytest.mark.parametrize("line", quick(OPTIONS, "downlink=qsgd", "evaluate.clients=true"))
+@pytest.mark.parametrize("line", quick(OPTIONS, "downlink=qsgd", "model.batch_norm=true"))
 def test_every_option(line, float64, here):
     write_inputs(here)
     with fake_cuda.present(float64=float64):
