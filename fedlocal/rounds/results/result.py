@@ -18,17 +18,17 @@ from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row
 from fedlocal.rounds.population import local_parts
 from fedlocal.rounds.reset_buffers import all_with_buffers
 from fedlocal.rounds.results.own_models import adapted, filled, given_parts, own_models
-from fedlocal.rounds.results.pretrained import save_pretrained
-from fedlocal.rounds.results.result_files import (
-    last_defined,
-)
-from fedlocal.rounds.results.result_folder import save_models, save_run_folder, save_tables
+from fedlocal.rounds.results.pretrained import ADAPTER, has_stored_base, save_pretrained
+from fedlocal.rounds.results.result_files import last_defined, save_tensors
+from fedlocal.rounds.results.result_folder import clear_run_folder, save_metrics, save_tables
+from fedlocal.rounds.results.row_files import save_rows
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
 from fedlocal.vectors.lazy_rows import GatheredWhenRead, LazyRows
+from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.trees import Tree, expand, take
 
 if TYPE_CHECKING:
@@ -261,8 +261,24 @@ class Result:
         """Write models, `ledger.npz`, and `clients.csv` where clients were evaluated."""
         for result, kind in ((self, ""), (self.best, ".best")):
             if result is not None:
-                save_models(result, result._personal_tensors, folder, kind)
-        save_tables(self, folder)
+                result._save_models(folder, kind)
+        save_tables(self.ledger, self.client_scores, folder)
+
+    def _save_models(self, folder: Path, kind: str) -> None:
+        """Write the shared model or its adapters, and the clients' personal tensors.
+
+        `kind` is the suffix of the names: "" or ".best".
+        """
+        if has_stored_base(self.model):
+            self.save_pretrained(folder / f"{ADAPTER}{kind}")
+            (folder / f"model{kind}.safetensors").unlink(missing_ok=True)
+        else:
+            save_tensors(self.model.state_dict(), folder / f"model{kind}.safetensors")
+        # What clients have of their own on other machines stays there.
+        if self.own_models and isinstance(self.clients, ClientTable):
+            count = len(self.clients)
+            blocks = map(self._personal_tensors, consecutive_blocks(count, len(self.params)))
+            save_rows(blocks, count, folder / f"personal{kind}.safetensors")
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Write the adapters of `model`, for `peft.PeftModel.from_pretrained(base, folder)`.
@@ -288,8 +304,11 @@ class Result:
         Raises:
             ValueError: The folder holds a run of the command.
         """
-        save_run_folder(self, Path(folder), settings)
-        return Path(folder)
+        folder = Path(folder)
+        clear_run_folder(folder, self.model)
+        self.save_files(folder)
+        save_metrics(self.history, self.summary(), settings, folder)
+        return folder
 
     def to_pandas(self) -> "pd.DataFrame":
         """Return the history as a DataFrame by round, NaN where a value is undefined."""
