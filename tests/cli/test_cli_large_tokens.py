@@ -257,7 +257,7 @@ def test_a_device_gives_the_numbers_of_the_host(monkeypatch, copied):
 def test_steps_that_read_on_the_host_are_not_captured(monkeypatch, copied):
     monkeypatch.setattr(lazy_windows, "COPIED_TO_DEVICE", copied << 28)
     with fake_cuda.present() as gpu:
-        sim = simulation("runtime.program=recorded", "device=gpu")
+        sim = simulation("runtime.program=recorded device=gpu")
         final(sim)
     assert gpu.count["captures"] == copied
     assert ("batches are read on the host" in sim.cohort.about) != copied
