@@ -317,6 +317,8 @@ def _computed(operation, args, kwargs):
 
 
 def _made(operation, *args, **kwargs):
+    if not getattr(torch, NAME).is_available():
+        raise RuntimeError(f"there is no device {NAME} outside of fake_cuda.present()")
     place = torch.device(kwargs.pop("device", None) or NAME)
     index = current_device() if place.index is None else place.index
     kwargs.pop("pin_memory", None)

@@ -149,18 +149,10 @@ class Clients:
             if others := distinct[low + 1 : high]:
                 yield np.concatenate(others)
 
-    def _is_held(self) -> NDArray[np.bool_]:
-        """Return whether any client holds each example of the pool, [n]."""
-        # Marking is faster than sorting, and many may be held by several.
-        marked = np.zeros(len(self.x), dtype=bool)
-        for part in self._indices():
-            marked[part] = True
-        return marked
-
     @property
     def held(self) -> IntArray:
         """Indices of the examples that anyone holds, sorted; not kept, as they may be very many."""
-        return np.flatnonzero(self._is_held())
+        return np.flatnonzero(held_mask(self))
 
     @cached_property
     def sizes(self) -> IntArray:
@@ -404,3 +396,12 @@ def _first_of_order(rng: np.random.Generator, size: int, count: int) -> IntArray
     drawn = rng.integers(size, size=2 * count + 20)
     _, first = np.unique(drawn, return_index=True)
     return drawn[np.sort(first)[:count]]
+
+
+def held_mask(clients: Clients) -> NDArray[np.bool_]:
+    """Return whether any client holds each example of the pool, [n]."""
+    # Marking is faster than sorting, and many may be held by several.
+    marked = np.zeros(len(clients.x), dtype=bool)
+    for part in clients._indices():
+        marked[part] = True
+    return marked

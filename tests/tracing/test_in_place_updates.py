@@ -8,7 +8,6 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.round_parts import in_pieces
 from fedlocal.runtime.tracing import large_updates, trace
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.trace import OverwritingStep, Traced
@@ -164,12 +163,11 @@ def test_results_of_a_scan_are_not_changed_by_the_next():
     state, each, rest = arguments()
     steps, handed = traced(momentum), []
 
-    def kept(state, each, rest):
-        result = steps.scan(state, each, rest)
-        handed.append((result, tree_map(torch.clone, result)))
-        return result
-
-    assert equal(in_pieces(kept, 2)(state, each, rest), scan(momentum, state, each, rest))
+    expected = scan(momentum, state, each, rest)
+    for some in each.split(2):
+        state = steps.scan(state, some, rest)
+        handed.append((state, tree_map(torch.clone, state)))
+    assert equal(state, expected)
     assert len(handed) == 3 and all(equal(*pair) for pair in handed)
 
 

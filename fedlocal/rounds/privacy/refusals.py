@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.clients import held_mask
 from fedlocal.data.target_check import blocks_of
 from fedlocal.objective.context_argument import name_of
 from fedlocal.objective.dry_run import failing_as
@@ -176,7 +177,7 @@ def check_examples(sim: "Simulation") -> None:
         )
     if not is_mean(objective.loss, objective.y):
         _check_loss(sim)
-    if clients.sizes.sum() != np.count_nonzero(clients._is_held()):
+    if clients.sizes.sum() != np.count_nonzero(held_mask(clients)):
         raise ValueError(
             "some examples are there several times, in one client or in several, and"
             " privacy=example accounts for one; use a partition without redundancy"
