@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 CASES = {case.name: case for case in all_cases()}
 # Besides the idioms: what has failed on a device, or takes a way of its own there.
-SAMPLE = ("strategy=flora", "uplink=chunk_topk", "uplink=signtopk", "model=gpt", "period=epochs")
+SAMPLE = ("strategy=flora", "uplink=chunk_topk", "metrics=auroc", "model=gpt", "period=epochs")
 
 
 def marked(name, float64):

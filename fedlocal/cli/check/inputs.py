@@ -6,6 +6,8 @@ from pathlib import Path
 import numpy as np
 
 _WORDS = ("local", "steps", "client", "server", "round", "model", "update", "mean")
+# Examples at the end of each file that are its test set.
+_TESTED = 20
 # Shape of the inputs and number of classes of each file.
 _ARRAYS = {
     "vectors.npz": ((200, 64), 10),
@@ -19,8 +21,8 @@ def write_inputs(folder: Path) -> None:
     """Write the images, texts and traces that `cases.py` names."""
     rng = np.random.default_rng(0)
     for name, (shape, count) in _ARRAYS.items():
-        labels = np.arange(shape[0]) % count
-        np.savez(folder / name, x=rng.standard_normal(shape, np.float32), y=labels)
+        x, y, cut = rng.standard_normal(shape, np.float32), np.arange(shape[0]) % count, -_TESTED
+        np.savez(folder / name, x_train=x[:cut], y_train=y[:cut], x_test=x[cut:], y_test=y[cut:])
     classes = np.arange(60) % 2
     lines = [" ".join(rng.choice(_WORDS, 6)) for _ in classes]
     tables = {
