@@ -7,6 +7,7 @@ from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
 from fedlocal.utils.own_packages import HOME
+from fedlocal.utils.version import __version__
 
 PROJECT = """\
 @misc{{fedlocal,
@@ -29,7 +30,7 @@ def own_entry(home: Path = HOME, installed: Distribution | None = None) -> str:
         about = installed.read_text("extra_metadata/CITATION.cff")
     address = _address(about or "{}")
     return PROJECT.format(
-        version=installed.version + (commit and f", commit {commit}"),
+        version=__version__ + (commit and f", commit {commit}"),
         url=address and f"\n  url = {{{address}}},",
     )
 

@@ -17,9 +17,10 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import FORMAT, check_format, with_former_settings
+from fedlocal.utils.formats import FORMAT, check_format, with_former_settings, writing_version
 from fedlocal.utils.own_packages import HOME, full_name, users_own
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.version import __version__
 
 FILE = "origin.json"
 # Key of the checksum of all other keys in the file.
@@ -35,7 +36,7 @@ OURS = ("fedlocal", "strategies", "partitions")
 # Number of differences that an error lists.
 SHOWN = 8
 TARGET = "_target_"
-PACKAGES = ("fedlocal", "torch", "numpy", "hydra-core")
+PACKAGES = ("torch", "numpy", "hydra-core")
 
 
 class Origin(NamedTuple):
@@ -67,7 +68,7 @@ def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
 def _own_code() -> tuple[dict[str, str], dict[str, str]]:
     """Return the digest of each of fedlocal's files, and the versions of the packages."""
     code = {name: digest for package in OURS for name, digest in _digests(HOME / package)}
-    versions = {name: version(name) for name in PACKAGES}
+    versions = {"fedlocal": __version__} | {name: version(name) for name in PACKAGES}
     return code, versions | {"python": platform.python_version()}
 
 
@@ -92,7 +93,8 @@ def load_origin(folder: Path) -> Origin:
         # Format 1 has no checksum.
         if (checksum or "format" in content) and checksum != _digest(content):
             raise ValueError("its checksum is wrong")
-        content.pop("format", None)
+        number = content.pop("format", 1)
+        content["versions"]["fedlocal"] = writing_version(content["versions"]["fedlocal"], number)
         origin = Origin(**content)
         config = with_former_settings(origin.config, origin.versions["fedlocal"])
         return origin._replace(config=config, overrides=_with_null(origin))

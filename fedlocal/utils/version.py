@@ -1,5 +1,6 @@
-"""The version of the installed package."""
+"""The version of this source code.
 
-from importlib.metadata import version
+The metadata of an editable install keep their version after `git pull`, so they are not read.
+"""
 
-__version__ = version("fedlocal")
+__version__ = "0.5.0.dev0"

@@ -13,10 +13,11 @@ from fedlocal.cli.own_citation import own_entry
 
 
 @pytest.fixture
-def info(tmp_path):
+def info(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedlocal.cli.own_citation.__version__", "1.0")
     folder = tmp_path / "fedlocal-1.0.dist-info"
     (folder / "extra_metadata").mkdir(parents=True)
-    (folder / "METADATA").write_text("Name: fedlocal\nVersion: 1.0\n")
+    (folder / "METADATA").write_text("Name: fedlocal\nVersion: 0.9\n")
     return folder
 
 

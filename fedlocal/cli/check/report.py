@@ -7,7 +7,6 @@ import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
-from importlib.metadata import version
 from io import StringIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,6 +21,7 @@ from fedlocal.runtime.tracing.cuda_graphs import has_graphs
 from fedlocal.utils.device import describe_device, device_memory
 from fedlocal.utils.escaping import markdown, visible
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.version import __version__
 
 # The cases that are run twice: a perceptron, convolutions and attention.
 REPEATED = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")
@@ -49,7 +49,7 @@ def print_report(device: torch.device, quick: bool) -> bool:
 
 
 def _versions(device: torch.device) -> str:
-    libraries = [f"{name} {version(name)}" for name in ("fedlocal", "torch")]
+    libraries = [f"fedlocal {__version__}", f"torch {torch.__version__}"]
     system = f"Python {platform.python_version()}, {platform.system()} {platform.machine()}"
     if device.type == "cuda":
         libraries += [f"CUDA {torch.version.cuda}", f"cuDNN {torch.backends.cudnn.version()}"]

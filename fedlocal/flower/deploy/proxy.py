@@ -18,6 +18,8 @@ from importlib.metadata import PackageNotFoundError, version
 from ipaddress import ip_address
 from typing import Any
 
+from fedlocal.utils.version import __version__
+
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Scope]]
 Send = Callable[[Scope], Awaitable[None]]
@@ -80,6 +82,6 @@ async def _answer(send: Send, status: int, content: Mapping[str, object]) -> Non
 
 def _version(package: str) -> str:
     try:
-        return version(package)
+        return __version__ if package == "fedlocal" else version(package)
     except PackageNotFoundError:
         return "not installed"

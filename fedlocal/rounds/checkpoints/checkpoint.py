@@ -23,7 +23,7 @@ from fedlocal.rounds.goal import Mode, check_mode
 from fedlocal.rounds.ledger import pack_records, unpack_records
 from fedlocal.rounds.run_loop import Progress
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.formats import FORMAT, check_format, writing_version
 from fedlocal.utils.formats.pickled_checkpoint import is_pickled, read_pickled
 from fedlocal.utils.former_paths import present_name
 from fedlocal.utils.reading import parsing
@@ -138,6 +138,7 @@ def _read(path: Path) -> Checkpoint:
     plain = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
     check_format(path, plain.get("format", 0))
     identity, progress = from_plain(plain["checkpoint"])
+    identity = identity._replace(version=writing_version(identity.version, plain.get("format", 2)))
     # Copies, so that they are not mapped from the file.
     columns = {key: column.numpy().copy() for key, column in plain["records"].items()}
     history, records = json.loads(plain["history"]), unpack_records(columns)

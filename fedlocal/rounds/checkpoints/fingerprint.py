@@ -3,7 +3,6 @@
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from importlib.metadata import version
 from itertools import chain
 from math import prod
 from typing import Any, NamedTuple
@@ -21,6 +20,7 @@ from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import PowerOfChoice
 from fedlocal.utils.later_members import ours
+from fedlocal.utils.version import __version__
 from fedlocal.vectors.trees import leaves
 
 # Number of values that are hashed at a time.
@@ -100,7 +100,7 @@ def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
     )
     run = hashlib.sha256(f"{run_digest(sim)} {around!r}".encode()).hexdigest()
     data = _data_digest(sim, by_scans=saved is None or saved.data.startswith(_SCANNED))
-    return Identity(run, data, torch.get_num_threads(), version("fedlocal"))
+    return Identity(run, data, torch.get_num_threads(), __version__)
 
 
 def shared_digest(sim: Simulation) -> str:
@@ -198,7 +198,7 @@ def run_digest(sim: Simulation) -> str:
     """
     fixed = sim.objective.constants
     agreed = (
-        version("fedlocal"),
+        __version__,
         sim.strategy,
         sim.objective.layout,
         sim.buffers,

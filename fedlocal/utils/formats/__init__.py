@@ -11,6 +11,7 @@ from typing import Any
 
 from fedlocal.utils.former_paths import present_name
 from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.version import __version__
 
 # A change of anything stored gets the next number, and a step from this one.
 FORMAT = 4
@@ -68,6 +69,18 @@ def check_format(path: Path, number: int) -> None:
             f"{path} was written by a later version of fedlocal (format {number}, this one reads up"
             f" to {FORMAT}); update fedlocal"
         )
+
+
+def writing_version(stated: str, number: int) -> str:
+    """Return the version of fedlocal that wrote a file, given its stated version and its format.
+
+    Releases up to 0.4 stated the version of the installed metadata, which may be that of other
+    code. The present version writes no earlier format, and release 0.n wrote format n.
+
+    >>> writing_version(__version__, 3), writing_version("0.2.0", 2)
+    ('0.3.0', '0.2.0')
+    """
+    return f"0.{number}.0" if stated == __version__ and number < FORMAT else stated
 
 
 def with_present_targets(config: Any) -> Any:
