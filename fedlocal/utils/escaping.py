@@ -4,7 +4,7 @@ r"""Texts that people typed, made safe for the place where they are shown.
 |---|---|---|
 | a line on the terminal, a message, a log | `visible` | control characters become `\x1b`, `\n` |
 | a table or a progress bar of rich | `terminal` | the same; brackets and colons are no markup |
-| a cell of a Markdown table | `markdown` | the same; backslashes before markup |
+| a cell of a Markdown table | `markdown` | the same; backslashes or entities for markup |
 | LaTeX | `latex` | the same; commands for characters with a meaning |
 | a figure of matplotlib | `figure` | the same for what the font lacks, too; no formulas |
 | a page, a figure of plotly | `html` | the same; entities for markup |
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 # characters, which stand for bytes of file names that are not UTF-8.
 HIDDEN = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 # An underscore within a word is text, and so is a bracket without a target behind it.
-MARKDOWN = re.compile(r"[\\`*<|~$&]|(?<=])\(|(?<![^\W_])_|_(?![^\W_])")
+MARKDOWN = re.compile(r"[\\`*|]|(?<=])\(|(?<![^\W_])_|_(?![^\W_])")
+# Python-Markdown, which MkDocs uses, takes no backslash before these.
+ENTITIES = str.maketrans({"<": "&lt;", "&": "&amp;", "~": "&#126;", "$": "&#36;"})
 LATEX = str.maketrans(
     {sign: f"\\{sign}" for sign in "&%$#_{}"}
     # After the end of a row, these would be its arguments.
@@ -73,7 +75,7 @@ def markdown(text: str) -> str:
     >>> print(markdown("[4,3] *a* b_c [x](y)"))
     [4,3] \*a\* b_c [x]\(y)
     """
-    return MARKDOWN.sub(r"\\\g<0>", visible(text))
+    return MARKDOWN.sub(r"\\\g<0>", visible(text)).translate(ENTITIES)
 
 
 def latex(text: str) -> str:

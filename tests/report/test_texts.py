@@ -5,6 +5,7 @@ import json
 from xml.etree import ElementTree
 
 import pandas as pd
+from markdown import markdown
 from markdown_it import MarkdownIt
 from matplotlib import rc_context
 from matplotlib.figure import Figure
@@ -33,6 +34,18 @@ def cells(markdown):
 
 def read_markdown(text):
     return cells(f"| a |\n|:--|\n| {escaping.markdown(text)} |\n")[1]
+
+
+def read_python_markdown(text):
+    page = markdown(f"| a |\n|:--|\n| {escaping.markdown(text)} |\n", extensions=["tables"])
+    (cell,) = ElementTree.fromstring(page).iter("td")
+    assert not len(cell)
+    return cell.text
+
+
+def test_the_renderer_of_mkdocs_shows_texts_as_they_were_typed():
+    for text in (*TEXTS, "<script>a</script>", "R&D ~$5 &amp;"):
+        assert read_python_markdown(text) == read_markdown(text) == escaping.visible(text)
 
 
 def read_latex(text):
