@@ -54,12 +54,17 @@ def main(arguments: list[str] | None = None) -> None:
         into = _place(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError("--by chooses for --best; give both, as --best lr --by " + options.by)
+        if options.against is not None and not options.compare:
+            raise ValueError(
+                "--against names the baseline of --compare; give both, as --compare strategy"
+                f" --against {options.against}"
+            )
         chosen = ReportOptions(
             *(options.heat, options.metric, options.target, clock),
             *(options.best, options.by, options.label, options.compare),
         )
         report = report_on(runs, chosen)
-        paper = for_paper(report, options.columns, options.across)
+        paper = for_paper(report, options.columns, options.across, options.against)
         table = options.table and _inside(options.out, options.table)
         write_report(report, into, options.html)
         paper.write(into, table)
@@ -130,6 +135,10 @@ def _parser() -> argparse.ArgumentParser:
         "--compare", type=_keys, default=[], metavar="KEY",
         help="write comparison.csv: differences between the values of a setting, as strategy,"
         " with intervals and p, within each combination of the others",
+    )  # fmt: skip
+    parser.add_argument(
+        "--against", metavar="VALUE",
+        help="compare every value of --compare with this baseline, as fedavg (the best one)",
     )  # fmt: skip
     parser.add_argument(
         "--best", type=_keys, default=[], metavar="KEY",

@@ -1,4 +1,4 @@
-"""Files comparison.csv, .md and .tex: the best contender of each condition against the others."""
+"""Files comparison.csv, .md and .tex: the differences between the contenders of each condition."""
 
 from collections.abc import Sequence
 from math import isfinite, isnan, nan
@@ -39,12 +39,12 @@ OF_P = "p: sign flips, two-sided, corrected by Holm over the comparisons within 
 
 
 class Comparison(NamedTuple):
-    """The best contender of a condition against another one.
+    """The best contender of a condition against another one, or one against the baseline.
 
     Attributes:
         metric: Their result.
-        a: Settings of the best.
-        b: Those of the other.
+        a: Settings of the best; with a baseline, of the other contender.
+        b: Settings of the other contender, or of the baseline.
         interval: Of a - b.
         alone: p by sign flips; nan over folds, and for too few pairs.
         p: The same, corrected for the comparisons of this condition.
@@ -60,11 +60,19 @@ class Comparison(NamedTuple):
     needed: int
 
 
-def compare(finals: Finals, metrics: Sequence[str], contest: Contest) -> list[Comparison]:
+def compare(
+    finals: Finals, metrics: Sequence[str], contest: Contest, against: str | None = None
+) -> list[Comparison]:
     """Return the comparisons of each metric and condition.
 
+    Args:
+        finals: Results of all groups.
+        metrics: Columns that are compared.
+        contest: Keys of the contenders and of the conditions.
+        against: The baseline, as the column `b` names it; None compares with the best contender.
+
     Raises:
-        ValueError: No two contenders share a condition.
+        ValueError: No two contenders share a condition, or a condition has no single baseline.
     """
     rows = [group.settings for group in finals.groups]
     blocks = [block for block in contest.blocks(rows) if len(block) > 1]
@@ -74,29 +82,51 @@ def compare(finals: Finals, metrics: Sequence[str], contest: Contest) -> list[Co
             f" {', '.join(contest.conditions)}; name a key that belongs to the contenders as well,"
             f" as --compare {','.join([*contest.contenders[:1], *contest.conditions[:1]])}"
         )
-    samples = {metric: finals.of(metric) for metric in metrics}
-    return [
-        one
-        for metric, results in samples.items()
-        for block in blocks
-        for one in _within(metric, [rows[at] for at in block], [results[at] for at in block])
-    ]
+    comparisons: list[Comparison] = []
+    for metric in metrics:
+        results, sign = finals.of(metric), direction(metric, finals.groups)
+        for block in blocks:
+            if against is None:
+                best = block[best_of([results[at] for at in block], sign) or 0]
+                pairs = [(best, at) for at in block if at != best]
+            else:
+                baseline = _baseline(against, block, rows, contest)
+                pairs = [(at, baseline) for at in block if at != baseline]
+            comparisons += _within(metric, pairs, rows, results)
+    return comparisons
 
 
-def _within(metric: str, rows: list[Settings], samples: list[Sample]) -> list[Comparison]:
-    top = best_of(samples, direction(metric)) or 0
-    best, others = samples[top], [at for at in range(len(rows)) if at != top]
-    # The costs of a diverged run say nothing.
-    lost = {
-        at: dict.fromkeys(one.values, nan) for at, one in enumerate(samples) if not one.contends
-    }
-    samples = [one._replace(values=lost.get(at, one.values)) for at, one in enumerate(samples)]
-    best, folds = samples[top], bool(best.overlap)
-    alone = [nan if folds else sign_flips(differences(best, samples[at])) for at in others]
-    needed = 0 if folds else pairs_needed(len(others))
+def _baseline(against: str, block: list[int], rows: list[Settings], contest: Contest) -> int:
+    """Return the contender of a condition that has this whole name, or else this first value."""
+    names = {at: _name(rows[at], contest) for at in block}
+    found = [at for at in block if names[at] == against]
+    found = found or [at for at in block if rows[at][contest.contenders[0]] == against]
+    if len(found) != 1:
+        condition = " ".join(f"{key}={rows[block[0]][key]}" for key in contest.conditions)
+        where, advice = (f" at {condition}", "; --only takes some runs") if condition else ("", "")
+        raise ValueError(
+            f"--against must name one contender{where}: {', '.join(names.values())}; got"
+            f" {against}{advice}"
+        )
+    return found[0]
+
+
+def _within(
+    metric: str, pairs: list[tuple[int, int]], rows: list[Settings], results: list[Sample]
+) -> list[Comparison]:
+    """Return the comparisons of one condition, given the places of a and b in each."""
+
+    def sample(at: int) -> Sample:
+        # The costs of a diverged run say nothing.
+        one = results[at]
+        return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
+
+    samples, folds = [(sample(a), sample(b)) for a, b in pairs], bool(results[pairs[0][0]].overlap)
+    alone = [nan if folds else sign_flips(differences(*two)) for two in samples]
+    needed = 0 if folds else pairs_needed(len(pairs))
     return [
-        Comparison(metric, rows[top], rows[at], paired(best, samples[at]), one, p, needed)
-        for at, one, p in zip(others, alone, holm(alone), strict=True)
+        Comparison(metric, rows[a], rows[b], paired(*two), one, p, needed)
+        for (a, b), two, one, p in zip(pairs, samples, alone, holm(alone), strict=True)
     ]
 
 
@@ -144,12 +174,13 @@ def write_comparison(
         table.write(into / f"comparison.{kind}")
 
 
-def _row(one: Comparison, contest: Contest) -> dict[str, Any]:
+def _name(row: Settings, contest: Contest) -> str:
     first, *others = contest.contenders
-    a, b = (
-        " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
-        for row in (one.a, one.b)
-    )
+    return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
+
+
+def _row(one: Comparison, contest: Contest) -> dict[str, Any]:
+    a, b = _name(one.a, contest), _name(one.b, contest)
     numbers = one.interval._asdict() | {"p": one.p, "p_uncorrected": one.alone}
     fixed = {"metric": one.metric, "a": a, "b": b}
     fixed |= {key: None if isnan(value) else value for key, value in numbers.items()}

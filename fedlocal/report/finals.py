@@ -12,13 +12,10 @@ from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.series import finals_of, last_value, mean
 from fedlocal.report.target import COSTS, first_row
 from fedlocal.report.uncertainty import Sample
-from fedlocal.rounds.goal import larger_is_better
+from fedlocal.rounds.directions import DECLARED, direction_by_name
 
 # Columns with the cost of the target, and their keys in `target.COSTS`.
 TO_TARGET = {"rounds": "rounds", "steps": "local_steps", "bytes": "bytes", "seconds": "seconds"}
-# Words in the names of metrics whose smaller values are better, and whole names of the others.
-SMALLER = ("loss", "mse", "mae", "bytes", "seconds", "steps", "round", "brier")
-LARGER = ("auc", "sensitivity", "specificity")
 # Papers on fairness report these; the variance is the square of the deviation.
 OF_CLIENTS = tuple(f"client_accuracy_{kind}" for kind in ("mean", "std", "worst10", "best10"))
 
@@ -79,16 +76,19 @@ class Finals(NamedTuple):
         return sample._replace(text=text)
 
 
-def direction(metric: str) -> int:
-    """Return 1 if larger values are better, -1 if smaller ones are, and 0 if the name is silent.
+def direction(metric: str, groups: Sequence[Group] = ()) -> int:
+    """Return 1 if larger values are better, -1 if smaller ones are, and 0 if that is unknown.
 
-    A deviation over clients has none: those that are all equally bad have the smallest.
+    What the runs of the groups have stored of a metric comes before its name. A deviation over
+    clients has no direction: those that are all equally bad have the smallest.
     """
     if metric.endswith("_std"):
         return 0
-    if any(word in metric for word in SMALLER):
-        return -1
-    return int(metric in LARGER or larger_is_better(metric))
+    stored = (run.summary.get(DECLARED, {}) for group in groups for run in group.runs)
+    declared = {each.get(metric.removeprefix("best_")) for each in stored} - {None}
+    if not declared:
+        return direction_by_name(metric)
+    return (True in declared) - (False in declared)
 
 
 def _sample(group: Group, values: Sequence[float]) -> Sample:

@@ -34,7 +34,12 @@ class Paper(NamedTuple):
             write_comparison(self.differences, self.contest, self.comparison, into)
 
 
-def for_paper(report: Report, columns: Sequence[str] = (), across: Sequence[str] = ()) -> Paper:
+def for_paper(
+    report: Report,
+    columns: Sequence[str] = (),
+    across: Sequence[str] = (),
+    against: str | None = None,
+) -> Paper:
     """Return the tables.
 
     Args:
@@ -42,6 +47,7 @@ def for_paper(report: Report, columns: Sequence[str] = (), across: Sequence[str]
         columns: Metrics; by default the accuracies, or else a loss, and what the runs cost; the
             first of these with `across`.
         across: Settings with a column for each of their values, and `client`.
+        against: The contender that all others are compared with; None for the best one.
 
     Raises:
         ValueError: An option does not fit the runs.
@@ -72,7 +78,7 @@ def for_paper(report: Report, columns: Sequence[str] = (), across: Sequence[str]
     paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
     if not design.compared:
         return paper
-    differences = compare(finals, columns or scores[:1], contest)
+    differences = compare(finals, columns or scores[:1], contest, against)
     table = comparison_table(differences, finals, contest, design.names)
     table = table._replace(notes=[*table.notes, *notes])
     return paper._replace(differences=differences, comparison=table)

@@ -94,7 +94,7 @@ def paper_table(
     rows = [dict(row) for row in settings]
     blocks = contest_of(rows).blocks(rows)
     samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
-    columns = [_column(key, some, blocks, PLAIN) for key, some in samples.items()]
+    columns = [_column(key, direction(key), some, blocks, PLAIN) for key, some in samples.items()]
     keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
     return table_of([*keys, *columns])
 
@@ -135,7 +135,8 @@ def sweep_table(
     notes = []
     for metric in metrics:
         target = finals.target if finals.is_cost(metric) else None
-        whole = _column(metric, finals.of(metric), blocks, names, target)
+        sign = direction(metric, finals.groups)
+        whole = _column(metric, sign, finals.of(metric), blocks, names, target)
         for top in tops:
             title = names.title(dict(zip(across, top, strict=True)), across)
             alone = title and len(metrics) == 1
@@ -194,6 +195,7 @@ def best_of(samples: Sequence[Sample], sign: int) -> int | None:
 
 def _column(
     metric: str,
+    sign: int,
     samples: Sequence[Sample],
     blocks: Sequence[Sequence[int]],
     names: Names,
@@ -210,7 +212,7 @@ def _column(
     best = [False] * len(samples)
     for block in blocks:
         printed = [numbers[at].partition(" ")[0] for at in block]
-        for at in _bold([samples[at] for at in block], printed, direction(metric)):
+        for at in _bold([samples[at] for at in block], printed, sign):
             best[block[at]] = True
     return Column(heading, [one.text or n for one, n in zip(samples, numbers, strict=True)], best)
 

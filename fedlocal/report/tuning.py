@@ -99,8 +99,8 @@ def _metric(groups: list[Group], by: str | None) -> str:
             f"--by {by}: run {lacking[0]} has none; dataset.validation_fraction=0.1 gives runs a"
             " validation set"
         )
-    if lacking or not direction(by):
-        usable = ", ".join(key for key in metrics if direction(key))
+    if lacking or not direction(by, groups):
+        usable = ", ".join(key for key in metrics if direction(key, groups))
         raise ValueError(f"--by must be a metric of all runs with a better end, {usable}; got {by}")
     return by
 
@@ -114,7 +114,7 @@ def _best(groups: list[Group], fold: int, by: str) -> Group:
         if any(run.diverged for run in runs):
             return False, 0.0
         values = [_value(run, by) for run in runs if run.seed in common or not common]
-        return True, direction(by) * float(np.mean(values))
+        return True, direction(by, groups) * float(np.mean(values))
 
     return max(rivals, key=lambda rival: score(rival[1]))[0]
 

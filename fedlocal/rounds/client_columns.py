@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.rounds.directions import BUILT_IN
 from fedlocal.rounds.evaluations.client_scores import GLOBAL, TUNED
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation
@@ -56,7 +57,7 @@ def metrics_of(sim: Simulation) -> dict[str, bool | None]:
     """Return the names of all metrics, with whether larger values are better."""
     metrics = sim.metrics.metrics.items()
     directions = {name: getattr(metric, "higher_is_better", None) for name, metric in metrics}
-    return {"loss": False, "accuracy": True, **directions}
+    return {name: BUILT_IN[name] for name in ("loss", "accuracy")} | directions
 
 
 def client_metrics(sim: Simulation) -> dict[str, bool | None]:

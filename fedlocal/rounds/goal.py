@@ -5,21 +5,20 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Any, Literal, NamedTuple, get_args
 
+from fedlocal.rounds.directions import direction_by_name
 from fedlocal.utils.checks import check_number
 
 Mode = Literal["auto", "max", "min"]
 # Keys of the summary.
 TO_TARGET = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
 
-# Words in the names of metrics whose larger values are better.
-LARGER = ("accuracy", "f1", "auroc", "r2", "top_k", "speed_up")
 
 Rows = Sequence[Mapping[str, Any]]
 
 
 def larger_is_better(metric: str, mode: str = "auto") -> bool:
     """Return the direction of a metric, by its name if the mode leaves it open."""
-    return any(word in metric for word in LARGER) if mode == "auto" else mode == "max"
+    return direction_by_name(metric) > 0 if mode == "auto" else mode == "max"
 
 
 def check_mode(key: str, mode: str) -> None:

@@ -186,3 +186,28 @@ def test_what_is_missing_or_unequal_is_said(tmp_path, capsys):
     err = capsys.readouterr().err
     assert all(words in err for words in ("not finished", "1 of the 3 folds", "different seeds"))
     assert "local steps, as 20 and 30" in (tmp_path / "comparison.tex").read_text()
+
+
+def test_every_method_against_a_named_baseline(tmp_path):
+    rows = compared(sweep(tmp_path), "--against", "fedavg")
+    assert [(row["H"], row["a"], row["b"]) for row in rows] == [
+        (steps, method, "fedavg") for steps in ("5", "20") for method in ("local_sgd", "vrl_sgd")
+    ]
+    for row in rows:
+        a, b = RESULTS[row["a"], int(row["H"])], RESULTS["fedavg", int(row["H"])]
+        expected = [(a - b).mean(), *stats.ttest_rel(a, b).confidence_interval(), exact_p(a - b)]
+        found = [float(row[key]) for key in ("difference", "low", "high", "p_uncorrected")]
+        assert found == pytest.approx(expected, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("options", "says"),
+    [
+        (["--against", "fedavg"], "give both, as --compare strategy --against fedavg"),
+        (["--compare", "strategy", "--against", "x"], "at H=5: local_sgd, vrl_sgd, fedavg; got x"),
+    ],
+)
+def test_a_baseline_that_does_not_fit_is_refused(tmp_path, capsys, options, says):
+    with pytest.raises(SystemExit, match="2"):
+        report([str(sweep(tmp_path, {key: one[:1] for key, one in RESULTS.items()})), *options])
+    assert says in capsys.readouterr().err

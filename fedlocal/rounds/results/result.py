@@ -13,8 +13,9 @@ from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.checkpoints.fingerprint import params_sha256
 from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.directions import DECLARED, beyond_names
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row
+from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
 from fedlocal.rounds.population import local_parts
 from fedlocal.rounds.reset_buffers import all_with_buffers
 from fedlocal.rounds.results.own_models import adapted, filled, given_parts, own_models
@@ -240,10 +241,19 @@ class Result:
             **({"device_name": name} if (name := product_name(self.params.device)) else {}),
             "executor": self.executor,
             "divergence": self.divergence,
+            **({DECLARED: declared} if (declared := self._declared_directions()) else {}),
             **({"privacy": self.privacy} if self.privacy else {}),
             **({} if self.companion is None else {"companion": type(self.companion).__name__}),
             **({"own_models": self.own_models} if self.own_models else {}),
         }
+
+    def _declared_directions(self) -> dict[str, bool]:
+        """Return the directions of the columns of the user's metrics that their names lack."""
+        if self.sim is None:
+            return {}
+        # A count or a deviation over clients is no result of the metric.
+        columns = columns_of(self.sim).items()
+        return beyond_names({c: up for c, up in columns if not c.endswith(("_n", "_std"))})
 
     def _best(self) -> dict[str, Any]:
         """Return the best round and its evaluation."""
