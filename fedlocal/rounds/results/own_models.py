@@ -108,7 +108,11 @@ def adapted(
 
 def filled(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
     """Return a copy of a model with these shared parameters [P], and the other parts if given."""
-    model = deepcopy(model)
+    return fill(deepcopy(model), layout, x, parts)
+
+
+def fill(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
+    """See `filled`; the model itself is changed and returned."""
     for spec, values in given_parts(layout, x, parts):
         assign(model, values, spec)
     return model

@@ -19,11 +19,18 @@ from fedlocal.vectors.trees import ParamSpec
 log = logging.getLogger(__name__)
 
 ADAPTER = "adapter"
+# Folder within that of the adapters, with one for each client that has a model of its own.
+CLIENTS = "clients"
 
 
 def has_stored_base(model: nn.Module) -> bool:
     """Return whether a run folder needs no more of a model than its adapters."""
     return isinstance(model, CausalLM) and model.has_stored_base
+
+
+def has_adapters(model: nn.Module) -> bool:
+    """Return whether a model is or holds one of peft."""
+    return any(hasattr(module, "peft_config") for module in model.modules())
 
 
 def merged_changes(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Tensor]:
@@ -95,12 +102,23 @@ def _with_changes(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
         layer.lora_A[key].weight, layer.lora_B[key].weight = (
             nn.Parameter(factor.contiguous()) for factor in (a, b)
         )
-        # peft takes the first pattern that matches, in sorted order. The scale is 1.
-        pattern = f"(?:^{re.escape(names[layer])})"
-        alpha = rank**0.5 if config.use_rslora else rank
-        config.rank_pattern = {pattern: rank, **config.rank_pattern}
-        config.alpha_pattern = {pattern: alpha, **config.alpha_pattern}
+        # The scale is 1.
+        layer.r[key], layer.lora_alpha[key] = rank, rank**0.5 if config.use_rslora else rank
+    for key, config in peft.peft_config.items():
+        layers = {name: one for one, name in names.items() if key in getattr(one, "lora_alpha", ())}
+        _describe(config, {n: (one.r[key], one.lora_alpha[key]) for n, one in layers.items()})
     return model
+
+
+def _describe(config: Any, layers: Mapping[str, tuple[int, float]]) -> None:
+    """Write the rank and alpha of each layer into peft's configuration.
+
+    vLLM ignores the patterns: it needs the largest rank as `r`, and scales all by `lora_alpha / r`.
+    """
+    config.r, config.lora_alpha = usual = max(layers.values())
+    others = {f"(?:^{re.escape(name)})": own for name, own in layers.items() if own != usual}
+    config.rank_pattern = {pattern: rank for pattern, (rank, _) in others.items()}
+    config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in others.items()}
 
 
 def _of_adapters(model: Any) -> dict[str, Tensor]:

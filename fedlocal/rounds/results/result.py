@@ -1,6 +1,9 @@
 """The result of a run."""
 
 import logging
+import shutil
+from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -18,8 +21,14 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
 from fedlocal.rounds.population import local_parts
 from fedlocal.rounds.reset_buffers import all_with_buffers
-from fedlocal.rounds.results.own_models import adapted, filled, given_parts, own_models
-from fedlocal.rounds.results.pretrained import ADAPTER, has_stored_base, save_pretrained
+from fedlocal.rounds.results.own_models import adapted, fill, filled, given_parts, own_models
+from fedlocal.rounds.results.pretrained import (
+    ADAPTER,
+    CLIENTS,
+    has_adapters,
+    has_stored_base,
+    save_pretrained,
+)
 from fedlocal.rounds.results.result_files import last_defined, save_tensors
 from fedlocal.rounds.results.result_folder import clear_run_folder, save_metrics, save_tables
 from fedlocal.rounds.results.row_files import save_rows
@@ -149,9 +158,12 @@ class Result:
         count = len(self._rows)
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
+        return filled(self.model, self.layout, *self._parts_of(int(client)))
+
+    def _parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
+        """Return the shared parameters [P] and the other parts of one client's model."""
         models, kept = self._kept(np.array([client]))
-        x = self._rows[int(client)] if models == () else models[0]
-        return filled(self.model, self.layout, x, take(kept, 0))
+        return self._rows[client] if models == () else models[0], take(kept, 0)
 
     def adapted_model(
         self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
@@ -294,14 +306,31 @@ class Result:
         """Write the adapters of `model`, for `peft.PeftModel.from_pretrained(base, folder)`.
 
         What is `merged` is written as adapters of full rank, which suit the unchanged base. A model
-        of Transformers without adapters is written whole.
+        of Transformers without adapters is written whole. Where clients have personal parameters or
+        models of their own, `clients/0`, `clients/1`, ... in the folder have the adapters of each.
 
         Raises:
             ValueError: The model is none of peft or Transformers, and does not hold exactly one.
         """
         trained = {name for spec in self.layout for name in spec.names} - self.layout.shared.held
-        save_pretrained(self.model, sorted(trained), self.merged, Path(folder))
-        return Path(folder)
+        folder = Path(folder)
+        save_pretrained(self.model, sorted(trained), self.merged, folder)
+        if has_adapters(self.model):
+            shutil.rmtree(folder / CLIENTS, ignore_errors=True)
+            for client, model in enumerate(self._client_models()):
+                save_pretrained(model, (), self.merged, folder / CLIENTS / str(client))
+        if self.own_models in ("parts", "instead"):
+            where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
+            log.warning("%s has no client's trained model; their personal ones %s", folder, where)
+        return folder
+
+    def _client_models(self) -> Iterator[nn.Module]:
+        """Yield one module with each client's own model in turn; nothing if they have none here."""
+        if not self.own_models or not isinstance(self.clients, ClientTable):
+            return
+        model = deepcopy(self.model)
+        for client in range(len(self.clients)):
+            yield fill(model, self.layout, *self._parts_of(client))
 
     def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
         """Write a run folder that `fedlocal-report` reads, in place of an earlier result.
