@@ -5,7 +5,7 @@ graph it is decentralised averaging, and with auxiliary variables (nodes without
 averaging. The framework separates the effects of the period, of W and of the auxiliary variables.
 
     Wang, Joshi. Cooperative SGD: A Unified Framework for the Design and Analysis of
-    Local-Update SGD Algorithms. 2018. https://arxiv.org/abs/1808.07576
+    Local-Update SGD Algorithms. JMLR 2021. https://arxiv.org/abs/1808.07576
 
 Paper symbol -> name here: tau -> period, W -> graph, v -> auxiliary, m -> K.
 Differences from the paper: W need not be symmetric. Without auxiliary variables it must be doubly

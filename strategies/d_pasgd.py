@@ -3,7 +3,7 @@
 A client communicates only with its few neighbours, and only once per round.
 
     Wang, Joshi. Cooperative SGD: A Unified Framework for the Design and Analysis of
-    Local-Update SGD Algorithms. 2018. https://arxiv.org/abs/1808.07576
+    Local-Update SGD Algorithms. JMLR 2021. https://arxiv.org/abs/1808.07576
 
 Paper symbol -> name here: tau -> period, W -> graph.
 Differences from the paper: none in the rule. Graphs may be directed or change from round to round,

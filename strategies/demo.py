@@ -3,7 +3,7 @@
 At every step a client adds its gradient to a decaying residual, takes the cosine transform of each
 chunk, and sends the k largest coefficients. The model moves by lr along the sign of their sum.
 
-    Peng, Quesnelle, Kingma. DeMo: Decoupled Momentum Optimization. 2024.
+    Peng, Chen, Su, Quesnelle, Kingma, Liu. DeMo: Decoupled Momentum Optimization. ICLR 2026.
     https://arxiv.org/abs/2411.19870
 
 Paper symbol -> name here: eta -> lr, beta -> error_decay, m -> the uplink's residual, s and k ->

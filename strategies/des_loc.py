@@ -7,7 +7,7 @@ A client may divide the mean of the first moments by a second moment of its own,
 it has had no gradient. Only `eps` bounds that step: with 1e-8, runs on unlike data diverge.
 
     Iacob, Sani, Safaryan, Giampouras, Horvath, Jovanovic, Kurmanji, Aleksandrov, Shen, Qiu, Lane.
-    DES-LOC: Desynced Low Communication Adaptive Optimizers for Training Foundation Models. 2025.
+    DES-LOC: Desynced Low Communication Adaptive Optimizers for Foundation Models. ICLR 2026.
     https://arxiv.org/abs/2505.22549
 
 Paper symbol -> name here: K_x -> period, K_u / K_x -> first_every, K_v / K_x -> second_every,

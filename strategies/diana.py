@@ -5,8 +5,8 @@ vanishes at the optimum, also where the clients' own gradients do not.
 
     Mishchenko, Gorbunov, Takac, Richtarik. Distributed Learning with Compressed Gradient
     Differences. 2019. https://arxiv.org/abs/1901.09269
-    Horvath, Kovalev, Mishchenko, Stich, Richtarik. Stochastic Distributed Learning with Gradient
-    Quantization and Variance Reduction. 2019. https://arxiv.org/abs/1904.05115
+    Horvath, Kovalev, Mishchenko, Richtarik, Stich. Stochastic Distributed Learning with Gradient
+    Quantization and Double-Variance Reduction. 2023. https://arxiv.org/abs/1904.05115
 
 Paper symbol -> name here: gamma -> lr, Q -> uplink, -h_i -> the uplink's shift, -h -> the state of
 the mixing. The method has one local step, and the shifts begin at zero.

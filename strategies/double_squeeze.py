@@ -3,7 +3,7 @@
 Clients compress their gradients, and the server compresses the mean of the received gradients. Each
 keeps the compression error of its message and adds it to the next one.
 
-    Tang, Lian, Yu, Zhang, Liu. DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-Pass
+    Tang, Yu, Lian, Zhang, Liu. DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-Pass
     Error-Compensated Compression. 2019. https://arxiv.org/abs/1905.05957
 
 Paper symbol -> name here: delta^(i) -> the uplink's residual, delta -> the downlink's residual,

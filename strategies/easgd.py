@@ -6,7 +6,7 @@ drifting far apart.
 
     Zhang, Choromanska, LeCun. Deep learning with Elastic Averaging SGD. 2015.
     https://arxiv.org/abs/1412.6651
-    Wang, Joshi. Cooperative SGD. 2018. https://arxiv.org/abs/1808.07576
+    Wang, Joshi. Cooperative SGD. JMLR 2021. https://arxiv.org/abs/1808.07576
 
 Paper symbol -> name here: alpha -> alpha, z -> centre, x^i -> own, tau -> period.
 Differences from the first paper: the elastic terms are applied after the gradient steps,

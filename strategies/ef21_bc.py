@@ -3,8 +3,8 @@
 The server has the mean of the clients' estimates, as in `ef21`, and broadcasts the compressed
 difference between it and a common estimate g. Everybody steps along g.
 
-    Fatkhullin, Sokolov, Gorbunov, Li, Richtarik. EF21 with Bells & Whistles: Practical Algorithmic
-    Extensions of Modern Error Feedback. 2021. https://arxiv.org/abs/2110.03294
+    Fatkhullin, Sokolov, Gorbunov, Li, Richtarik. EF21 with Bells & Whistles: Six Algorithmic
+    Extensions of Modern Error Feedback. JMLR 2025. https://arxiv.org/abs/2110.03294
 
 Paper symbol -> name here: gamma -> lr, C_w -> uplink, C_M -> downlink, -g -> the downlink's shift.
 All estimates begin at zero, so the first ones are compressed, too.

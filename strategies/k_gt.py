@@ -4,7 +4,7 @@ Every client adds a correction to its gradients. After a round the correction mo
 difference between the mean direction of the client's neighbours and its own. The corrections sum to
 zero, and with full batches constant steps reach the minimum however much the clients differ.
 
-    Liu, Lin, Koloskova, Stich. Decentralized Gradient Tracking with Local Steps. 2023.
+    Liu, Lin, Koloskova, Stich. Decentralized Gradient Tracking with Local Steps. 2025.
     https://arxiv.org/abs/2301.01313
 
 Paper symbol -> name here: K -> period, eta_c -> lr, eta_s -> server_lr, c_i -> control,

@@ -3,8 +3,8 @@
 Muon's orthogonalised steps give changes that lose little to a coarse quantiser. Each client keeps
 what was lost in a decaying residual. The server takes DiLoCo's Nesterov step.
 
-    Thérien, Huang, Rish, Belilovsky. MuLoCo: Muon is a practical inner optimizer for DiLoCo. 2025.
-    https://arxiv.org/abs/2505.23725
+    Thérien, Huang, Defazio, Rish, Belilovsky. MuLoCo: Muon is a practical inner optimizer for
+    DiLoCo. 2025. https://arxiv.org/abs/2505.23725
 
 Paper symbol -> name here: H -> period, beta -> error_decay, E -> the uplink's residual,
 C -> uplink. `momentum` and `nesterov` are Muon's; `betas` are those of the AdamW that steps vectors

@@ -12,8 +12,8 @@ any good model. A client of fewer than two batches gives half of its examples to
 The first-order form climbs where the curvature of f_i is above 1 / alpha. Steps of size beta can
 lead to curvatures of up to 2 / beta, so alpha is best at most beta / 2.
 
-    Fallah, Mokhtari, Ozdaglar. Personalized Federated Learning: A Meta-Learning Approach. 2020.
-    https://arxiv.org/abs/2002.07948
+    Fallah, Mokhtari, Ozdaglar. Personalized Federated Learning with Theoretical Guarantees: A
+    Model-Agnostic Meta-Learning Approach. NeurIPS 2020. https://arxiv.org/abs/2002.07948
 
 Paper symbol -> name here: alpha -> own_lr, beta -> lr, delta -> delta.
 Difference from the paper: it draws a third mini-batch for the Hessian, which here is of the first.

@@ -3,7 +3,7 @@
 A client sends each neighbour the sum of its own model and of what its other neighbours last sent.
 So every client takes the plain mean of all models, each as old as its way is long.
 
-    Vogels, He, Koloskova, Lin, Karimireddy, Stich, Jaggi. RelaySum for Decentralized Deep Learning
+    Vogels, He, Koloskova, Karimireddy, Lin, Stich, Jaggi. RelaySum for Decentralized Deep Learning
     on Heterogeneous Data. NeurIPS 2021. https://arxiv.org/abs/2110.04175
 
 Paper symbol -> name here: gamma -> lr, m_(i->j) -> messages, the spanning tree -> graph, whose

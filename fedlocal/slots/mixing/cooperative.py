@@ -1,7 +1,7 @@
 """Cooperative SGD: mixing of models by a matrix, with optional auxiliary nodes.
 
     Wang, Joshi. Cooperative SGD: A Unified Framework for the Design and Analysis of
-    Local-Update SGD Algorithms. 2018. https://arxiv.org/abs/1808.07576
+    Local-Update SGD Algorithms. JMLR 2021. https://arxiv.org/abs/1808.07576
 
 Paper symbol -> name here: W -> graph, v -> auxiliary, X -> anchor and the auxiliary rows, one row
 per column of the paper.
