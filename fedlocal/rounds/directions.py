@@ -11,7 +11,7 @@ DECLARED = "higher_is_better"
 
 # Whether larger values are better, for the metrics that a run measures without being asked.
 BUILT_IN = {"loss": False, "accuracy": True, "r2": True, "perplexity": False}
-# The same by words in a name. A word of smaller values comes first: `rounds_to_accuracy`.
+# The same by words in a name, of which the last one decides: `f1_loss` is a loss.
 _SMALLER = ("mse", "mae", "brier", "epsilon", "bytes", "seconds", "steps", "round")
 _LARGER = ("f1", "auroc", "top_k", "speed_up")
 _WORDS = dict.fromkeys(_SMALLER, False) | dict.fromkeys(_LARGER, True) | BUILT_IN
@@ -25,8 +25,10 @@ def direction_by_name(column: str) -> int:
     >>> [direction_by_name(name) for name in ("test_perplexity", "client_accuracy_mean", "lr")]
     [-1, 1, 0]
     """
-    found = {is_larger for word, is_larger in _WORDS.items() if word in column}
-    return -1 if False in found else int(bool(found) or column in _OF_PREDICTIONS)
+    last = max(_WORDS, key=column.rfind)
+    if last not in column:
+        return int(column in _OF_PREDICTIONS)
+    return 1 if _WORDS[last] else -1
 
 
 def beyond_names(columns: Mapping[str, bool | None]) -> dict[str, bool]:

@@ -49,7 +49,10 @@ def test_a_metric_of_the_user_declares_its_direction(tmp_path, higher):
 
 @pytest.mark.parametrize(
     ("column", "sign"),
-    [("test_perplexity", -1), ("epsilon", -1), ("test_r2", 1), ("client_macro_f1_mean", 1)],
+    [
+        *(("test_perplexity", -1), ("epsilon", -1), ("test_f1_loss", -1)),
+        *(("test_r2", 1), ("client_macro_f1_mean", 1), ("test_background_accuracy", 1)),
+    ],
 )
 def test_goals_and_reports_read_a_name_alike(column, sign):
     assert direction(column) == sign and larger_is_better(column) == (sign > 0)
