@@ -48,7 +48,6 @@ from fedlocal.objective.model_traits import Traits, inspect
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers, ModelOptions, StepOptions
 from fedlocal.objective.rowwise_check import WIDTHS, is_rowwise
-from fedlocal.objective.shift_check import check_shifted
 from fedlocal.objective.trimming import Trimming
 from fedlocal.objective.trimming_check import trimming_of
 from fedlocal.slots.adapters import Adapters
@@ -125,7 +124,6 @@ def objective_of(
         y = y[:, None] if placed is squared_error and y.dim() == 1 else y
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
-    check_shifted(model, _is_known(criterion), x, y, "training")
     first = DryRun(deep_copy(model).eval(), criterion, *examples(few))
     with torch.no_grad():
         _check_all_targets(criterion, first, y)
@@ -270,7 +268,6 @@ def check_test(start: Start, x: Tensor, y: Tensor, name: str = "test") -> None:
     model, count = deep_copy(objective.evaluated), _trial_size(objective.accumulate)
     first = _trimmed(objective.trimming, objective.normalise(x[:count]), y[:count])
     dry_run = DryRun(model, loss, *first)
-    check_shifted(model, _is_known(loss), x, y, name)
     try:
         with torch.no_grad():
             # A copy: balanced weights are those of the training examples.
@@ -300,12 +297,6 @@ def _check_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
     elif _takes_indices(loss):
         ignored = ignored_target(loss)
         check_indices(output.shape, targets, -100 if ignored is None else ignored)
-
-
-def _is_known(loss: Loss) -> bool:
-    """Return whether a loss is one of fedlocal or torch; a user's own may shift its targets."""
-    is_ours = isinstance(loss, Criterion) and type(loss).__module__.startswith("fedlocal.")
-    return is_ours or loss is cross_entropy or _takes_indices(loss)
 
 
 def _takes_indices(loss: Loss) -> bool:

@@ -53,7 +53,9 @@ def test_the_file_is_bibtex_with_keys_of_its_own():
         fields = set(entry.fields_dict)
         assert {"strategies", "author", "title", "year"} | REQUIRED[entry.entry_type] <= fields
         first = plain(entry["author"].split(",")[0]).split()[0].lower()
-        assert re.fullmatch(rf"{first}{entry['year']}[a-z]+", entry.key), entry.key
+        # Users' papers cite a key, so it keeps the year of the preprint.
+        key = re.fullmatch(rf"{first}(\d{{4}})[a-z]+", entry.key)
+        assert key and key[1] <= entry["year"], entry.key
 
 
 def test_every_entry_belongs_to_strategies_that_there_are():

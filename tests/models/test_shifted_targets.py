@@ -1,5 +1,7 @@
 """Targets that copy the input tokens are refused for language models."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
@@ -34,9 +36,13 @@ def test_copied_targets_of_an_evaluation_are_refused(name):
         simulate(small_gpt(), [SHIFTED] * 2, **{name: COPIED})
 
 
-def test_a_model_of_transformers_is_refused_before_it_is_called():
+def test_a_model_of_transformers_is_refused():
+    class Pretrained(nn.Embedding):
+        def forward(self, input_ids, use_cache):
+            return SimpleNamespace(logits=super().forward(input_ids))
+
     with pytest.raises(ValueError, match="shift them to the next token"):
-        simulate(CausalLM(nn.Linear(1, 1)), [COPIED] * 2, loss=fedlocal.objective.cross_entropy)
+        simulate(CausalLM(Pretrained(50, 50)), [COPIED] * 2)
 
 
 def test_another_model_gets_a_warning(caplog):

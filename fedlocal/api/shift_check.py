@@ -1,0 +1,60 @@
+"""Detection of targets that copy the input tokens, where they should be the next tokens.
+
+Transformers shifts such labels inside its models. A loss in fedlocal compares position t with
+target t, so the model would learn to repeat its input, at a perplexity near 1.
+"""
+
+import logging
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.models.causal import CausalLM
+from fedlocal.models.decoder import GPT
+from fedlocal.objective.target_weights import is_mean_over_tokens
+from fedlocal.rounds.simulation import Simulation
+
+log = logging.getLogger(__name__)
+
+# Sequences that are read, evenly spaced; and targets from which one is no copy by chance.
+_SAMPLE, _FEWEST_TARGETS = 256, 4
+_ADVICE = "shift them to the next token: x = ids[:, :-1], y = labels[:, 1:]"
+
+
+def check_shifted(sim: Simulation) -> None:
+    """Refuse targets that copy the inputs of a causal language model; warn for other models.
+
+    A user's own loss is left alone, because it may shift the targets by itself.
+
+    Raises:
+        ValueError: Some sequence's targets are its inputs, and the model is a causal one.
+    """
+    objective = sim.objective
+    is_causal = any(isinstance(module, CausalLM | GPT) for module in objective.model.modules())
+    sets = {"training": objective, "test": sim.test, "validation": sim.validation}
+    for name, examples in sets.items():
+        if examples is None or not is_mean_over_tokens(objective.loss, examples.y):
+            continue
+        copied = _copied_share(examples.x, examples.y)
+        if copied and is_causal:
+            raise ValueError(
+                f"the {name} targets are copies of the input tokens, which the model would learn to"
+                f" repeat; {_ADVICE}"
+            )
+        if copied > 0.5:
+            log.warning(
+                "the %s targets equal the input tokens; for a language model, %s", name, _ADVICE
+            )
+
+
+def _copied_share(x: Tensor, y: Tensor) -> float:
+    """Return the share of sequences whose targets are their inputs; negative ones do not count."""
+    if x.dim() != 2 or x.shape != y.shape or x.is_floating_point() or not len(x):
+        return 0.0
+    rows = torch.from_numpy(np.unique(np.linspace(0, len(x) - 1, _SAMPLE).astype(int)))
+    x, y = x[rows.to(x.device)].cpu(), y[rows.to(y.device)].cpu()
+    ignored = y < 0
+    is_equal = ((y == x) | ignored).all(1)
+    is_next = ((y[:, :-1] == x[:, 1:]) | ignored[:, :-1]).all(1)
+    return float((is_equal & ~is_next & ((~ignored).sum(1) >= _FEWEST_TARGETS)).float().mean())
