@@ -8,6 +8,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal.models import CausalLM, gpt
+from fedlocal.objective.losses import CrossEntropy
 from strategies import fedavg
 
 IDS = torch.randint(3, 50, (12, 9), generator=torch.Generator().manual_seed(0))
@@ -27,7 +28,7 @@ def simulate(model, clients, **given):
 @pytest.mark.parametrize("clients", [[COPIED] * 2, [MASKED] * 2, [SHIFTED, COPIED]])
 def test_copied_targets_of_any_client_are_refused(clients):
     with pytest.raises(ValueError, match=r"training targets are copies.*y = labels\[:, 1:\]"):
-        simulate(small_gpt(), clients)
+        simulate(small_gpt(), clients, loss=CrossEntropy(ignore_index=-100))
 
 
 @pytest.mark.parametrize("name", ["test", "validation"])
