@@ -44,7 +44,8 @@ def print_report(device: torch.device, quick: bool) -> bool:
             _print_repeats([case for case in cases if case.name in REPEATED], device),
             _print_speed(device, quick),
         ]
-    print(f"\n**{'Passed' if all(passed) else 'Failed'}.**")
+    skips = all(passed) and any(case.missing_extra for case in cases)
+    print(f"\n**{'Passed' if all(passed) else 'Failed'}{', with skipped cases' * skips}.**")
     return all(passed)
 
 
@@ -68,8 +69,8 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> bool:
     print(
         f"\n### Results\n\n`runtime=vmapped` on {device} against `runtime=loop` on the CPU, in"
         f" {dtype} without TF32: {count['passed']} passed, {count['failed']} failed,"
-        f" {count['skipped']} skipped. The relative tolerance is {tolerance(dtype):.1e}; passed"
-        f" cases use at most {largest:.2%} of theirs."
+        f" {count['skipped']} skipped. The relative tolerance is {tolerance(dtype):.1e}. The"
+        f" largest difference of a passed case is {largest:.1e} times its tolerance."
     )
     notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
     if has_graphs(device):
@@ -122,6 +123,8 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
         " float32, on random examples. A plain PyTorch loop is in parentheses; a ratio below 1 is"
         " faster."
     )
+    if device.type == "cpu":
+        print("Peak memory is the growth of the process, which misses memory that it reuses.")
     _print_table(("model", "ms per client and step", "ratio", "peak MB", "execution"), rows)
     return passed
 
