@@ -28,7 +28,7 @@ def as_in_python_314(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("flag", "shown"), [("--help", "deterministic="), ("--hydra-help", "Uninstall shell")]
+    ("flag", "shown"), [("--help", "K=8"), ("--hydra-help", "Uninstall shell")]
 )
 def test_the_command_starts(cli, flag, shown):
     outcome = cli(flag)

@@ -53,9 +53,10 @@ def test_a_model_that_fedlocal_loads(folder, downloads):
 def test_the_model_of_a_user_is_trained_without_them_and_keeps_them(folder, downloads, gpu):
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, use_kernels=True)
     downloads.clear()
-    x = torch.arange(16).view(4, 4)
+    x = torch.arange(20).view(4, 5) % 16
     given = {"loss": CrossEntropy(class_dim=-1), "device": "gpu", "runtime": "loop"}
-    fedlocal.simulate(causal.CausalLM(model), [(x, x)] * 2, local_sgd(0.1, 1), 1, **given)
+    clients = [(x[:, :-1], x[:, 1:])] * 2
+    fedlocal.simulate(causal.CausalLM(model), clients, local_sgd(0.1, 1), 1, **given)
     assert not downloads
     assert model.use_kernels and model.model.norm.forward is downloaded
 
