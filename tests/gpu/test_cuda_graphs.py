@@ -17,6 +17,8 @@ import fedlocal
 import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.models import gpt
+from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.runtime import Vmapped
@@ -218,6 +220,25 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
     assert counted <= sum(computed) <= 1.15 * counted
 
 
+def test_padded_texts_need_three_graphs_for_each_length(gpu):
+    def run(device):
+        torch.manual_seed(0)
+        clients = []
+        for count in (4, 6, 9, 12, 16, 22):
+            ids, lengths = torch.randint(1, 9, (count, 65)), torch.randint(2, 40, (count, 1))
+            targets = ids[:, 1:].masked_fill(torch.arange(64) >= lengths, -100)
+            clients.append((ids[:, :-1], targets))
+        model = gpt((64,), 9, 9, layers=1, heads=1, width=4).double()
+        problem = Problem(model, clients, CrossEntropy(class_dim=-1, ignore_index=-100))
+        method = Method(strategies.fedavg(epochs=1), 3, 2)
+        sim = prepare(problem, method, Environment(RECORDED, device), Observation())
+        return final(sim), len(sim.objective.trimming.lengths) + 1
+
+    (ours, lengths), (theirs, _) = map(run, DEVICES)
+    assert_close(ours, theirs)
+    assert 3 < gpu.count["captures"] <= 3 * lengths
+
+
 def test_graphs_are_freed_with_their_run(gpu):
     gc.collect()
     before = gpu.used
@@ -273,7 +294,7 @@ def test_only_what_can_be_captured_is(gpu, name, caplog):
 
 
 @pytest.mark.parametrize("fails_at", [1, 2])
-@pytest.mark.parametrize("error", [RuntimeError, torch.OutOfMemoryError])
+@pytest.mark.parametrize("error", [AssertionError, torch.OutOfMemoryError])
 def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog, error, fails_at):
     def run():
         strategy = replace(strategies.scaffold(0.1, momentum=0.5), period=Epochs(3))

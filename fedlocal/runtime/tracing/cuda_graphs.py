@@ -84,7 +84,8 @@ class CapturedScan:
         if key not in self._graphs and len(self._graphs) < MOST_GRAPHS:
             try:
                 self._graphs[key] = self._capture(step, arguments)
-            except RuntimeError as error:
+            except Exception as error:
+                # An error of the step itself is raised again when it runs without a graph.
                 self._give_up(in_a_line(error))
         return self._graphs.get(key)
 
