@@ -477,7 +477,7 @@ def kernel(x):
     return x
 
 
-# What `torch.cuda` has under the same names.
+# Functions and classes that `torch.cuda` has under the same names.
 AS_IN_CUDA = {
     "current_device": current_device,
     # With more, torch warns where a test forks the generators.
@@ -509,7 +509,7 @@ def present(**settings):
     """
     _register()
     gpu.configure(**settings)
-    # What torch cannot be given in Python: a choice of two devices, and generators.
+    # Patch device selection and generators, which a Python backend cannot register.
     choices = "setDeviceIndex", "exchangeDevice", "maybeExchangeDevice"
     functions = {f"_accelerator_{name}": _exchange for name in choices}
     functions["_accelerator_synchronizeDevice"] = lambda index: gpu.note("wait")

@@ -1,4 +1,4 @@
-"""Whether larger or smaller values of a column are better, for goals, best rounds and reports.
+"""Directions of metrics (larger or smaller is better), for goals, best rounds and reports.
 
 fedlocal's own metrics are declared here. Other metrics declare `higher_is_better`, and a run's
 summary keeps that for its reports. Only where neither exists does the name decide.
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 # Key in a summary of the columns whose declared direction their names would not give.
 DECLARED = "higher_is_better"
 
-# Whether larger values are better, for the metrics that a run measures without being asked.
+# Built-in metrics; True means that larger values are better.
 BUILT_IN = {"loss": False, "accuracy": True, "r2": True, "perplexity": False}
 # The same by words in a name, of which the last one decides: `f1_loss` is a loss.
 _SMALLER = ("mse", "mae", "brier", "epsilon", "bytes", "seconds", "steps", "round")

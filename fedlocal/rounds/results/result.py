@@ -296,7 +296,7 @@ class Result:
             (folder / f"model{kind}.safetensors").unlink(missing_ok=True)
         else:
             save_tensors(self.model.state_dict(), folder / f"model{kind}.safetensors")
-        # What clients have of their own on other machines stays there.
+        # Personal tensors of remote clients stay on their machines.
         if self.own_models and isinstance(self.clients, ClientTable):
             count = len(self.clients)
             blocks = map(self._personal_tensors, consecutive_blocks(count, len(self.params)))

@@ -1,4 +1,4 @@
-"""Which files a result writes to its run folder; `result_files.py` has their formats."""
+"""Writing of a result's run folder; `result_files.py` has the file formats."""
 
 import shutil
 from collections.abc import Mapping, Sequence

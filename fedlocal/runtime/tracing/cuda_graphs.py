@@ -60,7 +60,7 @@ class CapturedScan:
 
     @property
     def is_used(self) -> bool:
-        """Whether any step is captured."""
+        """True if at least one step is captured."""
         return bool(self._graphs)
 
     @torch.no_grad()
@@ -105,7 +105,7 @@ class CapturedScan:
         for buffer, argument in zip(state, arguments, strict=False):
             buffer.copy_(argument)
         graph.replay()
-        # What a user's operation does on the host is missing in a graph, without an error.
+        # A graph silently omits the work that a user's operation does on the host.
         if not all(map(_is_near, state, expected, arguments)):
             raise RuntimeError("its replay gives other numbers")
         return _Graph(graph.replay, buffers)
