@@ -22,11 +22,12 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Period, Rate, Round
+from fedlocal.slots import Period, Rate, ReadsSums, Round
 from fedlocal.slots.mixing import WeightedMean, Weights
-from fedlocal.slots.mixing.regions import InRegions
+from fedlocal.slots.mixing.regions import InRegions, MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_whole
+from fedlocal.vectors.trees import weighted_sums
 
 from .fedavg import fedavg
 
@@ -49,7 +50,7 @@ class Shares(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MeansOfRegions(InRegions):
+class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
     """The mean of each region's members, and the mean of the regions in every `every`-th round."""
 
     every: int = 2
@@ -74,19 +75,33 @@ class MeansOfRegions(InRegions):
     def consensus(self, state: Shares, anchor: Tensor) -> Tensor:
         return state.model if len(state.rows) > 1 else anchor[0]
 
+    def sum_weights(self, state: Shares, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        return _by_region(state, clients, info).unbind()
+
     def mix(
         self, state: Shares, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Shares]:
-        regions = state.regions[state.rows]
-        inside = (state.regions[clients] == regions[:, None]) * info.weights
+        moves, state = self.mix_regions(state, anchor[state.rows], received, clients, info)
+        return moves[state.regions], state
+
+    def mix_regions(
+        self, state: Shares, models: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Shares]:
+        inside = _by_region(state, clients, info)
         totals = inside.sum(1)
-        moves = inside / torch.where(totals > 0, totals, 1.0)[:, None] @ received
+        moves = weighted_sums(received, inside / torch.where(totals > 0, totals, 1.0)[:, None])
         state = state._replace(weights=state.weights + totals, rounds=state.rounds + 1)
         if state.rounds % self.every:
-            return moves[state.regions], state
+            return moves, state
         shares = state.weights / state.weights.sum()
-        move = shares @ anchor[state.rows] - anchor + shares @ moves
-        return move, state._replace(weights=torch.zeros_like(totals), model=anchor[0] + move[0])
+        moves = shares @ models - models + shares @ moves
+        of_first_client = (models + moves)[state.regions[:1]][0]
+        return moves, state._replace(weights=torch.zeros_like(totals), model=of_first_client)
+
+
+def _by_region(state: Shares, clients: Tensor, info: Round) -> Tensor:
+    """Return the weight of each member in each region, [G, S]; 0 outside its own."""
+    return (state.regions[clients] == state.regions[state.rows][:, None]) * info.weights
 
 
 def hierarchical_fedavg(

@@ -15,6 +15,7 @@ from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.extensions.stacks import SentStacks
 from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.population import InProcess
+from fedlocal.rounds.region_rows import can_share_rows
 from fedlocal.rounds.runtime_interface import TrainsInGroups
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import stack_readers
@@ -46,6 +47,12 @@ def old_state_readers(sim: Simulation) -> list[str]:
     """Return the names of the extensions that read client states from before a round."""
     harmless = READ_NEITHER + READ_UPDATES
     return [_name(sim, each) for each in sim.extensions if type(each) not in harmless]
+
+
+def stores_rows_once(sim: Simulation) -> bool:
+    """Return whether the server's state may have one stored row for each region."""
+    is_read = not trains_in_groups(sim) or single_update_readers(sim) or old_state_readers(sim)
+    return can_share_rows(sim.strategy, len(sim.clients), len(sim.start)) and not is_read
 
 
 def _reads_updates(extension: Extension) -> bool:

@@ -16,13 +16,15 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import KeepBest
 from fedlocal.rounds.ledger import RoundRecord, append_record
 from fedlocal.rounds.metrics import Row, columns_of
-from fedlocal.rounds.retained import single_update_readers, trains_in_groups
+from fedlocal.rounds.region_rows import with_shared_rows
+from fedlocal.rounds.retained import single_update_readers, stores_rows_once, trains_in_groups
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.synchronous import barrier_round
 from fedlocal.slots import Timing
 from fedlocal.utils.memory import LARGEST_BLOCK, is_out_of_memory, return_freed
 from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.shared_rows import unshared
 from fedlocal.vectors.trees import leaves
 
 log = logging.getLogger(__name__)
@@ -94,9 +96,14 @@ def run(
         progress: Progress so far; its lists are extended.
         after_round: Called with the progress after each round.
         release: Whether nobody reads the clients' states of a progress once the next round has
-            begun, also if that round fails. A large cohort then frees them one by one.
+            begun, also if that round fails. A large cohort then frees them one by one, and the
+            server's state may hold `SharedRows`.
     """
     sim = _as_began(sim, progress)
+    if release and stores_rows_once(sim):
+        progress = progress._replace(state=with_shared_rows(sim.strategy, progress.state))
+    else:
+        progress = with_whole_stacks(progress)
     while not is_finished(sim, progress):
         with memory_errors_explained(sim), _expendable(progress) if release else nullcontext():
             state, row, record = advance(sim, progress.state)
@@ -110,6 +117,12 @@ def run(
     if sim.start.nbytes > LARGEST_BLOCK:
         return_freed()
     return progress
+
+
+def with_whole_stacks(progress: Progress) -> Progress:
+    """Return the progress without `SharedRows`, which a checkpoint may hold."""
+    state, best = unshared((progress.state, progress.best or ()))
+    return progress._replace(state=state, best=best or None)
 
 
 def _expendable(progress: Progress) -> AbstractContextManager[None]:

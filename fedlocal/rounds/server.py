@@ -1,5 +1,6 @@
 """The server's half of a round: what it knows of the updates, their mixing, and its step."""
 
+from collections.abc import Callable
 from math import fsum
 from typing import Any, NamedTuple, cast
 
@@ -8,16 +9,19 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.messages.summed import SummedMessages, decoded
+from fedlocal.rounds.region_rows import shared
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import start_models
 from fedlocal.slots import Round, Timing, Updates
 from fedlocal.slots.adapters.stacks import Stacks
 from fedlocal.slots.compress.shifted import ShiftedBroadcast
+from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.shared_rows import SharedRows, distinct_rows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 
 
@@ -163,8 +167,9 @@ def server_round(
         The next state and the message of the broadcast, every tensor [A, ...]; () as the message
         if the server takes no step yet.
     """
+    size = distinct_rows(state.anchor).shape[1]
     # Components that read sums take them for the stack.
-    received = cast(Tensor, decoded(strategy, uploads, uplink_noise, state.anchor.shape[1]))
+    received = cast(Tensor, decoded(strategy, uploads, uplink_noise, size))
     if max_norm is not None:
         received = torch.renorm(received, p=2, dim=0, maxnorm=max_norm)
     updates = Updates(received, uploads.inner, uploads.correction, uploads.buffers)
@@ -184,11 +189,29 @@ def apply_updates(
 
     Arguments and results are those of `server_round`.
     """
+    if not isinstance(anchor := cast(Tree, state.anchor), SharedRows):
+        return _step(strategy, strategy.mixing.mix, state, updates, clients, downlink_noise, info)
+    mix, noise = cast(MixesRegions, strategy.mixing).mix_regions, downlink_noise
+    after = _step(
+        strategy, mix, distinct_rows(state), updates, clients, noise[: len(anchor.distinct)], info
+    )
+    return shared(*after, anchor.index)
+
+
+def _step(
+    strategy: Strategy,
+    mix: Callable[..., tuple[Tensor | None, Tree]],
+    state: ServerState,
+    updates: Updates,
+    clients: Tensor,
+    downlink_noise: Tensor,
+    info: Round,
+) -> tuple[ServerState, Tree]:
     size = state.anchor.shape[1]
     updates, mixing = ours(strategy.mixing).screen(state.mixing, updates, info)
     info = ours(strategy.mixing).screen_info(info)
     received = updates.changes
-    move, mixing = strategy.mixing.mix(mixing, state.anchor, received, clients, info)
+    move, mixing = mix(mixing, state.anchor, received, clients, info)
     if move is None:
         return state._replace(mixing=mixing), ()
     move = move if info.scale == 1 else info.scale * move

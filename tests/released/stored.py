@@ -64,6 +64,10 @@ INTERRUPTED_RUNS = {
     "scaffold_partial": f"{_SYNTHETIC} strategy=scaffold strategy.momentum=0.5 participation=0.5",
     "vrl_sgd_momentum": f"{_SYNTHETIC} strategy=vrl_sgd strategy.momentum=0.5",
     "diloco": f"{_SYNTHETIC} strategy=diloco",
+    # Up to format 4 the server stores the model of a region once for each of its clients.
+    "regions": (
+        f"{_SYNTHETIC} strategy=hierarchical_fedavg strategy.regions=[1,0] participation=0.5"
+    ),
     "error_feedback_partial": (
         f"{_SYNTHETIC} strategy=fedavg strategy.momentum=0.9 participation=0.5 uplink=topk"
         " uplink.error_feedback=true uplink.compressor.ratio=0.1"

@@ -8,16 +8,19 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+import torch
 from packaging.version import Version
 
 import fedlocal
 from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.report.command import main as report
+from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.results.result_files import write_summary
 from fedlocal.utils.formats import FORMAT, with_former_settings
 from partitions import storage
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.large_cohorts import as_if_large
 from tests.released.stored import (
     DATA_LENGTH,
     DATA_RUNS,
@@ -74,6 +77,14 @@ def test_a_run_resumes_with_its_states_and_data(here, cli, run):  # noqa: F811
     # A run that started again would end alike, but with other wall times in its first rounds.
     first, now = (pd.read_csv(folder / "metrics.csv", nrows=2) for folder in (run, here / name))
     assert now.wall_seconds.tolist() == first.wall_seconds.tolist()
+
+
+def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):  # noqa: F811
+    run = Path(__file__).parent / "5e9bdec/folders/unfinished/regions"
+    with as_if_large():
+        test_a_run_resumes_with_its_states_and_data(here, cli, run)
+    saved = load_checkpoint(here / "unfinished/regions/checkpoint", torch.device("cpu"))
+    assert len(saved.progress.state.server.anchor.distinct) == 2
 
 
 def test_a_sweep_goes_on(stored, cli):  # noqa: F811

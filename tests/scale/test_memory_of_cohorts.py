@@ -36,7 +36,7 @@ SYNCHRONOUS = [name for name in ANY_MODEL if strategy_of(name).timing is not Tim
 SUMMING = [name for name in SYNCHRONOUS if not stack_readers(strategy_of(name))]
 # Clients move towards models of their own, or the server reads or remembers each update.
 STACKED = """beer choco_sgd cooperative_sgd d2 d_pasgd d_psgd dynamic_averaging eager_diloco easgd
-fedproto fedvarp hierarchical_fedavg ifca k_gt local_only mifa moniqua noloco overlap_local_sgd
+fedproto fedvarp ifca k_gt local_only mifa moniqua noloco overlap_local_sgd
 qg_dsgdm relay_sgd sgp sign_sgd slowmo_sgp sparq_sgd squarm_sgd"""
 FEW, MANY = 4, 10
 
@@ -77,6 +77,8 @@ def test_a_client_adds_its_state(name, tmp_path):
         (replace(strategies.fedavg(0.1, 1), uplink=QSGD()), {"runtime": Vmapped(1)}, 0),
         (replace(strategies.fedavg(0.1, 1), uplink=ErrorFeedback(TopK(0.5))), {}, 1),
         (strategies.scaffold(0.1, 1), {"guard": Guard(factor=100)}, 1),
+        (strategies.hierarchical_fedavg(0.1, 1, global_every=1), {"runtime": Vmapped(2)}, 0),
+        (replace(strategies.hierarchical_fedavg(0.1, 1), uplink=ErrorFeedback(TopK(0.5))), {}, 1),
         (strategies.ifca(0.1, 1, spread=0.1), {}, 0),
         (strategies.ifca(0.1, 1, spread=0.1), {"runtime": Vmapped(2)}, 0),
         (strategies.fedavg(0.1, 1), {"privacy": ClientPrivacy(noise=0.01)}, 0),

@@ -10,7 +10,7 @@ from torch import nn
 from fedlocal.rounds.metrics import Row, is_evaluated
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.results.run_result import consensus_model, result_of
-from fedlocal.rounds.run_loop import Progress, is_finished
+from fedlocal.rounds.run_loop import Progress, is_finished, with_whole_stacks
 from fedlocal.rounds.simulation import Simulation
 
 METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
@@ -53,13 +53,18 @@ class Snapshot:
     @property
     def progress(self) -> Progress:
         """The state from which the run can be resumed; do not write to its tensors."""
+        return with_whole_stacks(self._stored)
+
+    @property
+    def _stored(self) -> Progress:
+        """`progress` as the run stores it, possibly with `SharedRows`."""
         _, history, records, *_ = self._progress
         return self._progress._replace(history=history[: self.round], records=records[: self.round])
 
     @cached_property
     def result(self) -> Result:
         """The result that a run would have that ends here; computed when it is read."""
-        return result_of(self._sim, self.progress)
+        return result_of(self._sim, self._stored)
 
     @property
     def model(self) -> nn.Module:

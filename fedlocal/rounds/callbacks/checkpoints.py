@@ -30,7 +30,7 @@ class Checkpoints(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         if self._held or self._schedule.due(run.round):
-            save_checkpoint(self._folder, Checkpoint(self._identity, run.progress))
+            save_checkpoint(self._folder, Checkpoint(self._identity, run._stored))
 
     @cached_property
     def _identity(self) -> Identity:

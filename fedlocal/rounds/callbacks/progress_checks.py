@@ -166,7 +166,7 @@ class Duration(Callback):
 
 
 def _times(run: Snapshot) -> _Times:
-    state = run.progress.state
+    state = run._stored.state
     return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
 

@@ -27,6 +27,7 @@ from fedlocal.utils.formats import FORMAT, check_format, writing_version
 from fedlocal.utils.formats.pickled_checkpoint import is_pickled, read_pickled
 from fedlocal.utils.former_paths import present_name
 from fedlocal.utils.reading import parsing
+from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map
 
 FILE = "state.pt"
@@ -127,6 +128,8 @@ def copied_to(progress: Progress, device: torch.device) -> Progress:
     def placed(leaf: Any) -> Any:
         if isinstance(leaf, ClientTable):
             return leaf.to(device)
+        if isinstance(leaf, SharedRows):
+            return SharedRows(placed(leaf.distinct), placed(leaf.index))
         # A copy, so that the tensor is not mapped from the file.
         return leaf.to(device, copy=True) if isinstance(leaf, Tensor) else leaf
 
@@ -170,6 +173,8 @@ def to_plain(value: Any) -> Any:
         return ["array", torch.from_numpy(value.copy())]
     if isinstance(value, ClientTable):
         return ["clients", [to_plain(getattr(value, field.name)) for field in fields(value)]]
+    if isinstance(value, SharedRows):
+        return ["rows", [to_plain(value.distinct), value.index]]
     if isinstance(value, list):
         return ["list", [to_plain(one) for one in value]]
     if isinstance(value, dict):
@@ -202,6 +207,8 @@ def from_plain(value: Any) -> Any:
         return parts
     if kind == "tuple":
         return tuple(parts)
+    if kind == "rows":
+        return SharedRows(*parts)
     return ClientTable(*parts) if kind == "clients" else _named_tuple(kind, parts)
 
 

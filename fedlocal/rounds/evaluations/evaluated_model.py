@@ -16,6 +16,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import consecutive_blocks, is_large
+from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.stacking import summed
 from fedlocal.vectors.trees import Tree, take, tree_map
 
@@ -60,6 +61,8 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
 def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """See `client_models`; large ones that follow from the clients' states are made when read."""
     strategy, count = sim.strategy, len(sim.clients)
+    if isinstance(anchor := state.server.anchor, SharedRows) and not has_own_models(sim):
+        return LazyRows(np.arange(count), anchor.__getitem__)
     is_here = isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
     if not (is_here and has_own_models(sim) and is_large(count, len(sim.start))):
         return client_models(sim, state)

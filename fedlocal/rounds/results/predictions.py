@@ -49,7 +49,7 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
         used = used if result.own_models else used[:]
     elif sim.test is not None and (site or int(y.max()) < 2):
         sets, places = [sim.test], [site or "test set"]
-        shared = result.params[None], LocalParts((), expand(result.server_state.buffers, 1))
+        shared = result.params[None], LocalParts((), expand(result._averaged_buffers, 1))
         used = shared if result.own_models in ("", "beside") else None
     else:
         return None

@@ -39,6 +39,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
 from fedlocal.vectors.lazy_rows import GatheredWhenRead, LazyRows
 from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.shared_rows import UnsharedWhenRead
 from fedlocal.vectors.trees import Tree, expand, take
 
 if TYPE_CHECKING:
@@ -116,7 +117,13 @@ class Result:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the run, whose functions and examples may not fit into another process."""
-        return self.__dict__ | {"sim": None, "client_params": self.client_params}
+        whole = {"client_params": self.client_params, "server_state": self.server_state}
+        return self.__dict__ | whole | {"sim": None}
+
+    @property
+    def _averaged_buffers(self) -> Tree:
+        """`server_state.buffers`, without making the state's whole stacks."""
+        return vars(self)["server_state"].buffers
 
     @property
     def _rows(self) -> Tensor | LazyRows:
@@ -140,7 +147,7 @@ class Result:
 
     @property
     def _keeps_parts(self) -> bool:
-        averaged = self.server_state.buffers != () or not self.layout.buffers.names
+        averaged = self._averaged_buffers != () or not self.layout.buffers.names
         return bool(self.layout.personal.names) or not averaged
 
     def client_model(self, client: int) -> nn.Module:
@@ -210,7 +217,7 @@ class Result:
 
     def evaluated_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
         """Return the shared parameters [S, P] and other parts of the models that clients use."""
-        averaged = expand(self.server_state.buffers, len(clients))
+        averaged = expand(self._averaged_buffers, len(clients))
         if not self.own_models:
             return expand(self.params, len(clients)), LocalParts((), averaged)
         models, kept = self._kept(clients)
@@ -231,7 +238,7 @@ class Result:
         states = self.clients.take(clients)
         if self.companion is None:
             return separate, states.own.parts
-        own = local_parts(states.own, self.server_state.buffers, len(clients))
+        own = local_parts(states.own, self._averaged_buffers, len(clients))
         return own_models(self.companion, self.sim, clients, states, received, own, self._end)
 
     @property
@@ -385,3 +392,4 @@ class Result:
 
 # Set after the class is made: a dataclass would take it for the default of the field.
 Result.client_params = GatheredWhenRead("client_params")  # type: ignore[assignment]
+Result.server_state = UnsharedWhenRead("server_state")  # type: ignore[assignment]

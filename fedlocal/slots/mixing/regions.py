@@ -1,12 +1,12 @@
 """Mixings on two levels: clients talk to the server of their region, and these to a global one."""
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 import numpy as np
 from torch import Tensor
 
-from fedlocal.slots.guarantees import Guarantee
+from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
@@ -68,6 +68,20 @@ class InRegions(Mixing):
     @abstractmethod
     def sent(self, state: Tree) -> Tensor:
         """Return how many messages each region has sent to the global server so far, [G]."""
+
+
+class MixesRegions(ABC):
+    """A mixing in regions that can also mix an anchor with one row for each region.
+
+    A large run then stores each region's model once. This holds for the classes that name this one
+    among their own bases, and not for their subclasses.
+    """
+
+    @abstractmethod
+    def mix_regions(
+        self, state: Tree, models: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Tree]:
+        """Return the moves of the regions' models [G, P], and the next state; see `Mixing.mix`."""
 
 
 @dataclass(frozen=True)

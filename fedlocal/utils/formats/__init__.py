@@ -14,7 +14,7 @@ from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.version import __version__
 
 # A change of anything stored gets the next number, and a step from this one.
-FORMAT = 4
+FORMAT = 5
 # How a data set reads files that versions of fedlocal take differently; docs/formats.md lists the
 # differences.
 READING = "dataset.reading"

@@ -1,0 +1,60 @@
+"""Server states that are stored once for each region, where a row for each client is too large.
+
+The anchor, the outer optimizer's state and the last broadcast have a row for each client, but the
+clients of a region have equal rows. The loop over the rounds stores them as `SharedRows` while only
+fedlocal's own code reads them. Programs always see whole stacks, with the same bits.
+"""
+
+from functools import partial
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from fedlocal.rounds.run_state import RunState, ServerState, init_server
+from fedlocal.slots import Strategy
+from fedlocal.slots.compress.base import Identity
+from fedlocal.slots.mixing.regions import InRegions, MixesRegions
+from fedlocal.slots.outer import OuterSGD
+from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.shared_rows import SharedRows
+from fedlocal.vectors.trees import Tree, expand, take, tree_map
+
+
+def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
+    """Return whether the server's rows are large, and stay equal within each region."""
+    known = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
+    return known and MixesRegions in type(strategy.mixing).__bases__ and is_large(num_clients, size)
+
+
+def initial_server(strategy: Strategy, x: Tensor, num_clients: int, buffers: Tree) -> ServerState:
+    """Return the state of `init_server`; rows that can be shared are views of a single row."""
+    if not can_share_rows(strategy, num_clients, len(x)):
+        return init_server(strategy, x, num_clients, buffers)
+    anchor, outer = expand((x, take(strategy.outer.init(x[None]), 0)), num_clients)
+    inner, correction = strategy.inner.control(x), strategy.correction.control(x)
+    mixing = strategy.mixing.init(x, num_clients)
+    return ServerState(anchor, inner, correction, mixing, outer, (), buffers)
+
+
+def with_shared_rows(strategy: Strategy, state: RunState) -> RunState:
+    """Return the state with one stored row for each region."""
+    anchor = state.server.anchor
+    if isinstance(anchor, SharedRows):
+        return state
+    regions = cast(InRegions, strategy.mixing).of_clients(len(anchor))
+    index = torch.as_tensor(regions, device=anchor.device)
+    first = (index == index.unique()[:, None]).int().argmax(1)
+    anchor, outer, broadcast = take((anchor, state.server.outer, state.broadcast), first)
+    server, broadcast = shared(state.server._replace(anchor=anchor, outer=outer), broadcast, index)
+    return state._replace(server=server, broadcast=broadcast)
+
+
+def shared(server: ServerState, broadcast: Tree, index: Tensor) -> tuple[ServerState, Tree]:
+    """Return a state and a broadcast with a row for each client, from a row for each region.
+
+    `index` is the region of each client, [K].
+    """
+    rows = server.anchor, server.outer, broadcast
+    anchor, outer, broadcast = tree_map(partial(SharedRows, index=index), rows)
+    return server._replace(anchor=anchor, outer=outer), broadcast
