@@ -39,11 +39,20 @@ class LazyRows:
         return self.make(self.ids[rows if isinstance(rows, slice) else np.asarray(rows.tolist())])
 
 
+def all_rows(rows: Tree) -> Tree:
+    """Return the stack that `LazyRows` stand for; anything else as it is."""
+    if not isinstance(rows, LazyRows):
+        return rows
+    each = (np.array([place]) for place in range(len(rows)))
+    return gathered(((one, rows[one]) for one in each), len(rows))
+
+
 @dataclass(frozen=True)
-class GatheredWhenRead:
-    """An attribute that may be set to `LazyRows`, and becomes their stack when it is first read."""
+class MadeWhenRead:
+    """An attribute that may be set to a stand-in, which `make` replaces when it is first read."""
 
     name: str
+    make: Callable[[Tree], Tree]
 
     def __set__(self, owner: object, value: Tree) -> None:
         vars(owner)[self.name] = value
@@ -51,7 +60,5 @@ class GatheredWhenRead:
     def __get__(self, owner: object, kind: type | None = None) -> Tree:
         if owner is None:
             return self
-        if isinstance(rows := vars(owner)[self.name], LazyRows):
-            each = (np.array([place]) for place in range(len(rows)))
-            vars(owner)[self.name] = gathered(((one, rows[one]) for one in each), len(rows))
+        vars(owner)[self.name] = self.make(vars(owner)[self.name])
         return vars(owner)[self.name]

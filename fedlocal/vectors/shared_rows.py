@@ -42,19 +42,3 @@ def distinct_rows(tree: Tree) -> Tree:
 def unshared(tree: Tree) -> Tree:
     """Return a tree with the whole stack [K, ...] in place of each `SharedRows`."""
     return tree_map(lambda leaf: leaf[:] if isinstance(leaf, SharedRows) else leaf, tree)
-
-
-@dataclass(frozen=True)
-class UnsharedWhenRead:
-    """An attribute whose `SharedRows` become whole stacks when it is first read."""
-
-    name: str
-
-    def __set__(self, owner: object, value: Tree) -> None:
-        vars(owner)[self.name] = value
-
-    def __get__(self, owner: object, kind: type | None = None) -> Tree:
-        if owner is None:
-            return self
-        vars(owner)[self.name] = unshared(vars(owner)[self.name])
-        return vars(owner)[self.name]

@@ -37,9 +37,9 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
-from fedlocal.vectors.lazy_rows import GatheredWhenRead, LazyRows
+from fedlocal.vectors.lazy_rows import LazyRows, MadeWhenRead, all_rows
 from fedlocal.vectors.running_sums import consecutive_blocks
-from fedlocal.vectors.shared_rows import UnsharedWhenRead
+from fedlocal.vectors.shared_rows import unshared
 from fedlocal.vectors.trees import Tree, expand, take
 
 if TYPE_CHECKING:
@@ -391,5 +391,5 @@ class Result:
 
 
 # Set after the class is made: a dataclass would take it for the default of the field.
-Result.client_params = GatheredWhenRead("client_params")  # type: ignore[assignment]
-Result.server_state = UnsharedWhenRead("server_state")  # type: ignore[assignment]
+Result.client_params = MadeWhenRead("client_params", all_rows)  # type: ignore[assignment]
+Result.server_state = MadeWhenRead("server_state", unshared)  # type: ignore[assignment]
