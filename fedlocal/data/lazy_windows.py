@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.fx.node import map_aggregate
 
 from fedlocal.data.row_indices import Rows
+from fedlocal.data.window_copies import WithCopies
 from fedlocal.data.window_source import WindowSource
 from fedlocal.data.window_table import WindowTable
 from fedlocal.utils.torch_private import (
@@ -203,6 +204,21 @@ def subset_of(values: Tensor, rows: Rows) -> Tensor:
     if not isinstance(values, LazyWindows) or not len(rows) or not (columns := values._columns()):
         return values[rows]
     return LazyWindows._of(WindowTable(values._table.source.subset(rows), columns, values.device))
+
+
+def with_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Tensor:
+    """Return `values` followed by copies of some rows; it is lazy if `values` is lazy.
+
+    Args:
+        values: Tokens, [n, T].
+        rows: The rows to copy, in 0..n-1, [m].
+        labels: The token that replaces each token in a copy, [vocabulary]; None keeps the tokens.
+    """
+    if not isinstance(values, LazyWindows) or not (columns := values._columns()):
+        return torch.cat([values, values[rows] if labels is None else labels[values[rows]]])
+    source, table = values._table.source, None if labels is None else labels.numpy(force=True)
+    both = WithCopies(source.spans, source.context, original=source, copied=rows, labels=table)
+    return LazyWindows._of(WindowTable(both, columns, values.device))
 
 
 def fingerprint_of(values: Tensor | NDArray[Any]) -> str | None:

@@ -1,0 +1,45 @@
+"""Token windows followed by relabeled copies of some of them, which take no memory per token."""
+
+import hashlib
+from dataclasses import dataclass
+from functools import cached_property
+
+from fedlocal.data.row_indices import Rows
+from fedlocal.data.window_source import WindowSource
+from fedlocal.utils.arrays import IntArray
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class WithCopies(WindowSource):
+    """The n rows of a source and m copies; `chosen` are numbers in 0..n+m-1.
+
+    Attributes:
+        original: The source.
+        copied: Its rows that are copied, [m].
+        labels: The token that replaces each token in a copy, [vocabulary]; None keeps the tokens.
+    """
+
+    original: WindowSource
+    copied: Rows
+    labels: IntArray | None
+
+    def __len__(self) -> int:
+        return len(self.original) + len(self.copied) if self.chosen is None else len(self.chosen)
+
+    def read(self, rows: IntArray, columns: range) -> IntArray:
+        originals, count = self._windows(rows).astype("i8"), len(self.original)
+        is_copy = originals >= count
+        originals[is_copy] = self.copied[originals[is_copy] - count]
+        tokens = self.original.read(originals, columns)
+        if self.labels is not None:
+            tokens[is_copy] = self.labels[tokens[is_copy]]
+        return tokens
+
+    def extremes(self, columns: range) -> tuple[int, int]:
+        return self._extremes_by_reading(columns)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        labels = None if self.labels is None else self.labels.tolist()
+        parts = super().fingerprint, self.original.subset(self.copied).fingerprint, labels
+        return hashlib.sha256(repr((self.original.fingerprint, parts)).encode()).hexdigest()

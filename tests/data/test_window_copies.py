@@ -1,0 +1,34 @@
+"""Relabeled copies of token windows equal those that are made in memory."""
+
+import numpy as np
+import pytest
+import torch
+
+from fedlocal.data import tokens
+from fedlocal.data.lazy_windows import LazyWindows, fingerprint_of, subset_of, with_copies
+
+ROWS, LABELS = np.array([7, 0, 7]), torch.arange(10) + 20
+
+
+@pytest.fixture(params=[None, np.arange(1, 20, 2)], ids=["all", "subset"])
+def targets(request, tmp_path):
+    np.random.default_rng(0).integers(0, 10, 81, dtype="<u2").tofile(tmp_path / "train.bin")
+    y = tokens(tmp_path / "train.bin", context=4, test_fraction=0).y_train
+    return y if request.param is None else subset_of(y, request.param)
+
+
+@pytest.mark.parametrize("labels", [None, LABELS])
+def test_copies_are_read_on_demand(targets, labels):
+    both, values = with_copies(targets, ROWS, labels), targets[torch.arange(len(targets))]
+    wanted = with_copies(values, ROWS, labels)
+    assert isinstance(both, LazyWindows) and not isinstance(wanted, LazyWindows)
+    assert wanted[-3:].equal(values[ROWS] + (0 if labels is None else 20))
+    assert both[torch.arange(len(wanted))].equal(wanted) and both.max() == wanted.max()
+    some = np.array([len(targets) + 1, 2], np.int32)
+    assert subset_of(both, some).tolist() == wanted[some].tolist()
+    assert both._table.loaded is None
+
+
+def test_fingerprints_tell_rows_and_labels_apart(targets):
+    each = [(ROWS, None), (ROWS, LABELS), (ROWS, LABELS + 1), (ROWS + 1, LABELS)]
+    assert len({fingerprint_of(with_copies(targets, *one)) for one in each}) == len(each)
