@@ -29,10 +29,12 @@ def accumulated(
     # With one key all parts would drop the same units.
     keys = () if batch.key == () else Stream(batch.key).bits((parts,))
 
+    total_count = counts.sum()
+
     def share(index: int, rows: slice) -> StepGradient:
         indices, mask = take((batch.indices, batch.mask), rows)
         found = gradient(*examples(rows), Batch(indices, mask, key=take(keys, index)))
-        weight = counts[rows].sum().to(found.shared.dtype) / counts.sum()
+        weight = counts[rows].sum().to(found.shared.dtype) / total_count
         # A mean over no target may be NaN.
         return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)
 

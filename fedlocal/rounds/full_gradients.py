@@ -45,7 +45,8 @@ def _over_all(value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.d
     if real == ():
         # One part, or parts of equal length: their mean.
         return sum((at(part) for part in range(1, len(indices))), at(0)) / len(indices)
-    counts, total = real.sum(1).to(dtype), 0.0
+    # The sum converts the whole mask to its own type.
+    counts, total = real.sum(1, dtype=torch.int32).to(dtype), 0.0
     for part in range(len(counts)):
         # A part that consists of padding has no mean.
         total = total + torch.where(counts[part] > 0, counts[part] * at(part), 0.0)
