@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.data.target_check import are_classes
+from fedlocal.data.target_check import are_classes, blocks_of
 from fedlocal.objective.criteria import Criterion
 from fedlocal.utils.device import in_float64
 
@@ -186,8 +186,11 @@ class CrossEntropy(Classes):
         super().fit(output, targets)
         classes = output.shape[self.dim(output, targets[: len(output)])]
         if self.class_weights == "balanced":
-            counted = targets[targets != self.ignore_index].reshape(-1)
-            self.weights = _balanced(counted, classes).to(output.device, output.dtype)
+            counts = torch.zeros(classes, dtype=torch.int64, device=targets.device)
+            for block in blocks_of(targets):
+                counted = block[block != self.ignore_index].reshape(-1)
+                counts += torch.bincount(counted, minlength=classes)
+            self.weights = _balanced(counts).to(output.device, output.dtype)
         if self.weights is not None and len(self.weights) != classes:
             raise self.refusal(
                 f"has {len(self.weights)} class_weights, and the model has {classes} outputs; give"
@@ -235,8 +238,7 @@ def _weights(given: Sequence[float] | str | None) -> Tensor | None:
     return weights
 
 
-def _balanced(labels: Tensor, classes: int) -> Tensor:
+def _balanced(counts: Tensor) -> Tensor:
     """Return weights [C] that give every class that occurs the same sum; 1 for other classes."""
-    counts = in_float64(torch.bincount(labels, minlength=classes))
-    present = int((counts > 0).sum())
-    return torch.where(counts > 0, len(labels) / (max(present, 1) * counts), 1.0)
+    total, present = int(counts.sum()), int((counts > 0).sum())
+    return torch.where(counts > 0, total / (max(present, 1) * in_float64(counts)), 1.0)

@@ -29,6 +29,7 @@ from fedlocal.utils.device import in_float64
 OwnMetric = Callable[[Tensor, Tensor], Any]
 # scikit-learn refuses infinite scores; larger ones are equal to this.
 LARGEST = 1e300
+NO_TARGET = "it needs a target that the loss does not leave out"
 
 
 class Undefined(ValueError):
@@ -108,7 +109,7 @@ class Evaluated(NamedTuple):
                 " mse, mae or r2"
             )
         if not is_counted(self.targets, self.rule).any():
-            raise Undefined("it needs a target that the loss does not leave out")
+            raise Undefined(NO_TARGET)
         return self.rule
 
 
@@ -142,14 +143,11 @@ class TopK(Metric):
 
     def of(self, evaluated: Evaluated) -> float:
         scores, right = evaluated.scores()
-        classes = 2 if scores.ndim == 1 else scores.shape[1]
-        if classes <= self.k:
-            raise ValueError(f"k={self.k} of {classes} classes is always 1; take fewer")
+        check_top_k(self.k, 2 if scores.ndim == 1 else scores.shape[1])
         if scores.ndim == 1:
             right, predicted = evaluated.classes()
             return float(np.mean(right == predicted))
-        found = scores.topk(self.k, dim=1).indices == right.unsqueeze(1)
-        return float(in_float64(found.any(1)).mean())
+        return float(in_float64(is_in_top_k(scores, right, self.k)).mean())
 
 
 @dataclass(frozen=True)
@@ -268,6 +266,17 @@ class R2(Metric):
         spread = (targets - targets.mean(0)).square().sum(0)
         shares = torch.where(varies, 1 - errors / spread, (errors == 0).double())
         return float((shares if self.constant else shares[varies]).mean())
+
+
+def check_top_k(k: int, classes: int) -> None:
+    """Raise ValueError if the k largest scores are those of all classes."""
+    if classes <= k:
+        raise ValueError(f"k={k} of {classes} classes is always 1; take fewer")
+
+
+def is_in_top_k(scores: Tensor, right: Tensor, k: int) -> Tensor:
+    """Return whether the right class [m] has one of the k largest scores [m, C], [m]."""
+    return (scores.topk(k, dim=1).indices == right.unsqueeze(1)).any(1)
 
 
 def _f1(right: np.ndarray, predicted: np.ndarray) -> float:

@@ -2,7 +2,7 @@
 
 import logging
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -70,7 +70,11 @@ class OwnMetrics:
         Raises:
             ValueError: A metric fails and `strict` is set.
         """
-        return {name: self._value(name, evaluated, place) for name in self}
+        return self.compute_by(lambda metric: value_of(metric, evaluated), place)
+
+    def compute_by(self, value: Callable[[Any], float], place: str) -> dict[str, float | None]:
+        """See `compute`; `value` computes one metric on the set."""
+        return {name: self._value(name, value, place) for name in self}
 
     @property
     def pooled(self) -> list[str]:
@@ -133,9 +137,9 @@ class OwnMetrics:
             self._summable[name] = sums
         return sums
 
-    def _value(self, name: str, evaluated: Evaluated, place: str) -> float | None:
+    def _value(self, name: str, value: Callable[[Any], float], place: str) -> float | None:
         try:
-            return value_of(self.metrics[name], evaluated)
+            return value(self.metrics[name])
         except Exception as error:  # Functions of users may raise anything.
             first = f"{type(error).__name__}: {error}".partition("\n")[0]
             reason = f"{place}: the metric {name} has no value: {first}"

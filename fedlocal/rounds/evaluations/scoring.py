@@ -1,6 +1,7 @@
 """Evaluation of a model on a set of examples."""
 
 from array import array
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from math import isnan, nan
@@ -14,12 +15,15 @@ from fedlocal.data.lazy_windows import LazyWindows, subset_of
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import Count, count_right, rule_of
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.metric_counts import MetricCounts
 from fedlocal.objective.metrics import R2, Evaluated
+from fedlocal.objective.target_weights import is_mean_over_tokens, target_weights
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, State, value_of
-from fedlocal.rounds.evaluations.in_parts import parts_of
+from fedlocal.rounds.evaluations.in_parts import can_be_summed, part_size
 from fedlocal.rounds.evaluations.model_outputs import evaluation_key, outputs
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.device import in_float64
 from fedlocal.vectors.rng import Purpose, generator
 
 
@@ -110,8 +114,8 @@ def score(
 
     The loss is computed once on all outputs, without the l2 term, so it does not depend on
     `batch_size` for any loss. The same holds for the metrics. Very many outputs, and padded
-    sequences, are scored in parts where that is the same up to rounding. Metrics always get the
-    outputs of the whole set, with its padding.
+    sequences, are scored in parts where that is the same up to rounding. A metric that is
+    called gets the outputs of the whole set, with its padding.
 
     Args:
         objective: Model and loss.
@@ -123,9 +127,7 @@ def score(
         metrics: Metrics besides loss and accuracy.
         place: Round and set, for messages about metrics that fail.
     """
-    if not metrics.metrics and (
-        summed := score_in_parts(objective, x, parts, examples, batch_size)
-    ):
+    if summed := score_in_parts(objective, x, parts, examples, batch_size, metrics, place):
         return summed[0]
     output = outputs(objective, x, parts, examples.x, batch_size, seed)
     evaluated = evaluated_on(objective, output, examples.y)
@@ -134,37 +136,75 @@ def score(
 
 
 def score_in_parts(
-    objective: Objective, x: Tensor, parts: LocalParts, examples: Examples, batch_size: int
+    objective: Objective,
+    x: Tensor,
+    parts: LocalParts,
+    examples: Examples,
+    batch_size: int,
+    metrics: OwnMetrics = NO_METRICS,
+    place: str = "",
 ) -> tuple[Scores, Count] | None:
-    """Compute loss and accuracy with the outputs of one part at a time; None if there is no need.
+    """Compute the scores with the outputs of one part at a time; None if there is no need.
 
-    None also where the loss needs all outputs at once. See `score` and `score_outputs`.
+    None also where the loss or a metric needs all outputs at once. See `score` and `score_outputs`.
     """
-    trimmed = _trimmed(objective, examples)
-    groups = trimmed or [examples]
-    slices = [parts_of(objective, x, parts, group.x, batch_size) for group in groups]
-    if not trimmed and slices[0] is None:
+    trimmed = [] if metrics.metrics else _trimmed(objective, examples)
+    groups, is_summed = trimmed or [examples], can_be_summed(objective, metrics)
+    sizes = [
+        part_size(objective, x, parts, group.x, batch_size, metrics) if is_summed else None
+        for group in groups
+    ]
+    if not trimmed and sizes[0] is None:
         return None
+    counts = MetricCounts(metrics.metrics.values())
 
-    def scored(group: Examples, rows: slice) -> tuple[Scores, Count]:
+    def scored(group: Examples, rows: slice) -> _Part:
         output = outputs(objective, x, parts, group.x[rows], batch_size)
         evaluated = evaluated_on(objective, output, group.y[rows])
-        return score_outputs(objective, evaluated, NO_METRICS, "", 0)
+        if metrics.metrics:
+            counts.add(evaluated)
+        values, count = score_outputs(objective, evaluated, NO_METRICS, "", 0)
+        return _Part(values, count, _weight(objective, evaluated.targets, count))
 
-    each = (
+    values, count = _summed(
         scored(group, rows)
-        for group, of_group in zip(groups, slices, strict=True)
-        for rows in of_group or [slice(None)]
+        for group, size in zip(groups, sizes, strict=True)
+        for rows in _slices(len(group.x), size)
     )
-    # A token file may have millions of parts, so only one number of each is kept.
-    first, losses, total = next(each), array("d"), Count(0, 0)
-    for values, one in chain([first], each):
-        total = Count(total.right + one.right, total.counted + one.counted)
-        if one.counted:
-            losses.append((values["loss"] or 0.0) * one.counted)
+    return values | metrics.compute_by(counts.value, place), count
+
+
+class _Part(NamedTuple):
+    """Loss and accuracy of a part of a set, and the number by which its loss is a mean."""
+
+    values: Scores
+    accuracy: Count
+    weight: float
+
+
+def _slices(count: int, size: int | None) -> Iterable[slice]:
+    return [slice(None)] if size is None else (slice(at, at + size) for at in range(0, count, size))
+
+
+def _weight(objective: Objective, targets: Tensor, count: Count) -> float:
+    if is_mean_over_tokens(objective.loss, objective.y):
+        return count.counted
+    return float(in_float64(target_weights(objective.loss, targets)).sum())
+
+
+def _summed(parts: Iterator[_Part]) -> tuple[Scores, Count]:
+    """Return loss and accuracy of a set from those of its parts."""
+    # A set may have millions of parts, so one number of each is kept.
+    first, losses, total, weight = next(parts), array("d"), Count(0, 0), 0.0
+    for part in chain([first], parts):
+        total = Count(total.right + part.accuracy.right, total.counted + part.accuracy.counted)
+        if part.accuracy.counted:
+            # `CrossEntropy` divides by 1 where the weights of all targets are 0.
+            losses.append((part.values["loss"] or 0.0) * (part.weight or 1))
+            weight += part.weight
     if total.counted == 0:
-        return first
-    return {"loss": sum(losses) / total.counted, "accuracy": total.right / total.counted}, total
+        return first.values, first.accuracy
+    return {"loss": sum(losses) / (weight or 1), "accuracy": total.right / total.counted}, total
 
 
 def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:

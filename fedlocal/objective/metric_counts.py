@@ -1,0 +1,66 @@
+"""Metrics that follow from counts, which are added up over the parts of a set."""
+
+from collections.abc import Iterable
+from math import nan
+from typing import Any
+
+import numpy as np
+
+from fedlocal.objective.accuracy import classes_of, scores_of
+from fedlocal.objective.metrics import (
+    NO_TARGET,
+    BalancedAccuracy,
+    Evaluated,
+    MacroF1,
+    TopK,
+    Undefined,
+    check_top_k,
+    is_in_top_k,
+)
+
+
+def follow_from_counts(metrics: Iterable[Any]) -> bool:
+    """Return whether `MetricCounts` computes all of these metrics; a subclass may need more."""
+    return all(type(metric) in (TopK, MacroF1, BalancedAccuracy) for metric in metrics)
+
+
+class MetricCounts:
+    """Counts of the elements of a set whose outputs have a score for each class."""
+
+    def __init__(self, metrics: Iterable[Any]) -> None:
+        """Begin with no elements; the metrics are those that `value` will be asked for."""
+        self._in_top = {metric.k: 0 for metric in metrics if isinstance(metric, TopK)}
+        # Elements that are of each class, that are predicted as it, and that are both, [3, C].
+        self._by_class = np.zeros((3, 1), np.int64)
+        self._is_defined = True
+
+    def add(self, part: Evaluated) -> None:
+        """Count the elements of a part of the set."""
+        output, targets, rule = part
+        assert rule is not None and rule.axis is not None
+        self._is_defined &= part.is_defined
+        classes = output.shape[rule.axis]
+        predicted, right = (t.cpu().numpy() for t in classes_of(output, targets, rule))
+        each = right, predicted, right[right == predicted]
+        self._by_class = self._by_class + [np.bincount(one, minlength=classes) for one in each]
+        for k in self._in_top:
+            found = is_in_top_k(*scores_of(output, targets, rule), min(k, classes))
+            self._in_top[k] += int(found.sum())
+
+    def value(self, metric: Any) -> float:
+        """Compute what the metric gives on all parts at once; NaN if one has no prediction.
+
+        Raises:
+            Undefined: The loss leaves out all targets.
+            ValueError: The metric is not defined for this number of classes.
+        """
+        right, predicted, both = self._by_class
+        if not self._is_defined:
+            return nan
+        if not right.any():
+            raise Undefined(NO_TARGET)
+        if isinstance(metric, TopK):
+            check_top_k(metric.k, len(right))
+            return self._in_top[metric.k] / int(right.sum())
+        hits, total = (2 * both, right + predicted) if type(metric) is MacroF1 else (both, right)
+        return float(np.mean(hits[total > 0] / total[total > 0]))
