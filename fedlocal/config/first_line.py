@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from math import ceil
 
 from fedlocal.config.build import Job
+from fedlocal.data.clients import held_mask
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.callbacks.progress_checks import snapshot_keepers
 from fedlocal.rounds.extensions.attack import attack_of
@@ -107,13 +108,13 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
     note = PERSONAL if sim.has_personal and not held_out else ""
     note += "" if (attack := attack_of(sim)) is None else f"; {_described(attack, choices)}"
-    examples = count_of(len(sim.clients.held), "example", ",")
+    examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")
     parameters = count_of(len(sim.start), "parameter", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {count_of(len(sim.clients), 'client')} by {split}, {method},"
         f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
-        f" {describe_devices(sim)}"
+        f" {describe_devices(sim, job.engine)}"
     )
 
 

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from fedlocal.data.row_indices import all_rows
 from fedlocal.utils.checks import did_you_mean
 
 # Partitioners that keep the examples of one owner together.
@@ -39,6 +40,7 @@ def flwr_partition(
             arguments.
     """
     try:
+        import pyarrow
         from datasets import Dataset
         from flwr_datasets import partitioner
     except ImportError as error:
@@ -52,16 +54,19 @@ def flwr_partition(
         raise ValueError(f"partition.name={name} splits columns, and clients hold examples")
     kind = getattr(partitioner, name)
     column, known = np.asarray(labels), signature(kind).parameters
-    rows = np.arange(len(column))
+    rows = all_rows(len(column))
     if "seed" not in known and name not in BY_OWNER:
-        rows = np.random.default_rng(seed).permutation(rows)
+        np.random.default_rng(seed).shuffle(rows)
     common = {"num_partitions": num_clients, "partition_by": "label", "seed": seed}
     taken = {key: value for key, value in common.items() if key in known}
     try:
         chosen = kind(**taken, **options)
     except (TypeError, ValueError) as error:
         raise ValueError(f"{name}: {error}") from error
-    chosen.dataset = Dataset.from_dict({"label": column[rows], "row": rows})
+    columns = {"row": rows} | ({"label": column[rows]} if "partition_by" in known else {})
+    # Without a given fingerprint, the table would be copied to compute one.
+    chosen.dataset = Dataset(pyarrow.table(columns), fingerprint="rows")
     if (count := chosen.num_partitions) != num_clients:
         raise ValueError(f"{name} makes {count} parts here, not {num_clients}; give K={count}")
-    return [np.asarray(chosen.load_partition(k)["row"], np.int64) for k in range(num_clients)]
+    parts = (chosen.load_partition(k).with_format("arrow")[:] for k in range(num_clients))
+    return [part["row"].to_numpy().astype(np.int64) for part in parts]

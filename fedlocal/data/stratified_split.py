@@ -117,7 +117,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         )
     count, ids = len(dataset.y_train), dataset.client_ids
     classes, ties = dataset.has_labels, dataset.ties
-    labels = dataset.y_train.cpu().numpy() if classes else np.zeros(count, int)
+    labels: NDArray[Any] = dataset.y_train.cpu().numpy() if classes else np.zeros(count, "i1")
     owners = np.zeros(count, np.int64) if ids is None else ids
     if ties is not None:
         labels, owners = ties.rarest(labels), ties.rarest(owners)

@@ -2,6 +2,7 @@
 
 import json
 import tracemalloc
+from importlib.util import find_spec
 
 import numpy as np
 import pytest
@@ -16,7 +17,9 @@ from fedlocal.data.window_table import WindowTable
 from fedlocal.objective import objective
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, shared_digest
-from fedlocal.rounds.evaluations import in_parts
+from fedlocal.rounds.cohort import work_of
+from fedlocal.rounds.evaluations import client_scores, in_parts, scoring
+from fedlocal.rounds.run_state import RoundPlan
 from tests import fake_cuda
 from tests.flower.rig import Rig
 from tests.runs import MEASURED, final
@@ -28,6 +31,11 @@ RUN = (
 )
 WINDOWS = 80_000
 DIGESTS = "rounds.checkpoints.fingerprint"
+CLIENTS = "evaluate.clients=true evaluate.client_fraction=0.001"
+WITH_FLWR_DATASETS = [
+    pytest.mark.skipif(find_spec("flwr_datasets") is None, reason="an extra"),
+    pytest.mark.filterwarnings("ignore::FutureWarning"),
+]
 OWN = """
 import torch
 
@@ -86,6 +94,10 @@ def simulation(more=""):
         "evaluate.clients=true evaluate.client_fraction=0.001 metrics=[top_k]",
         "loss=own loss._target_=own_loss.with_counts",
         "loss=own loss._target_=own_loss.loss privacy=example privacy.delta=1e-9",
+        "attack=label_flip runtime.program=recorded",
+        "attack=label_flip attack.source=3 attack.target=5 dataset.validation_fraction=0.001",
+        "attack=label_flip loss=own loss._target_=own_loss.with_counts",
+        "loss=cross_entropy loss.class_weights=balanced loss.ignore_index=3",
         pytest.param("runtime.program=compiled", marks=pytest.mark.slow),
     ],
 )
@@ -115,11 +127,26 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
         ("K=null dataset.path=. dataset.held_out=small.bin", 1),
         ("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
         ("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
+        ("attack=label_flip", 1),
+        ("loss=cross_entropy loss.class_weights=balanced", 1),
+        pytest.param("partition=flwr", 1, marks=WITH_FLWR_DATASETS),
     ],
 )
 def test_a_run_allocates_at_most_32_bytes_a_window(
     cli, here, monkeypatch, never_loaded, more, copies
 ):
+    assert bytes_a_window(cli, here, monkeypatch, more, 2_000_000) <= 32 * copies
+
+
+@pytest.mark.parametrize("more", ["K=1", "metrics=[top_k]"])
+def test_a_validation_set_and_tests_of_clients_fit_together(
+    cli, here, monkeypatch, never_loaded, more
+):
+    both = f"dataset.validation_fraction=0.001 {CLIENTS} {more}"
+    assert bytes_a_window(cli, here, monkeypatch, both, 4_000_000) <= 32
+
+
+def bytes_a_window(cli, here, monkeypatch, more, windows):
     # The run's labels are zeros that it never writes, for which the system provides no memory.
     monkeypatch.setattr(
         "fedlocal.config.build.labels_of", lambda data: np.broadcast_to(0, len(data.y_train))
@@ -128,13 +155,14 @@ def test_a_run_allocates_at_most_32_bytes_a_window(
     settings = *RUN.split(), "runtime=loop", "dataset.context=2", "dataset.test_fraction=0"
     write(here / "small.bin", 100)
     assert cli(*settings, *more.split(), "hydra.run.dir=imports").code == 0
-    write(here / "train.bin", 2_000_000, context=2)
+    write(here / "train.bin", windows, context=2)
     tracemalloc.start()
     ended = cli(*settings, *more.split(), "hydra.run.dir=run")
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
+    assert ended.code == 0
     # Blocks take 8 MB however large the file is.
-    assert ended.code == 0 and peak - 8e6 <= 32 * 2_000_000 * copies
+    return (peak - 8e6) / windows
 
 
 @pytest.mark.parametrize(
@@ -166,6 +194,46 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     monkeypatch.setattr(next_token, "lazy_examples", in_memory)
     assert cli(*settings, *runtime, "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        "metrics=[top_k,macro_f1,balanced_accuracy]",
+        "metrics=[top_k] loss=cross_entropy loss.class_weights=balanced loss.ignore_index=3",
+        f"loss=cross_entropy loss.class_weights={[0] * 19 + [2]} loss.label_smoothing=0.1",
+    ],
+)
+def test_metrics_and_class_weights_are_summed_over_parts(cli, here, monkeypatch, more):
+    write(here / "train.bin", 4000)
+    sizes, evaluated_on = [], scoring.evaluated_on
+
+    def counted(objective, output, targets):
+        sizes.append(len(output))
+        return evaluated_on(objective, output, targets)
+
+    for module in (scoring, client_scores):
+        monkeypatch.setattr(module, "evaluated_on", counted)
+    monkeypatch.setattr(in_parts, "NUMBERS", 50 * 8 * 20)
+    sets = "dataset.validation_fraction=0.2", "evaluate.clients=true", "evaluate.train_examples=0"
+    settings = *RUN.split(), *sets, "rounds=1", "dtype=float64", *more.replace(", ", ",").split()
+    assert cli(*settings, "hydra.run.dir=parts").code == 0 and max(sizes) == 50
+    monkeypatch.setattr(in_parts, "NUMBERS", 1 << 30)
+    assert cli(*settings, "hydra.run.dir=whole").code == 0 and max(sizes) > 2000
+    (parts,), (whole,) = (outcome(here / name)[0][-1:] for name in ("parts", "whole"))
+    rounded = [key for key in whole if "loss" in key or "perplexity" in key]
+    assert parts == whole | {key: pytest.approx(whole[key], rel=1e-12) for key in rounded}
+
+
+def test_full_batches_share_the_indices_of_their_clients():
+    sim, members = simulation("strategy=scaffold strategy.option=I batch_size=0"), np.arange(3)
+    plan = RoundPlan(0, 0, members, members, steps=np.full(3, 5), current=members < 0)
+    work = work_of(sim, plan)
+    for (held,), batches, whole in zip(
+        sim.clients.chunks, work.indices, work.full_batch, strict=True
+    ):
+        assert batches.shape == (5, len(held)) and (batches == held).all()
+        assert np.shares_memory(batches, held) and np.shares_memory(whole, held)
 
 
 def test_a_full_batch_that_cannot_fit_is_refused_before_it_is_read(cli, monkeypatch):
