@@ -277,9 +277,18 @@ def _work(operation, name, given, named, result):
     if operation.is_view or name.startswith(("empty", "new_empty", "_unsafe_view")):
         return Counter()
     written = _written(operation, given, named) or _tensors(result)
-    read = _tensors(given[1:] if name in {"copy_", *GATHERING} else given)
+    # `new_zeros` and the like read only the dtype and device of their first argument.
+    skips_first = name in {"copy_", *GATHERING} or name.startswith("new_")
+    read = _tensors(given[1:] if skips_first else given)
     moved = [*read, *written, *(written if name in GATHERING else ())]
-    return Counter(kernels=1, bytes=sum(min(t.nbytes, t.untyped_storage().nbytes()) for t in moved))
+    # On cuDNN torch adds a bias, and sums its gradient, in a further kernel (Convolution.cpp).
+    bias = []
+    if name == "convolution" and given[2] is not None:
+        bias = [result, result]
+    elif name == "convolution_backward" and given[-1][2]:
+        bias = [given[0]]
+    nbytes = sum(min(t.nbytes, t.untyped_storage().nbytes()) for t in moved + bias)
+    return Counter(kernels=1 + bool(bias), bytes=nbytes)
 
 
 def _launched(operation, call, index, given, named):

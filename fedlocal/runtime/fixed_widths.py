@@ -5,7 +5,7 @@ width, of its square root, and of one. A batch with few free places fills them w
 last client, whose results are dropped.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from math import ceil, sqrt
 
 import torch
@@ -66,7 +66,20 @@ def _batch(taken: _Scan, state: Tree, each: Tree, shared: Tree, rows: slice, wid
         places = torch.arange(rows.start, rows.start + width, device=each[1].device)
         picked = places.clamp(max=rows.stop - 1)
     given = take(state, picked), take(each, (slice(None), picked)), take(shared, picked)  # type: ignore[arg-type]
-    return take(taken(*tree_map(Tensor.contiguous, given)), slice(count))
+    return take(taken(*_contiguous(given)), slice(count))
+
+
+def _contiguous(tree: Tree) -> Tree:
+    """Return contiguous tensors; equal views, as of the model that all receive, are copied once."""
+    copies: dict[Hashable, Tensor] = {}
+
+    def copy(tensor: Tensor) -> Tensor:
+        key = tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
+        if key not in copies:
+            copies[key] = tensor.contiguous()
+        return copies[key]
+
+    return tree_map(copy, tree)
 
 
 def _joined(parts: list[Tree]) -> Tree:

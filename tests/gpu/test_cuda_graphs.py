@@ -23,6 +23,7 @@ from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.fixed_widths import cover
+from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_near
 from fedlocal.runtime.tracing.trace import Traced
@@ -142,6 +143,65 @@ def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
     ours, theirs = (ragged.simulation(strategy_of(name), RECORDED, 2, device=d) for d in DEVICES)
     assert_close(final(ours), final(theirs))
     assert gpu.count["replays"] and CAPTURED in ours.cohort.about
+
+
+@pytest.fixture
+def by_layer(monkeypatch):
+    """Treat layers of a few entries as large; return the graphs whose update is split."""
+    split, pieces = [], layer_updates._pieces
+    monkeypatch.setattr(layer_updates, "LARGE_LAYER", 2)
+    monkeypatch.setattr(layer_updates, "SHARE", 0)
+    monkeypatch.setattr(layer_updates, "_pieces", lambda *given: split.append(1) or pieces(*given))
+    return split
+
+
+@pytest.mark.parametrize("size", [1, None])
+@pytest.mark.parametrize("name", one_of_each("inner", "correction", "companion"))
+def test_an_update_by_layer_has_the_numbers_of_the_cpu(gpu, by_layer, name, size):
+    runtime = Vmapped(size, program="recorded")
+    ours, theirs = (ragged.simulation(strategy_of(name), runtime, 2, device=d) for d in DEVICES)
+    assert_close(final(ours), final(theirs))
+    assert CAPTURED in ours.cohort.about
+    assert by_layer or name not in ("fedavg", "local_sgd", "scaffold", "vrl_sgd")
+
+
+def joined(*parts):
+    return torch.cat([part.reshape(-1) for part in parts])
+
+
+# Each step with whether it is split. The state has 12 entries, and a row has 4.
+LAYERS = {
+    "small parts between": (lambda x, r, _: x - joined(r * 2, r[0], r[1], r + 1, r[:2]), True),
+    "only large parts": (lambda x, r, _: x - joined(r * 2, r + 1, r * r), True),
+    "a layer as a gradient": (lambda x, r, _: x - joined(r * 2, x[:4], x[4:8]), True),
+    "a norm of the whole": (lambda x, r, _: x - (g := joined(r * 2, r + 1, r)) / g.norm(), False),
+}
+
+
+@pytest.mark.parametrize("name", LAYERS)
+def test_an_update_by_layer_reads_no_overwritten_entry(gpu, by_layer, name):
+    (step, is_split), x, rows = LAYERS[name], torch.rand(12), torch.rand(3, 4)
+    found = captured(step)(x.to("gpu"), rows.to("gpu"), ())
+    assert found.cpu().equal(scan(step, x, rows, ())) and gpu.count["replays"]
+    assert bool(by_layer) == is_split
+
+
+@pytest.mark.parametrize(
+    "between", [nn.ReLU, partial(nn.BatchNorm2d, 4), partial(nn.GroupNorm, 2, 4)]
+)
+def test_batched_convolutions_and_poolings(gpu, between):
+    def run(device, runtime):
+        torch.manual_seed(0)
+        blocks = [(nn.Conv2d(n, 4, 3, padding=1), between(), nn.MaxPool2d(2)) for n in (2, 4)]
+        model = nn.Sequential(*blocks[0], *blocks[1], nn.Flatten(), nn.Linear(24, 3)).double()
+        clients = [(torch.randn(6, 2, 8, 12).double(), torch.randint(3, (6,))) for _ in range(3)]
+        strategy = strategies.fedavg(0.1, 3)
+        return fedlocal.simulate(model, clients, strategy, 2, 5, runtime=runtime, device=device)
+
+    ours, theirs = run("gpu", RECORDED), run("cpu", "loop")
+    assert ours.executor.startswith("vectorised") and CAPTURED in ours.executor
+    found = {name: tensor.cpu() for name, tensor in ours.model.state_dict().items()}
+    torch.testing.assert_close(found, dict(theirs.model.state_dict()), rtol=0, atol=1e-12)
 
 
 def assert_close(ours, theirs):

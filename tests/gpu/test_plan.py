@@ -20,6 +20,7 @@ from fedlocal.runtime.vmapped import VmappedRunner
 from tests import fake_cuda
 
 IMAGE, CLIENTS, STEPS, BATCH = (3, 32, 32), 10, 10, 50
+KINDS = "kernels", "bytes"
 
 
 @pytest.fixture(autouse=True)
@@ -44,39 +45,53 @@ def first_round(model):
     return sim, advance(sim, initial_state(sim))[0]
 
 
+def plain_round(gpu, model, x, y):
+    """Return the counts of a step, and of a round of FedAvg as one writes it by hand."""
+    model = deepcopy(model).to("gpu")
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, foreach=True)
+    server, rows = deepcopy(model.state_dict()), torch.arange(BATCH, device="gpu")
+    gpu.reset()
+    nn.functional.cross_entropy(model(x[rows]), y[rows]).backward()
+    optimizer.step()
+    step = gpu.count
+    gpu.reset()
+    model.load_state_dict(server)
+    for name, tensor in model.state_dict().items():
+        server[name].add_(tensor)
+    return step, {kind: CLIENTS * (STEPS * step[kind] + gpu.count[kind]) for kind in KINDS}
+
+
 def shares_of_plain(gpu, model):
-    """Return the plan, and a whole round's kernels and bytes as shares of those of plain steps."""
+    """Return the plan, and the kernels and bytes of a step and of a round by the plain ones."""
     sim, state = first_round(model)
     gpu.reset()
     advance(sim, state)
-    ours, plain = gpu.count, deepcopy(model).to("gpu")
-    optimizer = torch.optim.SGD(plain.parameters(), 0.01, foreach=True)
-    x, y = sim.objective.x[:BATCH], sim.objective.y[:BATCH]
-    gpu.reset()
-    nn.functional.cross_entropy(plain(x), y).backward()
-    optimizer.step()
-    shares = [ours[kind] / (CLIENTS * STEPS * gpu.count[kind]) for kind in ("kernels", "bytes")]
-    return sim.cohort.about, *shares
+    whole, (graph,) = gpu.count, gpu.graphs
+    width = 1 if sim.cohort.about.startswith("sequential") else CLIENTS
+    plain_step, plain = plain_round(gpu, model, sim.objective.x, sim.objective.y)
+    step = [graph.work[kind] / width / plain_step[kind] for kind in KINDS]
+    return sim.cohort.about, step, [whole[kind] / plain[kind] for kind in KINDS]
 
 
-@pytest.mark.parametrize("make", [models.resnet18_gn, models.resnet20_gn])
+def torchvision_resnet18(_, classes):
+    """Its activations are so small that copies of the model count."""
+    return torchvision.models.resnet18(num_classes=classes)
+
+
+@pytest.mark.parametrize("make", [models.resnet18_gn, models.resnet20_gn, torchvision_resnet18])
 def test_a_large_convolutional_network_costs_what_plain_pytorch_does(gpu, make):
-    about, kernels, moved = shares_of_plain(gpu, make(IMAGE, 10))
+    about, step, whole = shares_of_plain(gpu, make(IMAGE, 10))
     assert about == "sequential: 10 clients; local steps recorded and captured as a CUDA graph"
-    assert 1 <= kernels <= 1.1 and 1 <= moved <= 1.1
+    assert all(0.8 <= share <= 1.1 for share in step + whole)
 
 
-def test_running_statistics_take_no_further_kernels(gpu):
-    about, kernels, moved = shares_of_plain(gpu, torchvision.models.resnet18(num_classes=10))
-    assert about.startswith("sequential") and 0.9 <= kernels <= 1.1
-    # Its activations are so small that the flat gradient and the round's copies of the model count.
-    assert moved <= 1.4
-
-
-@pytest.mark.parametrize("make", [models.lenet5, models.mlp])
+@pytest.mark.parametrize(
+    "make", [models.cnn, models.dropout_cnn, models.lenet5, models.mlp, models.logistic]
+)
 def test_a_small_model_is_batched(gpu, make):
-    about, kernels, moved = shares_of_plain(gpu, make(IMAGE, 10))
-    assert about.startswith("vectorised: 10 clients at once") and kernels < 0.25 and moved < 1.7
+    about, *shares = shares_of_plain(gpu, make(IMAGE, 10))
+    assert about.startswith("vectorised: 10 clients at once")
+    assert all(kernels < 0.4 and 0.8 <= moved <= 1.1 for kernels, moved in shares)
 
 
 def test_groups_fit_into_a_third_of_the_memory(gpu):

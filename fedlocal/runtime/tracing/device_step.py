@@ -13,8 +13,14 @@ from torch.fx import GraphModule, Node
 from fedlocal.data.window_table import READ_WINDOWS
 from fedlocal.runtime.tracing.constant_folding import fold
 from fedlocal.runtime.tracing.fast_functions import bind
-from fedlocal.runtime.tracing.graph_passes import VIEWS, aliases, writes
+from fedlocal.runtime.tracing.graph_passes import (
+    VIEWS,
+    aliases,
+    keep_layout_of_convolutions,
+    writes,
+)
 from fedlocal.runtime.tracing.large_updates import WITH_OUT
+from fedlocal.runtime.tracing.layer_updates import update_by_layer
 from fedlocal.runtime.tracing.split_parts import merge_parts
 from fedlocal.runtime.tracing.trace import Flat
 from fedlocal.utils.torch_private import TO_COPY
@@ -61,6 +67,7 @@ def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
 
 
 def _pure_and_in_place(graph: GraphModule) -> tuple[Flat, Flat]:
+    keep_layout_of_convolutions(graph)
     merge_parts(graph)
     fold(graph)
     # The copy shares the constants.
@@ -99,7 +106,9 @@ def _update_in_place(graph: GraphModule) -> None:
     for new, old in updates.items():
         with graph.graph.inserting_before(new):
             out = graph.graph.call_function(aten.view.default, (old, new.meta["val"].shape))
+        out.meta["val"] = new.meta["val"]
         new.target, new.kwargs = WITH_OUT[new.target], {**new.kwargs, "out": out}
+    update_by_layer(graph)
 
 
 def _may_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:

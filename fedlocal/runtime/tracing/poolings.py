@@ -18,12 +18,11 @@ POOLINGS = {
 RESHAPES = {aten.view.default, aten.reshape.default, UNSAFE_VIEW, aten.clone.default}
 
 
-def pool_together(graph: GraphModule) -> None:
+def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
     """Pool pictures [B, K C, H, W] in place of [K B, C, H, W], where K clients are at work.
 
     The grouped convolutions around a pooling have the first form, so nothing is copied between
-    them, and torch's pooling is several times as fast with channels last. Results are equal to the
-    bit.
+    them if they have the same `layout`. Results are equal to the bit.
     """
     for node in list(graph.graph.nodes):
         places = POOLINGS.get(node.target, ())
@@ -34,7 +33,7 @@ def pool_together(graph: GraphModule) -> None:
             continue
         with graph.graph.inserting_before(node):
             for place, source in zip(places, sources, strict=True):
-                node.update_arg(place, _merged(source))
+                node.update_arg(place, _merged(source, layout))
         for pooled in [node] if "val" in node.meta else list(node.users):
             _take_apart(pooled, *rows)
 
@@ -49,12 +48,12 @@ def _by_client(node: Any) -> Node | None:
     return None
 
 
-def _merged(pictures: Node) -> Node:
+def _merged(pictures: Node, layout: torch.memory_format) -> Node:
     """Return a node with the pictures [K, B, C, H, W] as [B, K C, H, W]."""
     clients, size, channels, *area = pictures.meta["val"].shape
     rows = _node(aten.permute.default, pictures, [1, 0, 2, 3, 4])
     merged = _node(aten.reshape.default, rows, [size, clients * channels, *area])
-    return _node(aten.contiguous.default, merged, memory_format=torch.channels_last)
+    return _node(aten.contiguous.default, merged, memory_format=layout)
 
 
 def _take_apart(pooled: Node, clients_and_size: torch.Size) -> None:

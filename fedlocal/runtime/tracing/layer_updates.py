@@ -1,0 +1,120 @@
+"""Updates of large layers from their own gradients, which then need no copy into the flat one.
+
+Where activations are small, concatenating the gradients is a fifth of a GPU's memory traffic. Each
+layer that is left out of the concatenation costs further kernels, so small layers stay in it.
+"""
+
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.fx import GraphModule, Node
+from torch.fx.node import map_arg
+
+from fedlocal.runtime.tracing.graph_passes import aliases, is_drawn, viewed
+
+aten = torch.ops.aten
+
+# Entries of a layer whose copy is estimated to take as long as the launches that replace it, for
+# each operation of the update.
+LARGE_LAYER = 1 << 18
+# Smallest share of all that a step writes from which a concatenation is worth further launches; a
+# batch of clients divides them.
+SHARE = 0.1
+
+
+def update_by_layer(graph: GraphModule) -> None:
+    """Split the elementwise operations after a concatenation, if they end in writes to `out`."""
+    nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
+    written = sum(_nbytes(node) for node in nodes if viewed(node) is None)
+    for node in nodes:
+        if node.target is not aten.cat.default or not _joins_columns(node):
+            continue
+        clients = node.meta["val"].shape[:-1].numel()
+        if clients * _nbytes(node) >= SHARE * written and (update := _update(node)):
+            _split(node, update)
+    graph.recompile()
+
+
+def _nbytes(node: Node) -> int:
+    value = node.meta.get("val")
+    return value.numel() * value.element_size() if isinstance(value, Tensor) else 0
+
+
+def _joins_columns(node: Node) -> bool:
+    """Return whether parts of the result's dtype are concatenated along the last axis."""
+    whole = node.meta["val"]
+    axis: Any = node.args[1] if len(node.args) > 1 else 0
+    kinds = {(part.meta["val"].dtype, part.meta["val"].dim()) for part in node.all_input_nodes}
+    return axis in (-1, whole.dim() - 1) and kinds == {(whole.dtype, whole.dim())}
+
+
+def _update(gradient: Node) -> list[Node]:
+    """Return the elementwise operations that depend on a gradient; [] if others need it whole."""
+    shape, update = gradient.meta["val"].shape, [gradient]
+    for node in gradient.graph.nodes:
+        is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
+        is_elementwise = "out" in node.kwargs or (is_pointwise and not is_drawn(node))
+        reads = any(one in update for one in node.all_input_nodes)
+        if reads and is_elementwise and node.meta["val"].shape == shape:
+            update.append(node)
+    is_closed = all("out" in node.kwargs or {*node.users} <= {*update} for node in update)
+    return update[1:] if is_closed else []
+
+
+def _split(gradient: Node, update: list[Node]) -> None:
+    graph, width = gradient.graph, _width(gradient)
+    parts: Any = gradient.args[0]
+    # A gradient may be a view of another layer, which must be copied before it is overwritten.
+    given = {view for node in graph.find_nodes(op="placeholder") for view in aliases(node)}
+    least = LARGE_LAYER * len(update)
+    is_large = [part.meta["val"].numel() >= least and part not in given for part in parts]
+    if not any(is_large):
+        return
+    with graph.inserting_before(gradient):
+        sources, sizes = zip(*_pieces(parts, is_large), strict=True)
+    pieces: dict[Node, list[Node]] = {gradient: [*sources]}
+
+    def piece(node: Node, place: int) -> Node:
+        if node in pieces:
+            return pieces[node][place]
+        if _width(node) != width:
+            return node
+        return graph.call_function(
+            aten.narrow.default, (node, -1, sum(sizes[:place]), sizes[place])
+        )
+
+    def on_piece(node: Node, place: int) -> Node:
+        args, kwargs = map_arg((node.args, node.kwargs), lambda one: piece(one, place))
+        return graph.call_function(node.target, args, kwargs)  # type: ignore[arg-type]
+
+    for node in update:
+        with graph.inserting_before(node):
+            pieces[node] = [on_piece(node, place) for place in range(len(sizes))]
+    for node in reversed([gradient, *update]):
+        if isinstance(out := node.kwargs.get("out"), Node):
+            node.replace_all_uses_with(out)
+        graph.erase_node(node)
+
+
+def _pieces(parts: list[Node], is_large: list[bool]) -> Iterator[tuple[Node, int]]:
+    """Yield each large part and each run of small parts between them, with its width."""
+    call = parts[0].graph.call_function
+    small = [part for part, large in zip(parts, is_large, strict=True) if not large]
+    joined, start = call(aten.cat.default, (small, -1)) if small else None, 0
+    for large, pairs in groupby(zip(parts, is_large, strict=True), lambda pair: pair[1]):
+        run = [(part, _width(part)) for part, _ in pairs]
+        if large:
+            yield from run
+        else:
+            size = sum(width for _, width in run)
+            yield call(aten.narrow.default, (joined, -1, start, size)), size
+            start += size
+
+
+def _width(node: Node) -> int:
+    """Return the length of the last axis; 1 for a scalar."""
+    shape = node.meta["val"].shape
+    return shape[-1] if shape else 1
