@@ -114,7 +114,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {count_of(len(sim.clients), 'client')} by {split}, {method},"
         f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
-        f" {describe_devices(sim)}"
+        f" {describe_devices(sim, job.engine)}"
     )
 
 

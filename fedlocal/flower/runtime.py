@@ -2,9 +2,12 @@
 
 import shlex
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+
+import torch
 
 from fedlocal.cli.run import CHECKPOINT
 from fedlocal.config.build import Job
@@ -16,9 +19,10 @@ from fedlocal.flower.gpu_shares import placed
 from fedlocal.report.runs import read_rows
 from fedlocal.report.tracking.stdout import ROUND
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.results.devices import WITH_NODES
+from fedlocal.rounds.results.devices import WITH_NODES, PlansDevices, describe_devices
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runtime import Vmapped
+from fedlocal.utils.device import gpu_count
 from fedlocal.utils.outputs import NOTICES
 
 SERVER_APP = "fedlocal.flower.server_app:app"
@@ -26,7 +30,7 @@ CLIENT_APP = "fedlocal.flower.client_app:app"
 
 
 @dataclass(frozen=True)
-class FlowerEngine(Engine):
+class FlowerEngine(Engine, PlansDevices):
     """Execution of a job on Flower.
 
     A few SuperNodes with many clients each are faster than one SuperNode per client.
@@ -49,6 +53,10 @@ class FlowerEngine(Engine):
         if is_command():
             check_system()
 
+    def _planned_devices(self, server: torch.device) -> list[torch.device]:
+        is_hidden = self.gpus == 0 and gpu_count(server)
+        return [torch.device("cpu") if is_hidden else server] * self.supernodes
+
     def run_job(
         self, job: Job, folder: Path, about: dict[str, Any], sweep: str | None
     ) -> list[Row]:
@@ -66,18 +74,22 @@ class FlowerEngine(Engine):
             # Beside the server's state: both ends need it to resume after the engine was killed.
             "nodes": str(folder.absolute() / CHECKPOINT / "nodes"),
         }
+        # The first line of a single run has named these.
+        named = describe_devices(job.simulation, self) if sweep is None else ""
         with TemporaryDirectory() as place:
             app = write_app(Path(place), "fedlocal", SERVER_APP, CLIENT_APP, config)
             try:
-                run_app(app, engine, _show)
+                run_app(app, engine, partial(_show, named))
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
         return read_rows(folder)
 
 
-def _show(line: str) -> None:
-    """Print the lines of Flower's log for the user: devices, rounds, warnings and errors."""
+def _show(named: str, line: str) -> None:
+    """Print the rounds, warnings and errors in Flower's log, and devices other than the `named`."""
     if line.startswith(ROUND) or "WARNING" in line or "ERROR" in line:
         print(line, flush=True)
-    elif (devices := WITH_NODES.search(line)) and NOTICES.is_new(devices[0]):
+    elif (
+        (devices := WITH_NODES.search(line)) and devices[0] != named and NOTICES.is_new(devices[0])
+    ):
         print(devices[0], flush=True)

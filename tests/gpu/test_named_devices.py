@@ -111,10 +111,21 @@ def engine_in_process(monkeypatch, capsys):
     return engines
 
 
-def test_the_command_shows_what_the_nodes_report(gpu, cli, engine_in_process):
-    first, second, *_ = cli(*QUICK, "runtime=flower", "device=gpu").out.splitlines()
-    assert first.endswith(f"; device {GPU}") and second == f"device {GPU}; nodes: 2 on {GPU}"
-    assert engine_in_process[0].gpus == 0.5
+def test_the_first_line_names_the_devices_of_the_nodes(gpu, cli, engine_in_process):
+    out = cli(*QUICK, "runtime=flower", "device=gpu").out
+    assert out.splitlines()[0].endswith(f"; device {GPU}; nodes: 2 on {GPU}")
+    assert out.count("nodes: ") == 1 and engine_in_process[0].gpus == 0.5
+
+
+def test_nodes_that_report_other_devices_get_a_further_line(
+    gpu, cli, engine_in_process, monkeypatch
+):
+    # Nodes in this process see the GPU although the engine gives them no share.
+    monkeypatch.setattr(runtime, "placed", lambda engine, *_: engine)
+    out = cli(*QUICK, "runtime=flower", "runtime.gpus=0", "device=gpu").out
+    first, second, *_ = out.splitlines()
+    assert first.endswith(f"; device {GPU}; nodes: 2 on cpu")
+    assert second == f"device {GPU}; nodes: 2 on {GPU}"
 
 
 def as_of_former_default(folder):

@@ -29,12 +29,11 @@ from tests.strategies_in_conf import NAMES, strategy_of
 RECORDED = Vmapped(program="recorded")
 WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_float64"])
 
-# The methods have a test of their own, nodes keep no files of states, and two models take minutes.
-LEFT_OUT = ("spill=", "model=resnet18_gn", "model=causal_lm")
+# The methods have a test of their own, and nodes keep no files of states.
 OPTIONS = {
     case.name: case
     for case in all_cases()
-    if case.name.removeprefix("strategy=") not in NAMES and not case.name.startswith(LEFT_OUT)
+    if case.name.removeprefix("strategy=") not in NAMES and not case.name.startswith("spill=")
 }
 
 

@@ -1,8 +1,11 @@
 """The devices of a run's server and nodes, for its first line and its summary."""
 
 import re
+from abc import ABC, abstractmethod
 from collections import Counter
 from typing import Protocol, runtime_checkable
+
+import torch
 
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.device import describe_device
@@ -19,13 +22,26 @@ class _OnNodes(Protocol):
     def node_devices(self) -> tuple[str, ...]: ...
 
 
+class PlansDevices(ABC):
+    """An engine that knows the devices of its nodes before it starts them."""
+
+    @abstractmethod
+    def _planned_devices(self, server: torch.device) -> list[torch.device]:
+        """Return the device of each node, given that of the server."""
+
+
 def node_devices(sim: Simulation) -> tuple[str, ...]:
     """Return the device of each node, by partition id; () if the clients are in this process."""
     return sim.population.node_devices if isinstance(sim.population, _OnNodes) else ()
 
 
-def describe_devices(sim: Simulation) -> str:
-    """Return a text such as "device cpu; nodes: 2 on cuda:0 (NVIDIA A100), 1 on cpu"."""
-    own = f"device {describe_device(sim.start.device)}"
-    nodes = ", ".join(f"{count} on {name}" for name, count in Counter(node_devices(sim)).items())
+def describe_devices(sim: Simulation, engine: object = None) -> str:
+    """Return a text such as "device cpu; nodes: 2 on cuda:0 (NVIDIA A100), 1 on cpu".
+
+    Until the nodes have reported their devices, it names those that the engine plans.
+    """
+    own, names = f"device {describe_device(sim.start.device)}", node_devices(sim)
+    if not names and isinstance(engine, PlansDevices):
+        names = [*map(describe_device, engine._planned_devices(sim.start.device))]
+    nodes = ", ".join(f"{count} on {name}" for name, count in Counter(names).items())
     return f"{own}; nodes: {nodes}" if nodes else own
