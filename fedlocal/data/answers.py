@@ -33,6 +33,7 @@ def instructions(
     seed: int = 0,
     template: str | None = None,
     test_windows: int | None = 256,
+    reading: int = 2,
 ) -> Dataset:
     """Read conversations for a language model that learns their answers.
 

@@ -42,6 +42,7 @@ def tokens(
     max_tokens: float | None = None,
     num_clients: int | None = None,
     test_windows: int | None = 256,
+    reading: int = 2,
 ) -> Dataset:
     """Read tokens as windows for a language model; files of numbers stay on the disk.
 

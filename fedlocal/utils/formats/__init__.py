@@ -42,6 +42,11 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         "fedlocal.data.text_csv": {"reading": 2},
         "fedlocal.data.huggingface": {"reading": 2},
     },
+    (0, 5): {
+        # Few names of files marked a split, and keys of a message were dropped.
+        "fedlocal.data.tokens": {"reading": 1},
+        "fedlocal.data.instructions": {"reading": 1},
+    },
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
 # `deterministic` only chooses among kernels that cuDNN was free to take before.
