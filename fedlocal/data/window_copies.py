@@ -36,7 +36,7 @@ class WithCopies(WindowSource):
         return tokens
 
     def extremes(self, columns: range) -> tuple[int, int]:
-        return self._extremes_by_reading(columns)
+        return self.extremes_by_reading(columns)
 
     @cached_property
     def fingerprint(self) -> str:

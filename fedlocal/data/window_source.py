@@ -117,9 +117,9 @@ class WindowSource:
                 for (_, stream, start, _), n in zip(self.spans, self.counts, strict=True)
             ]
             return min(low for low, _ in each), max(high for _, high in each)
-        return self._extremes_by_reading(columns)
+        return self.extremes_by_reading(columns)
 
-    def _extremes_by_reading(self, columns: range) -> tuple[int, int]:
+    def extremes_by_reading(self, columns: range) -> tuple[int, int]:
         def compute() -> list[int]:
             each = [(part.min(), part.max()) for _, part in self.blocks(range(len(self)), columns)]
             return [int(np.min(each)), int(np.max(each))]

@@ -240,5 +240,5 @@ def _weights(given: Sequence[float] | str | None) -> Tensor | None:
 
 def _balanced(counts: Tensor) -> Tensor:
     """Return weights [C] that give every class that occurs the same sum; 1 for other classes."""
-    total, present = int(counts.sum()), int((counts > 0).sum())
-    return torch.where(counts > 0, total / (max(present, 1) * in_float64(counts)), 1.0)
+    total, present, counts = int(counts.sum()), int((counts > 0).sum()), in_float64(counts)
+    return torch.where(counts > 0, total / (max(present, 1) * counts), 1.0)
