@@ -12,7 +12,7 @@ class TextClassifier(nn.Module):
         model: What `AutoModelForSequenceClassification.from_pretrained` returns, perhaps with
             adapters of peft.
         padding: Id that fills up shorter texts, which the model does not attend to; None takes that
-            of the model.
+            of the model. A model without `config.pad_token_id`, such as GPT-2, is given this one.
     """
 
     def __init__(self, model: nn.Module, padding: int | None = None) -> None:
@@ -20,6 +20,9 @@ class TextClassifier(nn.Module):
         config: Any = model.config
         self.model = model
         self.padding = config.pad_token_id if padding is None else padding
+        if config.pad_token_id is None:
+            # Decoders classify by the last token that is no padding.
+            config.pad_token_id = padding
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the logits."""

@@ -56,6 +56,33 @@ class Augment(ABC):
 
 
 @dataclass(frozen=True)
+class DenseTargets:
+    """What an augmentation needs to know of targets with a value for each pixel.
+
+    Attributes:
+        are_masks: Whether they are classes, which must not be interpolated.
+        ignored: A target that the loss leaves out, for pixels outside the image; None if the loss
+            has none.
+    """
+
+    are_masks: bool
+    ignored: int | None
+
+
+class MovesTargets(ABC):
+    """An augmentation that moves segmentation masks and other dense targets with their images.
+
+    Name this class among the bases of the class that defines `apply`.
+    """
+
+    @abstractmethod
+    def apply_with_targets(
+        self, x: Tensor, y: Tensor, draws: Tensor, targets: DenseTargets
+    ) -> tuple[Tensor, Tensor]:
+        """Augment images [B, C, H, W] and their targets [B, D, H, W] by the draws [B, n]."""
+
+
+@dataclass(frozen=True)
 class NoAugment(Augment):
     """Identity: inputs stay as they are."""
 
@@ -72,11 +99,14 @@ class NoAugment(Augment):
 
 
 @dataclass(frozen=True)
-class CropFlip(Augment):
+class CropFlip(Augment, MovesTargets):
     """Pad with zeros, cut the old size out at a random place, mirror every second picture.
 
     Zeros stand for the mean colour where inputs are standardised, as in the paper. torchvision's
     usual chain pads before it standardises, with black.
+
+    Dense targets are padded with a target that the loss ignores. If it ignores none, images and
+    targets are both padded by reflection.
 
     Reference: He, Zhang, Ren, Sun. Deep Residual Learning for Image Recognition. 2016, section 4.2.
     https://arxiv.org/abs/1512.03385
@@ -110,15 +140,28 @@ class CropFlip(Augment):
         return (rng.random((steps, batch, 3)) * choices).astype(np.int64)
 
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
+        return self._cropped(x, draws, 0)
+
+    def apply_with_targets(
+        self, x: Tensor, y: Tensor, draws: Tensor, targets: DenseTargets
+    ) -> tuple[Tensor, Tensor]:
+        fill = None if targets.ignored is None else 0
+        return self._cropped(x, draws, fill), self._cropped(y, draws, targets.ignored)
+
+    def _cropped(self, x: Tensor, draws: Tensor, fill: int | None) -> Tensor:
+        """Crop [B, C, H, W] after padding it with a value, or by reflection for None."""
         top, left, mirrored = draws.unbind(-1)
         height, width = x.shape[-2:]
-        padded = F.pad(x, [self.padding] * 4)
         rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
-        return _columns(_rows(padded, rows), left.unsqueeze(1) + _order(width, mirrored))
+        columns = left.unsqueeze(1) + _order(width, mirrored)
+        if fill is not None:
+            return _columns(_rows(F.pad(x, [self.padding] * 4, value=fill), rows), columns)
+        rows, columns = rows - self.padding, columns - self.padding
+        return _columns(_rows(x, _reflected(rows, height)), _reflected(columns, width))
 
 
 @dataclass(frozen=True)
-class ResizedCrop(Augment):
+class ResizedCrop(Augment, MovesTargets):
     """Cut a random part out, stretch it to the old size, mirror every second picture.
 
     The part has a uniform share of the picture's area and a log-uniform ratio of width to height in
@@ -167,6 +210,27 @@ class ResizedCrop(Augment):
         return torch.lerp(
             _columns(stretched, first), _columns(stretched, second), across[:, None, None, :]
         )
+
+    def apply_with_targets(
+        self, x: Tensor, y: Tensor, draws: Tensor, targets: DenseTargets
+    ) -> tuple[Tensor, Tensor]:
+        if not targets.are_masks:
+            return self.apply(x, draws), self.apply(y, draws)
+        top, left, tall, wide, mirrored = draws.unbind(-1)
+        height, width = y.shape[-2:]
+        rows = _nearest(top, tall, torch.arange(height, device=y.device), height)
+        columns = _nearest(left, wide, _order(width, mirrored), width)
+        return self.apply(x, draws), _columns(_rows(y, rows), columns)
+
+
+def _nearest(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
+    """Return the line of the part that holds the center of each target line, [B, size]."""
+    return start.unsqueeze(1) + (2 * target + 1) * length.unsqueeze(1) // (2 * size)
+
+
+def _reflected(lines: Tensor, size: int) -> Tensor:
+    """Return lines outside 0..size-1 as their mirror images at the first or the last line."""
+    return size - 1 - (size - 1 - lines.abs()).abs()
 
 
 def _between(

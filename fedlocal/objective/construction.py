@@ -18,10 +18,12 @@ from fedlocal.data.target_check import check_indices, check_targets
 from fedlocal.objective.accumulation_check import check_accumulation
 from fedlocal.objective.accuracy import function_of, ignored_target
 from fedlocal.objective.augment import NoAugment
+from fedlocal.objective.class_criteria import NOTHING, CrossEntropy
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.criteria import place_loss as on_device
+from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.dry_run import DryRun, deep_copy
 from fedlocal.objective.gradient_check import check_gradient
 from fedlocal.objective.gradients import LocalParts
@@ -122,6 +124,8 @@ def objective_of(
     if placed is None:
         placed = _usual_loss(model, examples(few)[0], y)
         y = y[:, None] if placed is squared_error and y.dim() == 1 else y
+    if placed is cross_entropy and y.dim() > 2:
+        placed = _loss_of_masks(model, *examples(few))
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
     first = DryRun(deep_copy(model).eval(), criterion, *examples(few))
@@ -156,6 +160,7 @@ def objective_of(
         rowwise=rowwise,
         in_context=in_context,
         trimming=trimming if rowwise and not traits.changed and not traits.unkeyed else None,
+        dense=dense_targets(steps.augment, x.shape[1:], y, in_context or placed),
     )
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
@@ -225,6 +230,22 @@ def _usual_loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
     if not targets.is_floating_point() or column.shape[1:] != output.shape[1:]:
         return cross_entropy
     return cross_entropy if bool(((targets == 0) | (targets == 1)).all()) else squared_error
+
+
+def _loss_of_masks(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
+    """Return a cross-entropy for scores [B, C, H, W] if only these fit the targets [B, H, W]."""
+    with torch.no_grad():
+        shape = DryRun(deep_copy(model).eval(), cross_entropy, inputs, targets).output().shape
+    if targets.is_floating_point() or shape[2:] != targets.shape[1:]:
+        return cross_entropy
+    if shape[:-1] != targets.shape:
+        return CrossEntropy(ignore_index=NOTHING, class_dim=1)
+    warnings.warn(
+        f"the classes are taken to be the last dimension of the model's output {[*shape]}; if they"
+        " are its channels, use loss=cross_entropy loss.class_dim=1, or CrossEntropy(class_dim=1)",
+        stacklevel=5,
+    )
+    return cross_entropy
 
 
 def _own_l2(model: nn.Module) -> float:

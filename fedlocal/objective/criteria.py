@@ -135,8 +135,8 @@ class BinaryCrossEntropy(Elementwise):
     def forward(self, output: Tensor, target: Tensor) -> Tensor:
         """Compute the mean over all elements, []."""
         if not target.is_floating_point():
-            wanted = output.shape[:-1] if output.shape[-1] == 1 else output.shape
-            target = (target.unsqueeze(-1) if target.shape == wanted else target).to(output.dtype)
+            is_column = output.shape == (*target.shape, 1)
+            target = (target.unsqueeze(-1) if is_column else target).to(output.dtype)
         return super().forward(output, target)
 
     def each(self, output: Tensor, target: Tensor) -> Tensor:
@@ -165,6 +165,8 @@ def equal_shapes(output: Tensor, target: Tensor) -> str:
         return "; give the target a last dimension of 1: y.unsqueeze(-1)"
     if target.shape == (*output.shape, 1):
         return "; give both one shape: output.unsqueeze(-1) or y.squeeze(-1)"
+    if output.shape == (len(target), 1, *target.shape[1:]):
+        return "; give the masks a channel: y.unsqueeze(1)"
     return "; the model must give a number for each of the target's"
 
 

@@ -91,7 +91,12 @@ class DryRun:
             low, high = int(self.inputs.min()), int(self.inputs.max())
             if "index out of range" in reason:
                 return f"; tokens are {low} to {high} here: make the embedding with more entries"
-            return "; if the model takes numbers and not tokens, pass x.float()"
+            if "no padding token" in reason:
+                return "; set model.config.pad_token_id to the token that pads your texts"
+            is_of_type = re.search("long|float|double|dtype|int64", reason, re.IGNORECASE)
+            return (
+                "; if the model takes numbers and not tokens, pass x.float()" if is_of_type else ""
+            )
         channels = CHANNELS.search(reason)
         if channels and self.inputs.dim() == 4 and self.inputs.shape[-1] == int(channels[1]):
             return "; with the channels last pass x.permute(0, 3, 1, 2)"

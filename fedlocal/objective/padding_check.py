@@ -96,7 +96,8 @@ def padding_is_exact(
     """
     if own.buffers != () or objective.in_context is not None:
         return False
-    if not is_mean(objective.loss, objective.y):
+    adds_ignored = objective.dense is not None and objective.dense.ignored is not None
+    if adds_ignored or not is_mean(objective.loss, objective.y):
         return False
     held = np.arange(len(objective.x)) if examples is None else examples
     real, width = min(widths), max(widths)

@@ -133,6 +133,11 @@ class Backdoor(DataAttack, UpdateAttack):
         return self._marked(x[rows], x), torch.full_like(y[rows], self.target)
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor]:
+        if test_y.dim() > 1:
+            raise ValueError(
+                "attack=Backdoor counts the test images that get its class, and a target of this"
+                f" run is {list(test_y.shape[1:])}; take attack=label_flip or an attack on updates"
+            )
         others = test_y != self.target
         return self._marked(test_x[others], x), torch.full_like(test_y[others], self.target)
 

@@ -1,0 +1,57 @@
+"""Targets with a value for each pixel, which an augmentation must move with their images."""
+
+import warnings
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from fedlocal.data.target_check import blocks_of
+from fedlocal.objective.accuracy import function_of, ignored_target
+from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
+from fedlocal.objective.class_criteria import NOTHING
+from fedlocal.objective.context_argument import takes_context
+from fedlocal.utils.opt_in import opted_in
+
+
+def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> DenseTargets | None:
+    """Return how the targets [n, ...] move with images [C, H, W]; None if they stay.
+
+    It warns about targets that look like images and cannot be moved.
+    """
+    if augment == NoAugment() or len(image) != 3 or y.dim() < 3 or 1 in y.shape[-2:]:
+        return None
+    if y.dim() > 4 or y.shape[-2:] != image[1:]:
+        _warn(
+            augment, y, f"only targets [H, W] or [C, H, W] of the images' size {[*image[1:]]} move"
+        )
+    elif opted_in(augment, "apply", MovesTargets) is None:
+        _warn(
+            augment,
+            y,
+            "if it moves pixels, add fedlocal.objective.augment.MovesTargets to its bases",
+        )
+    else:
+        return DenseTargets(_are_masks(y), None if y.is_floating_point() else _ignored(loss))
+    return None
+
+
+def _warn(augment: Augment, y: Tensor, reason: str) -> None:
+    warnings.warn(
+        f"augment={augment} changes the images and leaves their targets {[*y.shape[1:]]} in place;"
+        f" {reason}",
+        stacklevel=6,
+    )
+
+
+def _are_masks(y: Tensor) -> bool:
+    return not y.is_floating_point() or all(((b == 0) | (b == 1)).all() for b in blocks_of(y))
+
+
+def _ignored(loss: Any) -> int | None:
+    """Return a target that the loss is known to leave out; None if there is none."""
+    if takes_context(loss):
+        return None
+    is_torchs = function_of(loss) in (F.cross_entropy, F.nll_loss)
+    return NOTHING if is_torchs and ignored_target(loss) is None else ignored_target(loss)
