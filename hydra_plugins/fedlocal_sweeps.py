@@ -143,11 +143,13 @@ class GridSweeper(BasicSweeper):
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """See Hydra; with baselines, without copies, and each job with its folder."""
         from fedlocal.cli.sweep_jobs import placed
+        from fedlocal.cli.sweep_size import check_sweep_size
         from fedlocal.config.arguments import targets_of_own
         from fedlocal.config.baselines import with_baselines
         from fedlocal.utils.escaping import visible
 
         assert self.config is not None
+        check_sweep_size(overrides)
         (jobs,) = BasicSweeper.split_arguments(overrides, None)
         jobs = targets_of_own(jobs)
         if self.config.get("baselines") is True:

@@ -34,6 +34,7 @@ from fedlocal.cli.failures import (
 from fedlocal.cli.lazy_help import lazy_help_allowed
 from fedlocal.cli.restarts import note_folder, with_former_folder
 from fedlocal.cli.resume_arguments import resume_arguments
+from fedlocal.cli.sweep_size import check_other_sweepers
 from fedlocal.config.arguments import (
     check_spelling,
     digits_as_text,
@@ -89,6 +90,7 @@ def main() -> None:
         check_spelling(sys.argv[1:])
         given = [digits_as_text(argument) for argument in resume_arguments(sys.argv[1:])]
         arguments = keys_of_each_job(with_direction(with_limit(with_sweep(given))))
+        check_other_sweepers(arguments)
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
         if _rank():

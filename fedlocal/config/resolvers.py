@@ -7,9 +7,9 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from omegaconf import OmegaConf
+from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.rounds.goal import Goal, larger_is_better
+from fedlocal.config.search import optimization_direction
 
 # What a path, a shell or Windows may read as something else.
 SPECIAL = re.compile(r"[^\w.-]+")
@@ -43,9 +43,9 @@ def goal_metric(personal: Sequence[str] | None, buffers: str, clients: bool | No
     return "client_accuracy_mean" if is_personal and clients else None
 
 
-def search_direction(metric: str | None, mode: str) -> str:
+def search_direction(metric: str | None, mode: str, *, _root_: DictConfig | None = None) -> str:
     """Return the direction in which a search looks for the best value of the goal's metric."""
-    return "maximize" if larger_is_better(metric or Goal().column, mode) else "minimize"
+    return optimization_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
 
 OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig
 
+from fedlocal.config.search import allow_failed_grid_trials
 from fedlocal.utils.formats import FORMAT
 
 # File in the sweep's folder with a line for each job that failed, its exit code first, for example
@@ -36,6 +37,7 @@ class SweepReport(Callback):
         SweepReport.folder = Path(config.hydra.sweep.dir)
         SweepReport.untold = "submitit_folder" in config.hydra.launcher
         (SweepReport.folder / FAILED).unlink(missing_ok=True)
+        allow_failed_grid_trials(config.hydra.sweeper)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and pictures of the jobs."""

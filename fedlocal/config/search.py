@@ -1,0 +1,51 @@
+"""Searches with Optuna: their direction, and the end of a grid search."""
+
+import re
+from collections.abc import Mapping
+
+from omegaconf import DictConfig
+
+from fedlocal.rounds.goal import Goal, larger_is_better
+
+# Columns of a metric, with its name as a group. A count or a deviation has its own direction.
+_COLUMNS = (
+    re.compile("(?:test|validation)_(.+)"),
+    re.compile(r"(?:global_)?client_(.+)_(?!n$|std$)[a-z0-9]+"),
+    re.compile(r"client_tuned_(.+)_(?!n$|std$)[a-z0-9]+"),
+)
+_GRID_SAMPLER = "optuna.samplers.GridSampler"
+
+
+def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
+    """Return "maximize" or "minimize", by the mode, the declaration of the metric or its name."""
+    column = metric or Goal().column
+    declared = _declared(cfg) if mode == "auto" and cfg.get("metrics") else {}
+    names = (found[1] for pattern in _COLUMNS if (found := pattern.fullmatch(column)))
+    known = (declared[name] for name in names if declared.get(name) is not None)
+    return "maximize" if next(known, larger_is_better(column, mode)) else "minimize"
+
+
+def _declared(cfg: DictConfig) -> Mapping[str, bool | None]:
+    """Return `higher_is_better` of each configured metric."""
+    # It imports torch.
+    from fedlocal.config.components import metrics_of
+
+    try:
+        metrics = metrics_of(cfg)
+    except Exception:
+        # Every trial reports why its metrics cannot be built.
+        return {}
+    return {name: getattr(metric, "higher_is_better", None) for name, metric in metrics.items()}
+
+
+def allow_failed_grid_trials(sweeper: DictConfig) -> None:
+    """Let a grid search end normally when its last trial has no result.
+
+    After that trial Optuna's sampler stops the study, which raises an error outside of
+    `Study.optimize`. Hydra's sweeper counts the trials itself, and catches this error only for a
+    trial with a result.
+    """
+    if (sweeper.get("sampler") or {}).get("_target_") == _GRID_SAMPLER:
+        from optuna.samplers import GridSampler
+
+        GridSampler.after_trial = lambda *_, **__: None

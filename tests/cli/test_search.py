@@ -1,0 +1,42 @@
+"""Searches with Optuna: refused trials in a grid, and the direction of the user's metrics."""
+
+import json
+
+import pytest
+from omegaconf import OmegaConf
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+
+GRID = (
+    "-m", "model=logistic", "K=2", "H=2", "rounds=2", "hydra/sweeper=optuna",
+    "hydra/sweeper/sampler=grid", "hydra.sweeper.n_jobs=1", "hydra.sweep.dir=search",
+)  # fmt: skip
+METRIC = """
+class Hits:
+    higher_is_better = {larger}
+
+    def __call__(self, outputs, targets):
+        return (outputs.argmax(1) == targets).float().mean()
+"""
+
+
+def test_a_grid_search_ends_with_a_refused_trial(cli, here, monkeypatch):
+    # The sampler sorts the points and draws among those that are left.
+    monkeypatch.setattr("random.choice", max)
+    outcome = cli(*GRID, "lr=0.1,-1")
+    assert outcome.code == 2 and "job 1 (lr=-1 " in outcome.err
+    assert OmegaConf.load(here / "search/optimization_results.yaml").best_params.lr == 0.1
+
+
+@pytest.mark.parametrize(
+    ("name", "column", "best"),
+    [("hits", "test_hits", max), ("f1", "test_f1", min), ("hits", "client_hits_mean", max)],
+)
+def test_a_search_takes_the_direction_that_its_metric_declares(cli, here, name, column, best):
+    (here / "mine.py").write_text(METRIC.format(larger=best is max))
+    given = f"+metrics.{name}._target_=mine.Hits", f"goal.metric={column}", "evaluate.clients=true"
+    outcome = cli(*GRID, *given, "lr=0.001,0.5")
+    assert outcome.code == 0, outcome.err
+    values = {json.loads(file.read_text())[column] for file in here.glob("search/*/summary.json")}
+    found = OmegaConf.load(here / "search/optimization_results.yaml")
+    assert len(values) == 2 and found.best_value == best(values)

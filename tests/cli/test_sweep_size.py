@@ -1,0 +1,43 @@
+"""A sweep with too many jobs is refused before they are listed."""
+
+import subprocess
+import sys
+
+import pytest
+from hydra.core.override_parser.overrides_parser import OverridesParser
+
+from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
+from fedlocal.config.errors import ConfigError
+
+HUGE = ("seed=range(0,1000)", "K=range(2,1002)", "H=range(1,1001)")
+CAPPED = (
+    "import resource; resource.setrlimit(resource.RLIMIT_DATA, (1 << 30, 1 << 30));"
+    "from fedlocal.cli.main import main; main()"
+)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the cap on memory needs Linux")
+@pytest.mark.parametrize(
+    ("given", "limit"),
+    [
+        (HUGE, MAX_JOBS),
+        (("+hydra.sweeper.params={seed:'shuffle(range(0,1000000000))'}",), MAX_JOBS),
+        ((*HUGE, "hydra/sweeper=basic"), MAX_JOBS),
+        ((*HUGE, "hydra/sweeper=optuna", "hydra/sweeper/sampler=grid"), MAX_GRID_POINTS),
+    ],
+)
+def test_a_billion_jobs_are_refused_within_a_gigabyte(here, given, limit):
+    done = subprocess.run([sys.executable, "-c", CAPPED, "-m", *given], capture_output=True)
+    (line,) = done.stderr.decode().splitlines()
+    assert done.returncode == 2 and "has 1,000,000,000 combinations (" in line
+    assert f"the limit is {limit:,};" in line and not [*here.iterdir()]
+
+
+@pytest.mark.parametrize(
+    "given", ["seed=range(0,1000) lr=range(0.001,1.001,0.001) K=2", "seed=range(500000,0,-1) H=1,2"]
+)
+def test_the_limit_itself_is_allowed(given):
+    parse = OverridesParser.create().parse_overrides
+    check_sweep_size(parse(given.split()))
+    with pytest.raises(ConfigError, match=r"2,000,000 combinations \(.* x 2 of model\)"):
+        check_sweep_size(parse([*given.split(), "model=mlp,logistic"]))
