@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from fedlocal.models.recurrent import Last
 from fedlocal.models.shapes import check_sizes, token_length
+from fedlocal.utils.model_size import check_model_fits
 
 
 def char_transformer(
@@ -45,6 +46,7 @@ def char_transformer(
             f"model char_transformer: heads must divide the width, got width={width} and"
             f" heads={heads}"
         )
+    check_model_fits(4 * layers * 4 * width**2)
     return nn.Sequential(
         Positions(length, num_tokens, width),
         *(Block(width, heads) for _ in range(layers)),

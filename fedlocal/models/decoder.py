@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal.models.shapes import check_sizes, token_length
+from fedlocal.utils.model_size import check_model_fits
 
 # Layers, heads and width. With GPT-2's 50,257 tokens and 1,024 positions the last has 124 M.
 PRESETS = {"tiny": (4, 4, 128), "mini": (6, 6, 384), "gpt2": (12, 12, 768)}
@@ -68,6 +69,7 @@ def gpt(
             f"model gpt: heads must divide the width, got width={width} and heads={heads}"
         )
     _check_length(length, context)
+    check_model_fits(4 * layers * 12 * width**2)
     blocks = [DecoderBlock(width, heads, layers, checkpointing) for _ in range(layers)]
     tied = tied and num_outputs == num_tokens
     return GPT(num_tokens, context, width, blocks, None if tied else num_outputs)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.models.shapes import check_sizes, token_length
+from fedlocal.utils.model_size import check_model_fits
 
 
 def char_gru(
@@ -38,6 +39,7 @@ def char_gru(
     """
     token_length(input_shape, "char_gru")
     check_sizes("char_gru", {"embedding": embedding, "hidden": hidden, "layers": layers})
+    check_model_fits(4 * layers * 3 * hidden**2)
     widths = [embedding] + [hidden] * (layers - 1)
     return nn.Sequential(
         nn.Embedding(num_tokens, embedding),

@@ -55,12 +55,15 @@ from fedlocal.objective.trimming_check import trimming_of
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.trees import BufferSpec
 
 # Number of examples in the trial before the first round.
 NUM_TRIAL_EXAMPLES = 8
 # Examples of a trial with `accumulate`: enough for two parts of different sizes.
 FEWEST_TRIAL_EXAMPLES = 3
+# Copies of the trained parameters that every run makes; most make 15 to 30.
+FEWEST_COPIES = 6
 
 
 class Start(NamedTuple):
@@ -106,6 +109,8 @@ def objective_of(
     named = dict(model.named_parameters())
     like = named[shared.names[0]]
     check_kept(like.dtype)
+    if like.is_cpu:
+        check_model_fits((shared.size + personal.size) * like.element_size(), FEWEST_COPIES)
     x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
     placed: Any = None if loss is None else on_device(loss, like)
