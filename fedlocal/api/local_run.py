@@ -10,10 +10,18 @@ from typing import Any
 
 from fedlocal.rounds.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.rounds.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
-from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
+from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, Checkpointing, load_checkpoint
+from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws, settings_digest
+from fedlocal.rounds.checkpoints.private_resume import (
+    ADVICE,
+    as_resumed,
+    next_checkpoint,
+    restart,
+    restarts_of,
+)
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.privacy.refusals import why_not_resumed
+from fedlocal.rounds.privacy.restarts import can_restart, restarted
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.results.result_files import check_python_folder
 from fedlocal.rounds.results.run_result import result_of
@@ -44,11 +52,13 @@ def run_to_result(
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
     """
     with _alone_in(resume), defer_signals([signal.SIGINT]) as held:
-        first = initial_progress(sim) if resume is None else resumed(sim, Path(resume))
+        schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
+        every = schedule.every
+        first = initial_progress(sim) if resume is None else resumed(sim, Path(resume), every)
+        sim = as_resumed(sim, first)
         checks = progress_checks(guard_of(sim).loss)
         followers = [*callbacks, *checks, *_display(progress_bar, sim)]
         if resume is not None:
-            schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
             place = Path(resume) / CHECKPOINT
             place.parent.mkdir(parents=True, exist_ok=True)
             followers.append(Checkpoints(place, schedule, sim, held))
@@ -71,8 +81,11 @@ def run_to_result(
         return result_of(sim, running.progress)
 
 
-def resumed(sim: Simulation, folder: Path) -> Progress:
+def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
     """Return the progress of the run in this folder, or that of a new run.
+
+    `every` is the number of rounds between checkpoints. It tells which rounds a private run of
+    another version may have computed.
 
     Raises:
         ValueError: The folder has a checkpoint of another run.
@@ -93,22 +106,45 @@ def resumed(sim: Simulation, folder: Path) -> Progress:
             f"resume={folder} holds the checkpoint of another run: {difference} differs; give the"
             f" same as before, or another folder{hint}"
         )
-    if reason := why_not_resumed(sim, saved.identity.version, now.version):
+    if reason := why_not_resumed(sim, saved.identity.version, now.version, can_restart(sim)):
         raise ValueError(f"resume={folder}: {reason}")
-    if saved.identity.version != now.version:
-        print(
-            f"fedlocal: {folder} was begun with fedlocal {saved.identity.version} and goes on with"
-            f" {now.version}; its data are the same, its method and settings are not compared"
-            f"{other_draws(saved.identity, sim)}",
-            file=sys.stderr,
-        )
     done = len(saved.progress.history)
     if done > sim.rounds:
         raise ValueError(
             f"resume={folder} holds {done} rounds of this run, more than rounds={sim.rounds}; give"
             " at least as many, or another folder"
         )
-    return continued(sim, saved.progress)
+    progress = continued(sim, saved.progress)
+    if saved.identity.version == now.version:
+        return progress
+    compared = "its method and settings are not compared"
+    if sim.account is not None:
+        progress = _restarted(sim, Checkpoint(saved.identity, progress), folder, every)
+        compared = "and epsilon holds only if it had the same rounds= and checkpoint= as this call"
+    print(
+        f"fedlocal: {folder} was begun with fedlocal {saved.identity.version} and goes on with"
+        f" {now.version}; its data are the same, {compared}{other_draws(saved.identity, sim)}",
+        file=sys.stderr,
+    )
+    return progress
+
+
+def _restarted(sim: Simulation, saved: Checkpoint, folder: Path, every: int) -> Progress:
+    """Return the progress of a private run that another version began.
+
+    Raises:
+        ValueError: Its settings may differ, which would make the account of its rounds wrong.
+    """
+    identity, progress = saved
+    if identity.run != settings_digest(sim, identity.version):
+        raise ValueError(
+            f"resume={folder}: fedlocal {identity.version} began this run, and its privacy, method,"
+            " model or seed cannot be shown to be the same, so its rounds cannot be accounted for;"
+            f" give the same arguments as before, or {ADVICE}"
+        )
+    last = restarted(sim, restarts_of(progress)).rounds
+    until = next_checkpoint(len(progress.history), every, last)
+    return restart(sim, progress, until, folder / CHECKPOINT)
 
 
 def _alone_in(folder: str | Path | None) -> AbstractContextManager[None]:

@@ -7,6 +7,7 @@ import shutil
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,12 @@ import torch
 
 from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.cli.failures import own_settings
+from fedlocal.cli.private_runs import (
+    as_finished,
+    check_resumable,
+    first_progress,
+    restarted_progress,
+)
 from fedlocal.cli.provenance import Origin, check_same, load_origin, origin_of, save_origin
 from fedlocal.cli.run_files import DATA, PARTITION, write_data, write_outcome
 from fedlocal.config.build import Job
@@ -35,12 +42,12 @@ from fedlocal.rounds.callbacks.progress_checks import (
 )
 from fedlocal.rounds.checkpoints.checkpoint import copied_to, has_checkpoint, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
+from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.privacy.refusals import why_not_resumed
 from fedlocal.rounds.results.result_files import SUMMARY, read_divergence
 from fedlocal.rounds.results.run_result import result_of
-from fedlocal.rounds.run_loop import Progress, continued, has_all_rounds, initial_progress, run
+from fedlocal.rounds.run_loop import Progress, continued, has_all_rounds, run
 from fedlocal.runtime.distributed import Distributed, from_first
 from fedlocal.runtime.thread_count import choose_threads
 from fedlocal.utils.atomic import remove_drafts, write_atomically
@@ -121,6 +128,7 @@ def _run(
     if progress is None:
         _remove_checkpoint(job, folder)
         return read_rows(folder)
+    job = replace(job, simulation=as_resumed(job.simulation, progress))
     if sweep is None:
         print_first_lines(job, about["choices"])
         if progress.history:
@@ -181,6 +189,7 @@ def run_without_files(job: Job) -> None:
     choose_threads(job.simulation)
     progress = _of_first_rank(job.simulation.runtime, None, job.simulation.start.device)
     if progress is not None:
+        job = replace(job, simulation=as_resumed(job.simulation, progress))
         # Every process must leave tracing at the same moment.
         checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
         with (
@@ -212,14 +221,14 @@ def resumable_progress(
     """
     finished = (folder / SUMMARY).exists()
     if not finished and not has_checkpoint(folder / CHECKPOINT):
-        return initial_progress(job.simulation)
+        return first_progress(folder, job, origin)
     # Checked first: other code may be unable to read the checkpoint.
     before = load_origin(folder)
     same = {key: origin.config[key] for key in unread}
     check_same(folder, before._replace(config=before.config | same), origin, job.checkpoint.strict)
     rows = read_rows(folder) if finished else []
     # Judged by the rows: a kept checkpoint may be older than the last round.
-    if finished and (read_divergence(folder) or has_all_rounds(job.simulation, rows)):
+    if finished and (read_divergence(folder) or has_all_rounds(as_finished(folder, job), rows)):
         _check_data(folder, job)
         return None
     saved = load_checkpoint(folder / CHECKPOINT, job.simulation.start.device)
@@ -241,9 +250,11 @@ def resumable_progress(
             f"{folder} holds another run: settings and code are the same, and {difference} differ;"
             f" a file that they name has changed{reader}. Restore it, or run in another folder"
         )
-    if reason := why_not_resumed(job.simulation, saved.identity.version, now.version):
-        raise ConfigError(f"{folder}: {reason}")
+    check_resumable(folder, job, saved.identity.version, now.version)
+    progress = continued(job.simulation, saved.progress)
     if saved.identity.version != now.version:
+        if job.simulation.account is not None:
+            progress = restarted_progress(folder, job, before, origin, progress)
         unknown = "" if saved.identity.data else "; whether both read the same examples is unknown"
         print(
             f"fedlocal: {visible(str(folder))} was begun with fedlocal {saved.identity.version} and"
@@ -253,7 +264,7 @@ def resumable_progress(
     if saved.identity.threads != now.threads:
         # The rounding of some products depends on it.
         torch.set_num_threads(saved.identity.threads)
-    return continued(job.simulation, saved.progress)
+    return progress
 
 
 def _check_data(folder: Path, job: Job) -> None:

@@ -109,6 +109,39 @@ def simulate(rounds, folder):
         model, clients, vrl_sgd(0.1, 2), rounds, batch_size=2, device="cpu", resume=folder
     )
 """
+# Runs with privacy that are killed after round 6, or 2 if `early`. Checkpoints are due every 4.
+PRIVATE_RUNS = {
+    "client": "participation=0.5 privacy=client privacy.epsilon=8",
+    "early": "privacy=client privacy.noise=2",
+    "ftrl": "participation=0.17 privacy=ftrl privacy.noise=1",
+    "example": "participation=0.5 partition=iid privacy=example privacy.noise=2",
+}
+PRIVATE_LENGTH = (
+    "dataset=synthetic model=logistic K=6 H=2 batch_size=8 rounds=16 dtype=float64 device=cpu"
+    " checkpoint.every=4"
+)
+KILL = """
+import os
+from fedlocal.rounds.callbacks import StopAtSignal
+StopAtSignal.on_round = lambda self, run: run.round == {} and os._exit(0)
+"""
+SIMULATE_PRIVATE = """
+import torch
+from torch import nn
+import fedlocal
+from fedlocal.rounds.privacy import ClientPrivacy
+from strategies import local_sgd
+
+def simulate(folder, epsilon=8, **options):
+    x = (torch.arange(48, dtype=torch.float64) % 7 / 4).reshape(4, 6, 2)
+    model = nn.Linear(2, 3).double()
+    nn.init.zeros_(model.weight), nn.init.zeros_(model.bias)
+    clients = [(part, (torch.arange(6) + k) % 3) for k, part in enumerate(x)]
+    return fedlocal.simulate(
+        model, clients, local_sgd(0.1, 2), 16, batch_size=2, device="cpu", resume=folder,
+        privacy=ClientPrivacy(epsilon=epsilon), checkpoint=fedlocal.Checkpointing(4), **options
+    )
+"""
 
 
 def store(target: Path, tree: Path) -> None:
@@ -140,6 +173,8 @@ def store(target: Path, tree: Path) -> None:
         shutil.rmtree(here / "files")
         if (tree / "conf/dataset/tokens.yaml").exists():
             ends |= store_interrupted_runs(tree, here)
+        if (tree / "conf/privacy").exists():
+            store_private_runs(tree, here)
         (here / "ends.json").write_text(json.dumps(ends, indent=1) + "\n")
         for picture in PICTURES:
             for path in here.rglob(picture):
@@ -185,6 +220,14 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
         shutil.rmtree(here / "whole")
         _interrupt(_start(tree, here, *run, f"hydra.run.dir={folder}"), here / folder)
     return ends
+
+
+def store_private_runs(tree: Path, here: Path) -> None:
+    """Store `PRIVATE_RUNS` and a run of `SIMULATE_PRIVATE`, all killed between checkpoints."""
+    for name, settings in PRIVATE_RUNS.items():
+        run = *f"{PRIVATE_LENGTH} {settings}".split(), f"hydra.run.dir=private/{name}"
+        _finish(_start(tree, here, *run, before=KILL.format(2 if name == "early" else 6)))
+    _finish(_python(tree, here, f"{KILL.format(6)}{SIMULATE_PRIVATE}simulate('private/python')"))
 
 
 def end_of(run: Path, keys: Sequence[str] = ENDS) -> dict[str, Any]:
@@ -270,11 +313,11 @@ def write_chats_and_model(folder: Path) -> None:
     GPT2LMHeadModel(config).save_pretrained(folder / "model")
 
 
-def _start(tree: Path, folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
+def _start(tree: Path, folder: Path, *arguments: str, before: str = "") -> subprocess.Popen[bytes]:
     scripts = tomllib.loads((tree / "pyproject.toml").read_text())["project"]["scripts"]
     module, _, function = scripts["fedlocal"].partition(":")
     code = f"import sys; sys.argv[0] = 'fedlocal'; from {module} import {function} as run; run()"
-    return _python(tree, folder, code, *arguments)
+    return _python(tree, folder, before + code, *arguments)
 
 
 def _python(tree: Path, folder: Path, code: str, *arguments: str) -> subprocess.Popen[bytes]:

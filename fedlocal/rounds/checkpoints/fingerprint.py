@@ -91,6 +91,12 @@ def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
         saved: The identity that it will be compared with. If that has a digest of all windows, as
             fedlocal 0.4 wrote it, the result has one too.
     """
+    data = _data_digest(sim, by_scans=saved is None or saved.data.startswith(_SCANNED))
+    return Identity(settings_digest(sim), data, torch.get_num_threads(), __version__)
+
+
+def settings_digest(sim: Simulation, version: str = __version__) -> str:
+    """Return `Identity.run`; that of another version only if it described all parts alike."""
     # The place of an object in memory is another one in each process.
     plain = [describe_loss(e) if type(e).__repr__ is object.__repr__ else e for e in sim.extensions]
     around = (
@@ -98,9 +104,7 @@ def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
         sim.clock,
         [each for each in plain if not isinstance(each, Diagnostics)],
     )
-    run = hashlib.sha256(f"{run_digest(sim)} {around!r}".encode()).hexdigest()
-    data = _data_digest(sim, by_scans=saved is None or saved.data.startswith(_SCANNED))
-    return Identity(run, data, torch.get_num_threads(), __version__)
+    return hashlib.sha256(f"{run_digest(sim, version)} {around!r}".encode()).hexdigest()
 
 
 def shared_digest(sim: Simulation) -> str:
@@ -189,7 +193,7 @@ def _bytes_of_partition(clients: Clients) -> Iterator[bytes | memoryview]:
         yield np.ascontiguousarray(chunk, dtype).data
 
 
-def run_digest(sim: Simulation) -> str:
+def run_digest(sim: Simulation, version: str = __version__) -> str:
     """Return the digest of everything a client's round depends on, except data and messages.
 
     Server and clients of a Flower run, and a checkpoint and the run that resumes it, must agree on
@@ -198,7 +202,7 @@ def run_digest(sim: Simulation) -> str:
     """
     fixed = sim.objective.constants
     agreed = (
-        __version__,
+        version,
         sim.strategy,
         sim.objective.layout,
         sim.buffers,

@@ -70,10 +70,9 @@ def of_server(sim: Simulation) -> Simulation:
     if not server.is_private:
         return alone
     # With the noise of client 0 the difference of both would have none.
-    seed = int(generator(sim.seed, Purpose.PRIVACY).integers(1 << 63))
-    return replace(
-        alone, objective=replace(alone.objective, private=sim.objective.private), seed=seed
-    )
+    seed = int(generator(sim.private_seed, Purpose.PRIVACY).integers(1 << 63))
+    objective = replace(alone.objective, private=sim.objective.private)
+    return replace(alone, objective=objective, seed=seed, restart_seed=None)
 
 
 def own_change(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:

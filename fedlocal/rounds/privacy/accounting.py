@@ -213,6 +213,7 @@ class Account:
         delta: The probability for which epsilon need not hold.
         facts: What else a reader must know, by name.
         learnt: What the run learns from the clients' examples besides the rounds.
+        budget: Epsilon that the user allows for the rounds alone; None for no limit.
     """
 
     cohorts: Cohorts
@@ -220,6 +221,7 @@ class Account:
     delta: float
     facts: Mapping[str, Any] = field(default_factory=dict)
     learnt: tuple[Learnt, ...] = ()
+    budget: float | None = None
 
     def epsilon(self, rounds: int) -> float | None:
         """Return epsilon of all that was learnt after so many rounds; None without noise."""
@@ -239,8 +241,12 @@ class Account:
         """
         if self.noise == 0:
             return 0
-        left = epsilon - sum(filter(isfinite, self._prices))
+        left = self.left_for_rounds(epsilon)
         return bisect_left(range(1, most + 1), True, key=lambda n: (self.of_rounds(n) or 0) > left)
+
+    def left_for_rounds(self, epsilon: float) -> float:
+        """Return epsilon less the finite prices of what is learnt besides the rounds."""
+        return epsilon - sum(filter(isfinite, self._prices))
 
     @property
     def _prices(self) -> list[float]:

@@ -98,7 +98,7 @@ class GaussianNoise(Privacy):
             planned = self.rounds or rounds
             planned = min(planned, strategy.rounds or planned)
             noise = noise_for(self.epsilon, cohorts, self.delta, planned)
-        return Account(cohorts, noise, self.delta, facts)
+        return Account(cohorts, noise, self.delta, facts, budget=self.epsilon)
 
     def _check_clip(self) -> None:
         advice = "; the median norm of what is clipped is usual"

@@ -1,6 +1,7 @@
 """The end of a run whose goal is an epsilon: before the round that would exceed it."""
 
 from dataclasses import replace
+from math import inf
 
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import EPSILON
@@ -29,4 +30,5 @@ def within_budget(sim: Simulation) -> Simulation:
             f"goal.target={goal.target:g} of epsilon allows no round, as the first {cost}; take"
             " more noise, or privacy.epsilon, which finds the noise"
         )
-    return replace(sim, rounds=rounds, goal=Goal())
+    budget = min(sim.account.left_for_rounds(goal.target), sim.account.budget or inf)
+    return replace(sim, rounds=rounds, goal=Goal(), account=replace(sim.account, budget=budget))

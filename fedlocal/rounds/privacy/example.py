@@ -82,14 +82,15 @@ class LocalBatches(Cohorts):
         return LOSSES
 
     def curve(self, noise: float, delta: float) -> Curve:
-        def epsilon(rounds: int) -> float:
-            costs = (
-                Account(PoissonCohorts(1, rate), noise, delta).epsilon(steps) or 0.0
-                for rate, steps in most_exposed(self.rates, self.taken.after(rounds))
-            )
-            return max(costs, default=0.0)
+        return lambda rounds: self.epsilon(self.taken.after(rounds), noise, delta)
 
-        return epsilon
+    def epsilon(self, taken: IntArray, noise: float, delta: float) -> float:
+        """Return the largest epsilon of the clients after these numbers of steps, [K]."""
+        costs = (
+            Account(PoissonCohorts(1, rate), noise, delta).epsilon(steps) or 0.0
+            for rate, steps in most_exposed(self.rates, taken)
+        )
+        return max(costs, default=0.0)
 
 
 def most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
@@ -116,7 +117,7 @@ def local_batches(sim: "Simulation") -> LocalBatches:
     everyone, sizes = np.arange(len(sim.clients)), sizes_of(sim)
     server = np.arange(len(everyone), len(sizes))
     # Not the run itself, which accounts that are remembered would keep in memory.
-    share, seed = sim.participation, sim.seed
+    share, seed = sim.participation, sim.private_seed
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
     foreseen = draws_as(sampling, *FORESEEN) and availability_of(sim) == Availability()

@@ -43,10 +43,10 @@ class EpochsOfCohorts(CohortsOfOneSize):
         return f"{self.size} clients in turn, each at most once in {self.epoch} rounds"
 
     def curve(self, noise: float, delta: float) -> Curve:
-        return lambda rounds: gaussian(noise, self._sums.after(rounds).max(), delta)
+        return lambda rounds: gaussian(noise, self.sums.after(rounds).max(), delta)
 
     @cached_property
-    def _sums(self) -> Tally:
+    def sums(self) -> Tally:
         """Numbers of noisy sums that have one change of each client in them.
 
         One with r changes of a client tells as much of it as r * r with a single one.

@@ -245,20 +245,25 @@ def check_repeats(strict: bool) -> None:
         )
 
 
-def why_not_resumed(sim: "Simulation", before: str, now: str) -> str:
+def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = False) -> str:
     """Return why a private run cannot go on from a checkpoint; "" if it can.
 
-    The round after the checkpoint may be repeated, and must give the same result.
+    The round after the checkpoint may be repeated. It must give the same result, or be restarted
+    with new noise (`restarts.py`).
 
     Args:
         sim: The run.
         before: Version of fedlocal that began it.
         now: Version that goes on.
+        restarts: Whether its mechanism can be restarted.
     """
     if sim.account is None:
         return ""
-    if before != now:
-        why = f"fedlocal {now} may compute it otherwise than {before}, which began the run"
+    if before != now and not restarts:
+        why = (
+            f"fedlocal {now} may compute it otherwise than {before}, which began the run, and"
+            " cannot renew the noise of a mechanism of your own"
+        )
     elif not isinstance(sim.population, InProcess):
         why = "other nodes may answer"
     else:

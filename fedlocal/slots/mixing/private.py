@@ -4,7 +4,7 @@ McMahan, Ramage, Talwar, Zhang. Learning Differentially Private Recurrent Langua
 https://arxiv.org/abs/1710.06963
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import exp, sqrt
 from typing import ClassVar
 
@@ -38,12 +38,14 @@ class PrivateMean(Screening, ReadsClippedSum):
         noise: z; the noise of the sum has the standard deviation z C in each coordinate.
         expected: Expected number of clients in a round.
         num_clients: Number of clients of the run.
+        restart: Seed of the noise and its first round, where another version has resumed the run.
     """
 
     clip: float = 1.0
     noise: float = 1.0
     expected: float = 1.0
     num_clients: int = 1
+    restart: tuple[int, int] | None = field(default=None, kw_only=True, repr=False)
     moves_alone: ClassVar[bool] = True
 
     @property
@@ -69,6 +71,9 @@ class PrivateMean(Screening, ReadsClippedSum):
         return standard_normal(changes, info.seed, CHANGES, info.round_index)
 
     def screen(self, state: Tree, updates: Updates, info: Round) -> tuple[Updates, Tree]:
+        if self.restart is not None:
+            seed, first = self.restart
+            info = info._replace(seed=seed, round_index=info.round_index - first)
         released, state = self.rule(state, updates.changes, info)
         return Updates(released.unsqueeze(0)), state
 

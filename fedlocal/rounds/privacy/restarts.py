@@ -1,0 +1,147 @@
+"""A private run that another version resumes: new random draws, and the rounds computed twice.
+
+The interrupted process may have computed rounds after its last checkpoint. Another version may
+compute them differently, and with the same noise the difference of both results would have none.
+So each restart begins a new attempt with its own noise, cohorts and mini-batches, and the account
+composes the rounds of all attempts.
+"""
+
+import hashlib
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedlocal.objective.private_gradients import PrivateGradients
+from fedlocal.rounds.privacy.accounting import (
+    Account,
+    FixedSizeCohorts,
+    KnownCohorts,
+    PoissonCohorts,
+    gaussian,
+)
+from fedlocal.rounds.privacy.example import LocalBatches, local_batches
+from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean, TreeMean
+from fedlocal.utils.arrays import IntArray
+
+# Key in the privacy report.
+RESTARTS = "restarts"
+
+
+class Restart(NamedTuple):
+    """A resume under another version.
+
+    after_round: Round of the checkpoint, after which the new attempt begins.
+    charged_until: Last round that the interrupted attempt may have computed.
+    version: Version of fedlocal that resumed the run.
+    """
+
+    after_round: int
+    charged_until: int
+    version: str
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class RestartedAccount(Account):
+    """The account of a run whose last attempt began with a restart.
+
+    Attributes:
+        before: Account of the run without the last restart.
+        restarts: All restarts of the run.
+        releases: Returns the noisy releases of all attempts when the last one has reached a round:
+            a number for each client, [K], or one number for all, [1].
+    """
+
+    before: Account
+    restarts: tuple[Restart, ...]
+    releases: Callable[[int], IntArray]
+
+    def of_rounds(self, rounds: int) -> float | None:
+        if self.noise == 0 or rounds < self.restarts[-1].after_round:
+            return self.before.of_rounds(rounds)
+        counts = self.releases(rounds)
+        if isinstance(self.cohorts, LocalBatches):
+            return self.cohorts.epsilon(counts, self.noise, self.delta)
+        if isinstance(self.cohorts, EpochsOfCohorts) and counts.any():
+            return float(gaussian(self.noise, counts.max(), self.delta))
+        return super().of_rounds(int(counts.max()))
+
+    def report(self, rounds: int) -> dict[str, Any]:
+        charged = [each for each in self.restarts if each.after_round <= rounds]
+        return super().report(rounds) | {
+            "rounds_charged_twice": sum(each.charged_until - each.after_round for each in charged),
+            RESTARTS: [each._asdict() for each in charged],
+        }
+
+
+def can_restart(sim: Simulation) -> bool:
+    """Return whether both the noise and the account of a private run are fedlocal's own."""
+    if sim.account is None or type(sim.account) is not Account:
+        return False
+    cohorts, mixing = type(sim.account.cohorts), type(sim.strategy.mixing)
+    if cohorts is LocalBatches:
+        return type(sim.objective.private) is PrivateGradients
+    if cohorts is EpochsOfCohorts:
+        return mixing is TreeMean
+    means = PrivateMean, AdaptivelyClippedMean, MeanOfNoisyChanges
+    return cohorts in (PoissonCohorts, FixedSizeCohorts, KnownCohorts) and mixing in means
+
+
+def restarted(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
+    """Return the run in its last attempt. With a privacy budget it may have fewer rounds."""
+    if sim.account is None or not restarts:
+        return sim
+    planned = account = sim.account
+    settings = {field.name: getattr(planned, field.name) for field in fields(Account)}
+    attempt, releases = sim, _releases(sim, 0, 0)
+    for count, restart in enumerate(restarts, 1):
+        history = tuple(restarts[:count])
+        attempt = _with_seed(sim, _seed(sim.seed, history), restart.after_round)
+        releases = _releases(attempt, restart.after_round, releases(restart.charged_until))
+        account = RestartedAccount(**settings, before=account, restarts=history, releases=releases)
+    rounds = _last_round(planned, account, restarts[-1].after_round, sim.rounds)
+    return replace(attempt, account=account, rounds=rounds)
+
+
+def _seed(seed: int, restarts: Sequence[Restart]) -> int:
+    """Return the seed of the attempt after these restarts, which is as secret as the run's."""
+    text = repr((int(seed), [tuple(each) for each in restarts]))
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
+
+
+def _with_seed(sim: Simulation, seed: int, first_round: int) -> Simulation:
+    strategy = sim.strategy
+    if isinstance(strategy.mixing, PrivateMean):
+        strategy = replace(strategy, mixing=replace(strategy.mixing, restart=(seed, first_round)))
+    return replace(sim, strategy=strategy, restart_seed=seed)
+
+
+def _releases(attempt: Simulation, first: int, spent: IntArray | int) -> Callable[[int], IntArray]:
+    """Return `RestartedAccount.releases` of an attempt that begins after round `first`.
+
+    `spent` are the releases of the earlier attempts.
+    """
+    assert attempt.account is not None
+    cohorts = attempt.account.cohorts
+    if isinstance(cohorts, LocalBatches):
+        steps = local_batches(attempt).taken
+        offset = spent - steps.after(first)
+        return lambda last: offset + steps.after(last)
+    if isinstance(cohorts, EpochsOfCohorts):
+        # The tree begins anew, and the clients keep their turns.
+        return lambda last: spent + np.roll(cohorts.sums.after(last - first), first * cohorts.size)
+    return lambda last: spent + np.array([last - first])
+
+
+def _last_round(planned: Account, charged: Account, done: int, most: int) -> int:
+    """Return the last round, at most `most`, that the budget allows after `done` rounds."""
+    if planned.budget is None or most <= done:
+        return most
+    # A run that was made longer exceeds its budget by the user's choice.
+    budget = max(planned.budget, planned.of_rounds(most) or 0.0)
+    further = range(done + 1, most + 1)
+    return done + bisect_left(further, True, key=lambda n: (charged.of_rounds(n) or 0.0) > budget)

@@ -1,0 +1,298 @@
+"""Private runs that 0.4 began and that were killed after round 6, with a checkpoint of round 4."""
+
+import json
+import shutil
+from contextlib import chdir
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.report.runs import read_rows
+from fedlocal.rounds.callbacks import StopAtSignal
+from fedlocal.rounds.checkpoints import private_resume
+from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint, save_checkpoint
+from fedlocal.rounds.cohort import work_of
+from fedlocal.rounds.extensions.server_training import of_server
+from fedlocal.rounds.ledger import load_ledger
+from fedlocal.rounds.privacy.refusals import why_not_resumed
+from fedlocal.rounds.privacy.restarts import Restart, can_restart, restarted
+from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.synchronous import plan_round
+from fedlocal.slots.mixing import PrivateMean, private
+from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS, SIMULATE_PRIVATE
+from tests.released.test_folders import digests
+
+dp = pytest.importorskip("dp_accounting")
+
+STORED = Path(__file__).parents[1] / "released/5e9bdec/folders/private"
+CPU = torch.device("cpu")
+AT_4 = [Restart(4, 8, "0.5.0")]
+
+
+@pytest.fixture
+def resume(here, cli):  # noqa: F811
+    """Resume one of the stored runs, and return its summary."""
+    shutil.copytree(STORED, here, dirs_exist_ok=True)
+
+    def resumed(name: str, *overrides: str) -> dict[str, Any]:
+        with chdir(here):
+            outcome = cli(f"resume={name}", *overrides)
+        assert outcome.code == 0, outcome.err
+        return json.loads((here / name / "summary.json").read_text())
+
+    return resumed
+
+
+@pytest.fixture
+def simulate(resume):
+    space: dict[str, Any] = {}
+    exec(SIMULATE_PRIVATE, space)
+    return space["simulate"]
+
+
+def is_epsilon_of(noise: float, releases: int, probability: float = 1.0) -> Any:
+    event = dp.GaussianDpEvent(noise)
+    event = event if probability == 1 else dp.PoissonSampledDpEvent(probability, event)
+    accountant = dp.pld.PLDAccountant(value_discretization_interval=1e-3)
+    return pytest.approx(accountant.compose(event, releases).get_epsilon(1e-5), rel=1e-4)
+
+
+def simulation(settings: str):
+    return build(compose(f"{PRIVATE_LENGTH} {settings}").cfg).simulation
+
+
+def kill_after(round_number: int, monkeypatch, call) -> None:
+    def on_round(self, run) -> None:
+        if run.round == round_number:
+            raise SystemExit(137)
+
+    with monkeypatch.context() as patch, pytest.raises((SystemExit, AssertionError)):
+        patch.setattr(StopAtSignal, "on_round", on_round)
+        call()
+
+
+def change_config(name: str, **groups: Any) -> None:
+    """Make a stored run one that was given other settings of those that may change."""
+    origin = load_origin(Path(name))
+    save_origin(Path(name), origin._replace(config=origin.config | groups))
+
+
+def test_a_run_with_a_budget_ends_earlier_by_the_charged_rounds(resume):
+    before = read_rows(Path("client"))
+    summary = resume("client")
+    report, rows = summary["privacy"], read_rows(Path("client"))
+    assert (summary["round"], report["rounds_charged_twice"]) == (12, 4)
+    assert [(each["after_round"], each["charged_until"]) for each in report["restarts"]] == [(4, 8)]
+    assert 7.99 < summary["epsilon"] == report["epsilon"] <= 8
+    assert report["epsilon"] == is_epsilon_of(report["noise"], 16, 0.5)
+    assert rows[:3] == before[:3] and rows[3]["train_loss"] == before[3]["train_loss"]
+    assert rows[3]["epsilon"] == is_epsilon_of(report["noise"], 8, 0.5)
+    assert rows[4]["train_loss"] != pytest.approx(before[4]["train_loss"], rel=1e-4)
+    assert resume("client") == summary
+
+
+def test_a_run_without_a_checkpoint_is_charged_for_its_first_rounds(resume):
+    before = read_rows(Path("early"))
+    summary = resume("early")
+    assert summary["round"] == 16 and summary["epsilon"] == is_epsilon_of(2, 20)
+    first = read_rows(Path("early"))[0]
+    assert first["train_loss"] != pytest.approx(before[0]["train_loss"], rel=1e-4)
+
+
+def test_the_schedule_of_the_interrupted_process_counts(resume):
+    summary = resume("client", "checkpoint.every=1")
+    assert summary["privacy"]["rounds_charged_twice"] == 4
+
+
+def test_rounds_in_the_table_count_although_a_checkpoint_was_due(resume):
+    change_config(
+        "client", checkpoint=load_origin(Path("client")).config["checkpoint"] | {"every": 1}
+    )
+    assert resume("client")["privacy"]["rounds_charged_twice"] == 2
+
+
+def test_a_run_whose_charge_spends_its_budget_ends_with_the_model_of_its_checkpoint(resume):
+    change_config(
+        "client", checkpoint=load_origin(Path("client")).config["checkpoint"] | {"every": 0}
+    )
+    saved = load_checkpoint(Path("client/checkpoint"), CPU)
+    assert saved is not None
+    loss = saved.progress.history[-1]["test_loss"]
+    saved.progress.history[-1]["test_loss"] = None
+    save_checkpoint(Path("client/checkpoint"), saved)
+    summary = resume("client")
+    assert (summary["round"], summary["privacy"]["rounds_charged_twice"]) == (4, 12)
+    assert summary["epsilon"] == is_epsilon_of(summary["privacy"]["noise"], 16, 0.5)
+    assert summary["test_loss"] == pytest.approx(loss, rel=1e-12)
+
+
+def test_a_goal_of_epsilon_includes_the_charge(resume):
+    summary = resume("early", "goal.metric=epsilon", "goal.target=8")
+    assert summary["epsilon"] == is_epsilon_of(2, summary["round"] + 4)
+    assert summary["epsilon"] <= 8 < is_epsilon_of(2, summary["round"] + 5).expected
+
+
+def test_examples_pay_for_the_steps_of_their_client_in_both_attempts(resume):
+    summary, sim = resume("example"), simulation(PRIVATE_RUNS["example"])
+    first = run(replace(sim, rounds=8), initial_progress(sim))
+    # These are the rounds of 0.4.
+    assert first.history[5]["train_loss"] == pytest.approx(
+        read_rows(STORED / "example")[5]["train_loss"]
+    )
+    steps = np.zeros(6, dtype=int)
+    for record in [*first.records, *load_ledger(Path("example/ledger.npz")).records[4:]]:
+        steps[record.clients] += record.steps
+    each = zip(steps.tolist(), sim.clients.sizes, strict=True)
+    costs = [is_epsilon_of(2, count, 8 / size) for count, size in each]
+    assert summary["round"] == 16
+    assert summary["epsilon"] == max(costs, key=lambda cost: cost.expected)
+
+
+def test_ftrl_starts_a_new_tree_and_pays_for_the_nodes_of_both(resume, monkeypatch):
+    nodes, draw = set(), private.standard_normal
+
+    def recorded(like, seed, stream, first):
+        nodes.add((seed, stream - private.TREE, first))
+        return draw(like, seed, stream, first)
+
+    monkeypatch.setattr(private, "standard_normal", recorded)
+    sim = simulation(PRIVATE_RUNS["ftrl"])
+    run(replace(sim, rounds=8), initial_progress(sim))
+    old = set(nodes)
+    nodes.clear()
+    summary = resume("ftrl")
+    assert not {seed for seed, _, _ in nodes} & {seed for seed, _, _ in old}
+    assert {node[1:] for node in old} <= {node[1:] for node in nodes}
+    records, sums = load_ledger(Path("ftrl/ledger.npz")).records, np.zeros(6, dtype=int)
+    for start, tree in ((0, old), (4, nodes)):
+        for _, level, first in tree:
+            covered = records[start + first : start + first + 2**level]
+            clients = np.concatenate([record.clients for record in covered])
+            assert len(set(clients)) == len(clients)
+            sums[clients] += 1
+    assert summary["epsilon"] == is_epsilon_of(1, int(sums.max()))
+
+
+@pytest.mark.parametrize("name", ["client", "ftrl", "example", "early"])
+def test_a_second_interruption_repeats_rounds_exactly_and_costs_nothing(resume, monkeypatch, name):
+    shutil.copytree(name, "once")
+    once = resume("once")
+    # Before the next checkpoint, and after it.
+    for round_number in (3, 5) if name == "early" else (5, 9):
+        kill_after(round_number, monkeypatch, lambda: resume(name))
+        assert len(read_rows(Path(name))) == round_number
+    summary = resume(name)
+    for key in ("params_sha256", "epsilon", "privacy"):
+        assert summary[key] == once[key]
+
+
+def test_a_second_upgrade_is_charged_too(resume, monkeypatch):
+    kill_after(9, monkeypatch, lambda: resume("early"))
+    lost = read_rows(Path("early"))[8]["train_loss"]
+    saved, origin = load_checkpoint(Path("early/checkpoint"), CPU), load_origin(Path("early"))
+    assert saved is not None
+    identity = saved.identity._replace(version="0.4.9")
+    save_checkpoint(Path("early/checkpoint"), saved._replace(identity=identity))
+    save_origin(Path("early"), origin._replace(versions={"fedlocal": "0.4.9"}))
+    summary = resume("early")
+    assert summary["privacy"]["rounds_charged_twice"] == 8
+    assert summary["epsilon"] == is_epsilon_of(2, 24)
+    assert read_rows(Path("early"))[8]["train_loss"] != pytest.approx(lost, rel=1e-4)
+
+
+def test_a_run_from_python_resumes_within_its_budget(simulate, monkeypatch, capsys):
+    shutil.copytree("python", "twice")
+    result = simulate("python")
+    assert "epsilon counts 4 rounds after round 4 as computed twice" in capsys.readouterr().err
+    report = result.privacy
+    assert (len(result.history), report["rounds_charged_twice"], result.is_finished) == (
+        12,
+        4,
+        True,
+    )
+    assert 8 >= report["epsilon"] == is_epsilon_of(report["noise"], 16)
+    kill_after(5, monkeypatch, lambda: simulate("twice"))
+    for again in (simulate("twice"), simulate("python")):
+        assert torch.equal(again.params, result.params) and again.privacy == report
+
+
+@pytest.mark.parametrize("other", [{"epsilon": 4}, {"seed": 1}, {"participation": 0.5}])
+def test_other_arguments_from_python_are_refused(simulate, other):
+    before = digests(Path("python/checkpoint"))
+    with pytest.raises(ValueError, match="cannot be shown to be the same"):
+        simulate("python", **other)
+    assert digests(Path("python/checkpoint")) == before
+
+
+def test_a_stored_epsilon_above_the_account_is_refused(resume, cli):  # noqa: F811
+    saved = load_checkpoint(Path("client/checkpoint"), CPU)
+    assert saved is not None
+    saved.progress.history[-1]["epsilon"] *= 1.01
+    save_checkpoint(Path("client/checkpoint"), saved)
+    assert "its rounds cannot be accounted for" in cli("resume=client").refused
+
+
+def test_a_budget_that_allows_no_round_is_refused(tmp_path):
+    sim = simulation(PRIVATE_RUNS["client"])
+    with pytest.raises(ValueError, match="16 rounds that it may have computed spend its privacy"):
+        private_resume.restart(sim, initial_progress(sim), 16, tmp_path)
+
+
+def test_a_mechanism_of_the_user_is_refused():
+    class Mine(PrivateMean):
+        pass
+
+    sim = simulation(PRIVATE_RUNS["client"])
+    own = replace(sim, strategy=replace(sim.strategy, mixing=Mine()))
+    assert can_restart(sim) and not can_restart(own)
+    assert "a mechanism of your own" in why_not_resumed(own, "0.4.0", "0.5.0", False)
+
+
+def test_cohorts_batches_and_the_noise_of_steps_are_drawn_anew():
+    server = "mixing=fltrust mixing.root_examples=20 dataset.validation_fraction=0.2"
+    sim = simulation(f"{PRIVATE_RUNS['example']} {server}")
+    again, states = (
+        restarted(sim, AT_4),
+        [initial_state(sim)._replace(round_index=t) for t in range(4, 8)],
+    )
+    old, new = ([plan_round(each, state) for state in states] for each in (sim, again))
+    assert [plan.members.tolist() for plan in old] != [plan.members.tolist() for plan in new]
+    plan = old[0]._replace(members=np.array([0]), steps=np.array([2]))
+    works = [work_of(each, plan) for each in (sim, again, of_server(sim), of_server(again))]
+    assert len({key for work in works for key in work.keys.ravel()}) == 8
+    assert len({work.indices[0].tobytes() for work in works}) == 4
+
+
+@pytest.mark.parametrize("settings", ["", "privacy.clip=adaptive", "privacy.place=clients"])
+def test_no_noise_of_the_server_has_the_first_seed(settings, monkeypatch):
+    seeds, generator = [], private.generator
+
+    def recorded(seed, *stream):
+        seeds.append(seed)
+        return generator(seed, *stream)
+
+    sim = restarted(simulation(f"privacy=client {settings}"), [Restart(0, 4, "0.5.0")])
+    monkeypatch.setattr(private, "generator", recorded)
+    run(replace(sim, rounds=2), initial_progress(sim))
+    assert len(seeds) >= 2 and sim.seed not in seeds
+
+
+def test_cohorts_of_one_size_compose_the_rounds_of_both_attempts():
+    sim = restarted(
+        simulation("privacy=client privacy.noise=8 participation=0.17 sampling=uniform"), AT_4
+    )
+    assert sim.account is not None
+    size = round(sim.account.cohorts.expected)
+    accountant = dp.rdp.RdpAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
+    # Replacing a client moves the sum by twice the clipping norm.
+    accountant.compose(dp.SampledWithoutReplacementDpEvent(6, size, dp.GaussianDpEvent(4)), 20)
+    assert sim.account.epsilon(16) == pytest.approx(accountant.get_epsilon(1e-5))
