@@ -1,4 +1,4 @@
-# Four hospitals: with K=4 each client is one hospital.
+# Four hospitals: each is a client.
 defaults:
   - _self_
   - override /partition@_global_.partition: natural

@@ -15,7 +15,7 @@ dataset:
   test_fraction: 0.2    # unused where there are splits
   seed: 0               # seed of the train/test split
   preparation: null     # public text or list of words: defines the vocabulary of texts
-  reading: 3            # 2: as fedlocal 0.3 read folders, which runs that it began keep
+  reading: 4            # 2, 3: as earlier versions read folders, which their runs keep
   train_split: null     # name of the split to train on; null: the names of the splits tell it
   test_split: null      # the same, to test on
   validation_split: null  # the same, to validate on

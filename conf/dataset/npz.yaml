@@ -3,4 +3,4 @@ _target_: fedlocal.data.npz
 path: ???         # .npz file, or folder with x_train.npy, y_train.npy, ...
 num_classes: null # null: the largest label plus 1
 task: null        # classification or regression; null: integer types are classes
-reading: 2        # 1: as fedlocal 0.2 read files, which runs that it began keep
+reading: 3        # 1, 2: as earlier versions read files, which their runs keep

@@ -2,7 +2,8 @@
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,13 @@ from fedlocal.cli.provenance import (
 )
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.named_clients import NATURAL, take_open_settings, use_natural
 from fedlocal.config.own_clients import TABLE
+from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import BROUGHT, READING
+from fedlocal.utils.formats import BROUGHT, FORMAT, READING, with_former_settings
+from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.version import __version__
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +36,8 @@ LENGTH = ("rounds", "steps")
 CHOSEN = ("K", "evaluate.clients", "goal.metric")
 # Hydra's record of a sweep, in its folder.
 SWEEP = "multirun.yaml"
+# The version that began a sweep, in its folder, if that is before 0.5.
+BEGAN = "began.json"
 
 
 def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
@@ -46,11 +53,12 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     Raises:
         ConfigError: The origin of the run in the folder cannot be read.
     """
-    if not (folder / FILE).is_file():
-        return _keep_reading(cfg, folder.parent)
-    before, now = _origin(folder), Origin([*overrides], {}, {}, {})
-    if given(before) != given(now):
-        return []
+    before = _origin(folder) if (folder / FILE).is_file() else None
+    now, began = Origin([*overrides], {}, {}, {}), _former_version(folder.parent)
+    if before is None or given(before) != given(now):
+        clients = [] if began is None else _keep_clients(cfg, {})
+        return clients + (_keep_reading(cfg, folder.parent, began) if before is None else [])
+    clients = _keep_clients(cfg, flatten(before.config))
     kept = {
         key: value
         for key, value in _defaults(before, now).items()
@@ -64,7 +72,7 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     lines = {key: f"{key}={_text(value)}" for key, value in kept.items()}
     if told := [line for key, line in lines.items() if key not in own]:
         log.warning("%s keeps %s, as it began", folder, " ".join(told))
-    return [*lines.values()]
+    return [*clients, *lines.values()]
 
 
 def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> Path | None:
@@ -88,12 +96,63 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
         raise ConfigError(str(error)) from error
 
 
-def _keep_reading(cfg: DictConfig, sweep: Path) -> list[str]:
-    """Let a job that begins in a resumed sweep read its data as the first job did."""
-    if not (sweep / SWEEP).is_file() or not (sweep / "0" / FILE).is_file():
+def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
+    """Keep the data from deciding the partition and `K` again; return the same as overrides.
+
+    Args:
+        cfg: Configuration of the run; changed in place.
+        stored: Settings that the run began with; none leaves the defaults, as up to version 0.4.
+    """
+    keys, scheme, lines = take_open_settings(cfg), f"partition.{TARGET}", list[str]()
+    if "K" in keys and cfg.K is not None:
+        cfg.K = stored.get("K", cfg.K)
+        lines.append(f"K={cfg.K}")
+    if "partition" in keys and stored.get(scheme) == NATURAL:
+        use_natural(cfg)
+    elif "partition" in keys:
+        lines.append(f"{scheme}={OmegaConf.select(cfg, scheme)}")
+    return lines
+
+
+def _former_version(sweep: Path) -> str | None:
+    """Return the version that began a sweep if it is before 0.5; otherwise None.
+
+    A job that resumes stores the present version, so the sweep's folder keeps the former one.
+    """
+    if not (sweep / SWEEP).is_file():
+        return None
+    first = _first_job(sweep)
+    if (sweep / BEGAN).is_file():
+        with parsing(sweep / BEGAN, "the version that began a sweep"):
+            return str(read_json(sweep / BEGAN)["fedlocal"])
+    version = None if first is None else first.versions["fedlocal"]
+    if version is None or tuple(map(int, version.split(".")[:2])) >= (0, 5):
+        return None
+    write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
+    return version
+
+
+def _first_job(sweep: Path) -> Origin | None:
+    """Return the origin of the first job that has a readable one."""
+    usual = [sweep / "0"] if (sweep / "0" / FILE).is_file() else []
+    for folder in usual or sorted(path.parent for path in sweep.glob(f"*/{FILE}")):
+        # A job reports its own damaged file.
+        with suppress(ValueError):
+            return load_origin(folder)
+    return None
+
+
+def _keep_reading(cfg: DictConfig, sweep: Path, began: str | None) -> list[str]:
+    """Let a job that begins in a resumed sweep read its data as the sweep's other jobs do."""
+    now, target = OmegaConf.select(cfg, READING), OmegaConf.select(cfg, f"dataset.{TARGET}")
+    first = _first_job(sweep) if now is not None and (sweep / SWEEP).is_file() else None
+    if first is None:
         return []
-    reading = flatten(_origin(sweep / "0").config).get(READING)
-    if reading is None or OmegaConf.select(cfg, READING) in (None, reading):
+    dataset = first.config.get("dataset", {})
+    if not same_part("dataset", dataset.get(TARGET, ""), target):
+        # Each dataset has its own numbers of readings.
+        dataset = with_former_settings({TARGET: target, "reading": now}, began or __version__)
+    if (reading := dataset.get("reading", now)) == now:
         return []
     OmegaConf.update(cfg, READING, reading)
     return [f"{READING}={reading}"]

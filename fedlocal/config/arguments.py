@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.config.known_keys import top_level
+from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.users_names import NOT_USERS
 from fedlocal.utils.escaping import is_number
 
@@ -47,10 +48,11 @@ def check_spelling(arguments: Sequence[str]) -> None:
     """Refuse arguments that Hydra would read as flags, or as one option merged from several.
 
     Raises:
-        ValueError: Names the argument and its right spelling.
+        ValueError: Names the argument and its right spelling; or it is nested too deeply.
     """
     keys, groups = top_level()
     for one in arguments:
+        check_override_depth(one)
         key, _, value = one.partition("=")
         name = key.lstrip("-")
         if name != key and name.partition(".")[0] in (*keys, *groups):

@@ -16,6 +16,7 @@ import fedlocal.config.resolvers  # what the configuration computes with
 import fedlocal.config.yaml_files  # noqa: F401 - Hydra reads options once
 from fedlocal.config.arguments import digits_as_text, with_limit
 from fedlocal.config.errors import ConfigError, one_line
+from fedlocal.config.named_clients import OPEN, is_natural
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.unread import tell_unread, used
 from fedlocal.config.users_names import OWN
@@ -94,10 +95,15 @@ def about(composed: Composed) -> dict[str, Any]:
     """
     instead = used(composed.cfg)
     config: Any = OmegaConf.to_container(composed.cfg, resolve=True)
+    config.pop(OPEN, None)
+    choices = composed.choices
+    if choices.get("partition") in ("dirichlet", "iid") and is_natural(composed.cfg):
+        # The data have replaced the default.
+        choices = choices | {"partition": "natural"}
     return {
         "name": str(composed.cfg.name or run_name(with_used(composed.overrides, instead))),
         "overrides": composed.overrides,
-        "choices": composed.choices,
+        "choices": choices,
         # The user's variables by the names that they were given.
         "config": config.pop(OWN, {}) | config,
         "used": instead,

@@ -73,13 +73,6 @@ def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
     return shared[key]
 
 
-def number_of_clients(dataset: Dataset) -> int:
-    """Return K where it is null: the natural clients; else 8, or as many as there are examples."""
-    if dataset.client_ids is not None:
-        return len(np.unique(dataset.client_ids))
-    return min(8, len(dataset.x_train) if dataset.ties is None else dataset.ties.count)
-
-
 def part_to_test(cfg: DictConfig) -> Fold | Site | None:
     """Return the examples that a run tests on in place of the data set's own, if any.
 

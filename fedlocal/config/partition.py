@@ -12,8 +12,9 @@ from numpy.typing import NDArray
 from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.errors import made
+from fedlocal.config.named_clients import warn_of_other_clients
 from fedlocal.config.partitions_used import Partition
-from fedlocal.data.dataset import Dataset
+from fedlocal.data.dataset import Dataset, are_masks
 from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
 from fedlocal.data.ties import Ties
 
@@ -45,17 +46,17 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     """
     scheme, seed = _scheme(cfg)
     column = dataset.client_ids if _by_client_id(scheme) else labels
-    if column is labels and dataset.client_ids is not None and "client" in cfg.dataset:
-        named = cfg.dataset.client and f"dataset.client={cfg.dataset.client}"
-        log.warning(
-            "the clients are not those of %s; partition=natural takes them",
-            named or f"the files in {cfg.dataset.get('path')}",
-        )
     kind = str(cfg.partition._target_).removeprefix("partitions.")
     if dataset.has_token_targets and kind in BY_LABEL:
         log.warning(
             "partition=%s splits by class, and windows of tokens have none: the clients' texts are"
             " alike; partition=natural takes the data's own clients, partition=iid equal shares",
+            kind,
+        )
+    if kind in BY_LABEL and are_masks(dataset.x_train, dataset.y_train):
+        log.warning(
+            "partition=%s splits by class, and an image with a mask has no single class: the"
+            " clients' images are alike; partition=iid gives equal shares",
             kind,
         )
     ties = dataset.ties if column is labels else None
@@ -82,6 +83,7 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
+    warn_of_other_clients(cfg, dataset, _by_client_id(scheme))
     return found if ties is None else _of_examples(found, ties)
 
 

@@ -1,32 +1,87 @@
-"""Hydra's source of configurations in packages, which reads a file once; registered at import.
+"""Hydra's sources of configurations, registered at import.
 
-A sweep composes the configuration of each job twice, of thirty files.
+They decode a file as all other files of users are decoded. Those in packages are read once, since a
+sweep composes the configuration of each job twice, of thirty files.
 """
 
+import io
 import pickle
+import re
+from importlib.resources import as_file, files
+from pathlib import Path
 from typing import Any, ClassVar
 
 from hydra._internal.sources_registry import SourcesRegistry
 from hydra.core.plugins import Plugins
+from hydra.plugins.config_source import ConfigResult
+from omegaconf import OmegaConf
+
+from fedlocal.config.nesting import check_yaml_depth
+from fedlocal.utils.reading import parsing, read_text
 
 # Hydra registers its own sources with its plugins.
 Plugins.instance()
 SOURCES = SourcesRegistry.instance()
 Packages: Any = SOURCES.resolve("pkg")
+Folders: Any = SOURCES.resolve("file")
+# Lines that may precede `# @package`: comments, directives and the start of the document.
+_PREAMBLE = re.compile(r"\s*(#.*)?|%.*|---\s*(#.*)?")
+_PACKAGE = re.compile(r"(?:---)?\s*#\s*@package\s+(\S+)\s*")
+
+
+class Decoded(Folders):
+    """Files in a folder, such as one of `hydra.searchpath`."""
+
+    def load_config(self, config_path: str) -> Any:
+        """See Hydra."""
+        if not self.is_config(config_path):
+            return super().load_config(config_path)
+        return _read(self, Path(self.path, self._normalize_file_name(config_path)))
 
 
 class ReadOnce(Packages):
-    """See above."""
+    """Files in a package."""
 
-    _read: ClassVar[dict[tuple[str, str], bytes]] = {}
+    _results: ClassVar[dict[tuple[str, str], bytes]] = {}
 
     def load_config(self, config_path: str) -> Any:
+        """See Hydra."""
         key = self.path, config_path
-        if key not in self._read:
-            self._read[key] = pickle.dumps(super().load_config(config_path))
-        return pickle.loads(self._read[key])
+        if key not in self._results:
+            if self.path.startswith(("hydra.", "fedlocal.")) or not self.is_config(config_path):
+                result = super().load_config(config_path)
+            else:
+                with as_file(files(self.path) / self._normalize_file_name(config_path)) as path:
+                    result = _read(self, path)
+            self._results[key] = pickle.dumps(result)
+        return pickle.loads(self._results[key])
+
+
+def _read(source: Any, path: Path) -> ConfigResult:
+    """Return the configuration in a user's file.
+
+    Raises:
+        ValueError: The file is no YAML in a known encoding, or is nested too deeply.
+    """
+    text = read_text(path)
+    with parsing(path, "YAML"):
+        check_yaml_depth(text)
+        config = OmegaConf.load(io.StringIO(text))
+        header = source._get_header_dict(text[:512])
+    header["package"] = _package(text) or header["package"]
+    return ConfigResult(source.provider, f"{source.scheme()}://{source.path}", config, header)
+
+
+def _package(text: str) -> str | None:
+    """Return the package that a comment before the first setting names."""
+    for line in text.splitlines():
+        if found := _PACKAGE.fullmatch(line):
+            return found[1]
+        if not _PREAMBLE.fullmatch(line):
+            break
+    return None
 
 
 # Processes of a sweep register Hydra's own once more, which may have no other name.
-ReadOnce.__name__ = Packages.__name__
-SOURCES.types["pkg"] = ReadOnce
+ReadOnce.__name__, Decoded.__name__ = Packages.__name__, Folders.__name__
+SOURCES.types["pkg"], SOURCES.types["file"] = ReadOnce, Decoded

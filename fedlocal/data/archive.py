@@ -13,6 +13,8 @@ from fedlocal.data.array_files import read_archive, read_array
 from fedlocal.data.arrays import as_numbers, as_targets, channels_first
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
+from fedlocal.data.masks import class_masks, without_channel
+from fedlocal.data.names import numbered_names
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes, first_label, single
 
@@ -38,7 +40,7 @@ def npz(
     path: str | Path,
     num_classes: int | None = None,
     task: str | None = None,
-    reading: int = 2,
+    reading: int = 3,
 ) -> Dataset:
     """Read `x_train`, `y_train` and, where present, `x_test`, `y_test`, `x_val`, `y_val`.
 
@@ -53,13 +55,14 @@ def npz(
         num_classes: Number of classes; None takes the largest label plus one.
         task: "classification" or "regression"; None takes integer `y` for classes and `y` with
             fractions for regression targets, and refuses what may be either.
-        reading: 1 reads as fedlocal 0.2 did, for runs that it began; see docs/formats.md.
+        reading: 1 and 2 read as earlier versions did, for their runs; see docs/formats.md.
 
     Returns:
         Classification with `y` [n] or [n, 1]; or regression with `y` [n] or [n, d]. Labels that
         are 1 to C become 0 to C - 1. Inputs keep their floating type; uint8 is taken for pixels and
         divided by 255; other integers become float32. Pictures with channels last, [n, H, W, C],
-        become [n, C, H, W].
+        become [n, C, H, W]. Integer `y` [n, H, W] of the images' size are segmentation masks, in
+        which -1, -100 and 255 mark unlabeled pixels; masks of only 0 and 255 have two classes.
 
     Raises:
         FileNotFoundError: No file at `path`.
@@ -71,7 +74,7 @@ def npz(
         raise ValueError(f"{path} is one array; give the folder, with x_train.npy and y_train.npy")
     if not path.is_dir():
         path = existing_file(path, "npz", "a numpy .npz with x_train and y_train")
-    arrays = _read(path)
+    arrays, client_names = _read(path, unify=reading > 2)
     if reading == 1:
         floating = arrays["y_train"].dtype.kind == "f"
         task = task or ("regression" if floating else "classification")
@@ -79,9 +82,14 @@ def npz(
         pictures = {key: arrays[key] for key in _INPUTS if key in arrays}
         arrays |= {key: channels_first(x, f"{path}: {key}") for key, x in pictures.items()}
     _check_alike(path, arrays)
-    given = [arrays[key] for key in _Y if key in arrays]
-    if _is_classification(path, given, num_classes, task):
-        labels = np.concatenate(given)
+    given = {key: without_channel(arrays["x_train"], arrays[key]) for key in _Y if key in arrays}
+    classes = _is_classification(path, [*given.values()], num_classes, task)
+    if classes and given["y_train"].ndim != 1:
+        _check_masks(path, arrays["x_train"], given["y_train"])
+        masks, num_classes = class_masks(given, num_classes, str(path))
+        arrays |= masks
+    elif classes:
+        labels = np.concatenate([*given.values()])
         first = 0 if reading == 1 else first_label(labels, num_classes)
         if first:
             log.warning("%s: labels count from 1; they become 0 to %d", path, labels.max() - first)
@@ -100,10 +108,12 @@ def npz(
         x_val=tensors.get("x_val"),
         y_val=targets.get("y_val"),
         test_client_ids=arrays.get("test_client_ids"),
+        client_names=client_names if "client_ids" in arrays else None,
     )
 
 
-def _read(path: Path) -> dict[str, np.ndarray]:
+def _read(path: Path, unify: bool) -> tuple[dict[str, np.ndarray], list[str] | None]:
+    """Return the arrays as numbers, and the names of the clients if they have any."""
     arrays = read_arrays(path)
     missing = [key for key in _KNOWN[:2] if key not in arrays]
     unknown = [key for key in arrays if key not in _KNOWN]
@@ -113,21 +123,28 @@ def _read(path: Path) -> dict[str, np.ndarray]:
             f"{path}: has the arrays {sorted(arrays)}; needed are x_train and y_train, and"
             " optional are x_test with y_test, x_val with y_val, client_ids, and test_client_ids"
         )
-    for keys in (_Y, _OWNERS):
-        arrays |= _indices(path, {key: arrays[key] for key in keys if key in arrays})
+    _, classes = _numbered(path, {key: arrays[key] for key in _Y if key in arrays}, unify)
+    names, owners = _numbered(path, {key: arrays[key] for key in _OWNERS if key in arrays}, unify)
+    arrays |= classes | owners
     for key, array in arrays.items():
         if array.dtype.kind not in "fiub" or array.ndim == 0:
             raise ValueError(f"{path}: {key} must be an array of numbers, got {array.dtype}")
-    return arrays | {key: single(arrays[key]) for key in _Y if key in arrays}
+    return arrays | {key: single(arrays[key]) for key in _Y if key in arrays}, names
 
 
-def _indices(path: Path, given: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Return classes or owners as numbers: names become their place in the alphabet."""
+def _numbered(
+    path: Path, given: dict[str, np.ndarray], unify: bool
+) -> tuple[list[str] | None, dict[str, np.ndarray]]:
+    """Return the sorted names of classes or owners, if any, and the arrays as their indices."""
     if not given or any(names.dtype.kind != "U" for names in given.values()):
-        return given
-    known = np.unique(np.concatenate([names.ravel() for names in given.values()]))
-    log.warning("%s: %s are numbered by name: %s", path, " and ".join(given), listed(known))
-    return {key: np.searchsorted(known, names) for key, names in given.items()}
+        return None, given
+    where = f"{path}: {' and '.join(given)}"
+    known, indices = numbered_names(np.concatenate([*given.values()], axis=None), where, unify)
+    log.warning("%s are numbered by name: %s", where, listed(known))
+    parts = np.split(indices, np.cumsum([names.size for names in given.values()])[:-1])
+    return known, {
+        key: ids.reshape(given[key].shape) for key, ids in zip(given, parts, strict=True)
+    }
 
 
 def _check_alike(path: Path, arrays: dict[str, np.ndarray]) -> None:
@@ -168,13 +185,16 @@ def _is_classification(
         )
     if task == "classification" and not whole:
         raise ValueError(f"{path}: dataset.task=classification, but y has fractions, NaN or inf")
-    classes = task == "classification" or (task is None and not floating)
-    if classes and given[0].ndim != 1:
+    return task == "classification" or (task is None and not floating)
+
+
+def _check_masks(path: Path, x: np.ndarray, y: np.ndarray) -> None:
+    if x.ndim < 3 or y.shape[1:] != x.shape[-2:]:
+        masks = f"; segmentation masks are {[len(x), *x.shape[-2:]]}" if x.ndim > 2 else ""
         raise ValueError(
-            f"{path}: y_train is {list(given[0].shape)}; classes are indices [n], of one-hot rows"
-            " y.argmax(1), and for numbers set dataset.task=regression"
+            f"{path}: y_train is {list(y.shape)}; classes are indices [n], of one-hot rows"
+            f" y.argmax(1), and for numbers set dataset.task=regression{masks}"
         )
-    return classes
 
 
 def _targets(path: Path, key: str, y: np.ndarray, num_classes: int | None) -> Tensor:

@@ -36,6 +36,11 @@ def are_token_targets(x: Tensor, y: Tensor) -> bool:
     return whole and y.dim() == 2 and x.shape == y.shape
 
 
+def are_masks(x: Tensor, y: Tensor) -> bool:
+    """Return whether targets [n, H, W] have a class for each pixel of images [n, ..., H, W]."""
+    return not y.is_floating_point() and y.dim() == 3 <= x.dim() and x.shape[-2:] == y.shape[1:]
+
+
 @dataclass(frozen=True, eq=False, repr=False)
 class Dataset:
     """A train set and, where there is one, a test set.
@@ -47,8 +52,8 @@ class Dataset:
         name: What messages call it; the loader's name.
         x_train: Inputs, float [n, ...]; images are [n, C, H, W]. Token indices (of characters,
             of words) are int64 [n, length].
-        y_train: Class indices, int64 [n], or one for each token, [n, length], with -100 where
-            there is none; or regression targets, float [n, d].
+        y_train: Class indices, int64 [n], or one for each token, [n, length], or pixel,
+            [n, H, W], with -100 where there is none; or regression targets, float [n, d].
         x_test: Test inputs, [m, ...], or None. An empty set becomes None.
         y_test: Test targets, as `y_train`, or None.
         num_classes: Number of classes; None for regression.
@@ -185,6 +190,8 @@ class Dataset:
             self._check_targets(part, y)
         elif self.has_token_targets:
             self._check_token_targets(part, x, y, self.num_classes)
+        elif are_masks(self.x_train, self.y_train):
+            self._check_masks(part, x, y, self.num_classes)
         else:
             self._check_labels(part, y, self.num_classes)
 
@@ -230,12 +237,23 @@ class Dataset:
                 f"dataset {self.name}: y_{part} must be int64 {list(x.shape)}, a target for each"
                 f" token as in y_train, got {y.dtype} {list(y.shape)}"
             )
+        self._check_positions(part, y, num_classes, "token")
+
+    def _check_masks(self, part: str, x: Tensor, y: Tensor, num_classes: int) -> None:
+        if not are_masks(x, y):
+            raise ValueError(
+                f"dataset {self.name}: y_{part} must be int64 {[len(x), *x.shape[-2:]]}, a class"
+                f" for each pixel as in y_train, got {y.dtype} {list(y.shape)}"
+            )
+        self._check_positions(part, y, num_classes, "class")
+
+    def _check_positions(self, part: str, y: Tensor, num_classes: int, kind: str) -> None:
         low, high = int(y.amin()), int(y.amax())
         if low == NO_TOKEN:
             low = int(y.masked_fill(y == NO_TOKEN, 0).amin())
         if low < 0 or high >= num_classes:
             raise ValueError(
-                f"dataset {self.name}: y_{part} has the token {low if low < 0 else high}, outside"
+                f"dataset {self.name}: y_{part} has the {kind} {low if low < 0 else high}, outside"
                 f" 0..{num_classes - 1}; {NO_TOKEN} marks a position without a target"
             )
 
@@ -272,7 +290,7 @@ class Dataset:
     @property
     def has_labels(self) -> bool:
         """Return whether each example has one class, by which examples can be split."""
-        return self.num_classes is not None and not self.has_token_targets
+        return self.num_classes is not None and self.y_train.dim() == 1
 
     @property
     def input_shape(self) -> tuple[int, ...]:

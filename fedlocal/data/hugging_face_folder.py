@@ -15,6 +15,7 @@ from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.hugging_face import Columns, column_of, columns_of, inputs_of
 from fedlocal.data.hugging_face_splits import USES, candidates, chosen, files_of_splits
+from fedlocal.data.names import numbered_names, unified_names
 from fedlocal.data.public_text import public_words
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
@@ -39,7 +40,7 @@ def huggingface(
     test_fraction: float = 0.2,
     seed: int = 0,
     preparation: str | None = None,
-    reading: int = 3,
+    reading: int = 4,
     train_split: str | None = None,
     test_split: str | None = None,
     validation_split: str | None = None,
@@ -64,7 +65,7 @@ def huggingface(
         seed: Of that share.
         preparation: A public text, or a list of words, whose words are the vocabulary of texts;
             None takes their own.
-        reading: 2 reads as fedlocal 0.3, for runs that it began; see docs/formats.md.
+        reading: 2 and 3 read as earlier versions did, for their runs; see docs/formats.md.
         train_split: Name of the split to train on; None finds it by its name, as for the next two.
         test_split: Name of the split to test on.
         validation_split: Name of the split to validate on.
@@ -74,7 +75,9 @@ def huggingface(
         ValueError: No such data set, columns or splits that do not tell what they are for, or
             values that cannot be used.
     """
-    path, reading = Path(path).expanduser(), max(reading, 2)
+    path, unify = Path(path).expanduser(), reading > 3
+    # Readings 3 and 4 differ in names alone.
+    reading = min(max(reading, 2), 3)
     splits = _load(path, reading)
     wishes = zip(USES, (train_split, test_split, validation_split), strict=True)
     given = {use: str(name) for use, name in wishes if name is not None}
@@ -84,8 +87,8 @@ def huggingface(
     columns = _columns(path, splits[first], target, client, drop)
     used = _used(path, splits, columns, given, reading)
     whole = _joined(path, used, {*columns.inputs, columns.target, client} - {None})
-    y, num_classes = _targets(whole, columns.target, str(path))
-    names, owners = (None, None) if client is None else _owners(whole, client, str(path))
+    y, num_classes = _targets(whole, columns.target, str(path), unify)
+    names, owners = (None, None) if client is None else _owners(whole, client, str(path), unify)
     if len(used) > 1:
         ends = np.cumsum([0, *map(len, used)]).tolist()
         rows = [np.arange(*pair) for pair in pairwise(ends)]
@@ -193,7 +196,7 @@ def _joined(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
         return concatenate_datasets([part.select_columns([*columns]) for part in parts])
 
 
-def _targets(whole: Any, target: str, name: str) -> tuple[Tensor, int | None]:
+def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, int | None]:
     """Return targets and the number of classes, None for numbers to predict."""
     values = column_of(whole, target, name)
     if values.dtype.kind == "f":
@@ -201,12 +204,27 @@ def _targets(whole: Any, target: str, name: str) -> tuple[Tensor, int | None]:
             log.warning("%s: %s is %s and is predicted as a number", name, target, values.dtype)
         return as_targets(values.reshape(len(values), -1), f"{name}: {target}"), None
     if values.dtype.kind == "U":
-        classes, values = np.unique(values, return_inverse=True)
+        classes, values = numbered_names(values, f"{name}: {target}", unify)
         return torch.from_numpy(values), len(classes)
+    if unify and (merged := _merged_labels(whole, target, values, name)):
+        return torch.from_numpy(merged[1]), len(merged[0])
     count = getattr(whole.features[target], "num_classes", None)
     return as_targets(values, f"{name}: {target}"), count or count_classes(values, name)
 
 
-def _owners(whole: Any, client: str, name: str) -> tuple[list[str], NDArray[np.int64]]:
-    names, ids = np.unique(column_of(whole, client, name), return_inverse=True)
-    return [str(each) for each in names], ids
+def _owners(whole: Any, client: str, name: str, unify: bool) -> tuple[list[str], NDArray[np.int64]]:
+    values = column_of(whole, client, name)
+    merged = _merged_labels(whole, client, values, name) if unify else None
+    return merged or numbered_names(values, f"{name}: {client}", unify)
+
+
+def _merged_labels(
+    whole: Any, column: str, values: NDArray[Any], name: str
+) -> tuple[list[str], NDArray[np.int64]] | None:
+    """Return the names and indices of a `ClassLabel` that spells a name in several ways."""
+    labels = getattr(whole.features[column], "names", None) or []
+    names = unified_names(labels, f"{name}: {column}")
+    places = {each: place for place, each in enumerate(dict.fromkeys(names.values()))}
+    if len(places) == len(labels) or values.min() < 0:
+        return None
+    return [*places], np.array([places[names[label]] for label in labels], np.int64)[values]

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.names import unified_names
 from fedlocal.data.pictures import Colour, read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.stratified_split import stratified_split
@@ -31,7 +32,7 @@ def imagefolder(
     seed: int = 0,
     background: Sequence[int] | None = None,
     clients: bool | None = None,
-    reading: int = 2,
+    reading: int = 3,
 ) -> Dataset:
     """Read pictures as RGB, resized to size x size, standardised like ImageNet.
 
@@ -46,7 +47,7 @@ def imagefolder(
             pictures with transparent pixels.
         clients: True reads `CLIENT/CLASS/picture.png` in place of `CLASS/picture.png`, and gives
             every example a client id. None is False, and names folders that may be either.
-        reading: 1 reads as fedlocal 0.2 did, for runs that it began; see docs/formats.md.
+        reading: 1 and 2 read as earlier versions did, for their runs; see docs/formats.md.
 
     Returns:
         float32 inputs [n, 3, size, size].
@@ -123,13 +124,17 @@ def _read(
     folder: Path, size: int, background: Colour | None, clients: bool | None, reading: int
 ) -> _Pictures:
     places = subfolders(folder) if clients else [("", folder)]
-    owners = sorted({owner for owner, _ in places})
-    classes = sorted({name for _, place in places for name in class_names(place, reading)})
+    found = {name for _, place in places for name in class_names(place, reading)}
+    check_case(sorted(found), str(folder))
+    owner_of = _names({owner for owner, _ in places}, f"{folder}: clients", reading)
+    class_of = _names(found, f"{folder}: classes", reading)
+    owners, classes = sorted({*owner_of.values()}), sorted({*class_of.values()})
     if not classes:
         raise FileNotFoundError(f"Couldn't find any class folder in {folder}.")
-    check_case(classes, str(folder))
     listed = [
-        (owner, picture) for owner, place in places for picture in pictures_of(place, reading)
+        (owner_of[owner], (file, class_of[name]))
+        for owner, place in places
+        for file, name in pictures_of(place, reading)
     ]
     pictures = [picture for _, picture in listed]
     labels = [name for _, name in pictures]
@@ -152,6 +157,13 @@ def _read(
     images = read_pictures("imagefolder", files, size, stretch, background=background).numpy()
     client_ids = _places([owner for owner, _ in listed], owners)
     return _Pictures(images, _places(labels, classes), client_ids, classes, owners)
+
+
+def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
+    """Return the name that each name of a folder stands for."""
+    if reading < 3:
+        return {name: name for name in spellings}
+    return unified_names(sorted(spellings), where)
 
 
 def _places(names: list[str], among: list[str]) -> NDArray[np.int64]:

@@ -6,6 +6,7 @@ LEAF writes json files into `train/` and `test/`, each with some of the users an
     Caldas et al. LEAF: A Benchmark for Federated Settings. 2018. https://arxiv.org/abs/1812.01097
 """
 
+import logging
 import string
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -17,12 +18,16 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.names import unified_names
 from fedlocal.data.pictures import read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.public_text import public_characters, public_words
+from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
 from fedlocal.data.words import LEARNT, UNKNOWN, Texts
 from fedlocal.utils.reading import parsing, read_json
+
+log = logging.getLogger(__name__)
 
 # The 80 characters of LEAF's Shakespeare, by code point: a part of its users has as many classes.
 _CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
@@ -48,7 +53,10 @@ class _User(NamedTuple):
 
 
 def leaf(
-    path: str | Path, num_classes: int | None = None, preparation: str | None = None
+    path: str | Path,
+    num_classes: int | None = None,
+    preparation: str | None = None,
+    reading: int = 2,
 ) -> Dataset:
     """Read a data set that LEAF has prepared, every user an owner of examples.
 
@@ -59,6 +67,7 @@ def leaf(
             takes the largest label plus one.
         preparation: A public text, or a list of words, whose words are the vocabulary of tweets,
             and whose characters are that of other texts; None takes their own.
+        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
 
     Returns:
         float32 inputs; those of 784 numbers are pictures [n, 1, 28, 28]. Of CelebA, bytes
@@ -77,6 +86,10 @@ def leaf(
             " writes the folders train and test into the folder data, which is dataset.path"
         )
     test = list(_users(path / "test"))
+    _warn_of_unread(path)
+    if reading > 1:
+        one = unified_names((str(user.name) for user in (*train, *test)), f"{path}: users")
+        train, test = ([u._replace(name=one[str(u.name)]) for u in part] for part in (train, test))
     forms = {(user.x.dtype.kind, user.x.shape[1:]) for user in (*train, *test)}
     if len(forms) > 1:
         raise ValueError(f"{path}: users have inputs of different shapes, {sorted(forms)}")
@@ -109,10 +122,21 @@ def leaf(
     )
 
 
+def _warn_of_unread(path: Path) -> None:
+    """Warn about a validation set, which LEAF's Reddit and some copies of its datasets have."""
+    for name in ("val", "valid", "validation"):
+        if any((path / name).glob("*.json")):
+            log.warning(
+                "%s is not read; dataset.validation_fraction makes a validation set", path / name
+            )
+
+
 def _users(folder: Path) -> Iterator[_User]:
     for file in sorted(folder.glob("*.json")):
         content = read_json(file)
         with parsing(file, "a file of LEAF"):
+            if unlisted := sorted({*content["user_data"]} - {*content["users"]}):
+                log.warning('%s: not in "users", and not read: %s', file, listed(unlisted))
             for name, count in zip(content["users"], content["num_samples"], strict=True):
                 x, y = (content["user_data"][name][key] for key in "xy")
                 windows = bool(y) and isinstance(y[0], str)

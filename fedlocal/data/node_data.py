@@ -17,6 +17,7 @@ from fedlocal.data.arrays import as_numbers, as_targets, channels_first
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import check_unpacked
 from fedlocal.data.image_folder import check_case, class_names, pictures_of, shared_inside
+from fedlocal.data.names import unified_names
 from fedlocal.data.node_tables import prepared, read_numbers, shared_columns
 from fedlocal.data.pictures import read_rgb, say_cmyk
 from fedlocal.data.pixels import IMAGENET, standardise
@@ -136,6 +137,11 @@ def _targets(
         indices = as_targets(y, f"{path}: y")
         count = len(names) if names else max(2, int(y.max(initial=0)) + 1)
         return indices, count, tuple(names or ())
+    # Spellings stay apart only where the list or the number of classes says so.
+    if len({*found}) != num_classes if names is None else not {*found} <= {*names}:
+        one = unified_names([*(names or ()), *found], f"{path}: classes")
+        stated = {one[name]: name for name in names or ()}
+        found = [stated.get(one[name], one[name]) for name in found]
     if names is None:
         _check_found(path, y, sorted(set(found)), num_classes)
     names = sorted(set(found)) if names is None else names
@@ -162,7 +168,7 @@ def _numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Tensor:
 def _check_found(path: Path, y: NDArray[Any], found: list[str], num_classes: int | None) -> None:
     missing = [name for name in found if name.strip().lower() in _MISSING]
     if missing:
-        row = int((y == missing[0]).argmax())
+        row = int((np.char.strip(y.astype(str)) == missing[0].strip()).argmax())
         given = f", but {missing[0]!r}" if missing[0] else ""
         raise ValueError(f"{path}: the example in row {row} has no target{given}; delete the row")
     check_case(found, str(path))

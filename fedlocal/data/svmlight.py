@@ -6,9 +6,11 @@ scikit-learn do. Source: Chang and Lin. LIBSVM. 2011.
 https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/
 """
 
+import logging
 from itertools import pairwise
 from math import isfinite
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -16,8 +18,12 @@ import torch
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
 from fedlocal.data.stratified_split import stratified_split
+from fedlocal.data.tables.columns import listed
 from fedlocal.utils.reading import check_size, in_memory, read_text
 
+log = logging.getLogger(__name__)
+
+_CONTENT = "LIBSVM text, plain or .gz,"
 # A matrix of zeros takes far more memory than their absence in the file: rcv1 280 times as much.
 _MAX_TIMES = 1000
 
@@ -28,53 +34,90 @@ def libsvm(
     num_features: int | None = None,
     seed: int = 0,
     task: str | None = None,
+    test: str | Path | None = None,
 ) -> Dataset:
     """Read a LIBSVM file, plain or gzipped, into a dense float32 matrix.
 
     Args:
         path: The file.
         test_fraction: Share of each class, or of all examples of a regression, to test on; 0 for
-            no test set.
-        num_features: Width of the matrix; None takes the largest index in the file.
+            no test set. Not used with `test`.
+        num_features: Width of the matrix; None takes the largest index in the files.
         seed: Of the split.
         task: "classification" or "regression"; None takes whole numbers for classes and refuses
             fractions.
+        test: File of test examples, such as a9a.t. Both files share their features and classes.
 
     Returns:
         Labels of a classification are the file's integers in ascending order mapped to 0..C-1:
         -1/+1 become 0/1. Targets of a regression are float32 [n, 1].
 
     Raises:
-        FileNotFoundError: No file at `path`.
+        FileNotFoundError: No file at `path` or `test`.
         ValueError: A malformed line (named by its number), an index above num_features, labels
             of classes that are not integers, only one class.
     """
-    path = existing_file(path, "libsvm", "LIBSVM text, plain or .gz,")
+    files = _files(path, test)
+    path = files[0]
     if task not in (None, "classification", "regression"):
         raise ValueError(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
         )
     numbers = task == "regression"
     with in_memory(path):
-        targets, x = _read(path, num_features, numbers)
+        read = [_read(file, num_features, numbers) for file in files]
+        x = _matrix(files, read, num_features)
+    targets, count = np.concatenate([each.labels for each in read]), len(read[0].labels)
     classes, labels = np.unique(targets, return_inverse=True)
     if numbers:
         # One class: the split takes its share of all examples.
         labels = np.zeros(len(targets), dtype=np.int64)
-    elif len(classes) < 2:
-        raise ValueError(f"{path}: every label is {classes[0]:g}; at least two classes needed")
-    train, test = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
+    elif len(trained := np.unique(targets[:count])) < 2:
+        raise ValueError(f"{path}: every label is {trained[0]:g}; at least two classes needed")
+    elif len(unseen := np.setdiff1d(classes, trained)):
+        log.warning(
+            "%s has labels that %s lacks, each a class of its own: %s",
+            *(files[1], path, listed([f"{label:g}" for label in unseen])),
+        )
+    if test is None:
+        train, tested = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
+    else:
+        train, tested = slice(count), slice(count, None)
     column = targets.astype(np.float32)[:, None] if numbers else labels.astype(np.int64)
     inputs, y = torch.from_numpy(x), torch.from_numpy(column)
     return Dataset(
         "libsvm",
-        *(inputs[train], y[train], inputs[test], y[test]),
+        *(inputs[train], y[train], inputs[tested], y[tested]),
         num_classes=None if numbers else len(classes),
-        set_aside=("test",),
+        set_aside=("test",) if test is None else (),
     )
 
 
-def _read(path: Path, num_features: int | None, fractions: bool) -> tuple[np.ndarray, np.ndarray]:
+class _Entries(NamedTuple):
+    """Label of each example of a file, and row, index and value of each entry."""
+
+    labels: list[float]
+    rows: list[int]
+    columns: list[int]
+    values: list[float]
+
+
+def _files(path: str | Path, test: str | Path | None) -> list[Path]:
+    """Return the file to train on, and the file to test on if one is given."""
+    file = existing_file(path, "libsvm", _CONTENT)
+    if test is not None:
+        tested = existing_file(test, "libsvm", _CONTENT)
+        if tested.samefile(file):
+            raise ValueError(f"dataset.test={test} is the file to train on; give another one")
+        return [file, tested]
+    stem = file.name.removesuffix(".gz").removesuffix(".tr").removesuffix(".train")
+    official = (file.with_name(stem + ending) for ending in (".t", ".t.gz", ".test", ".test.gz"))
+    if found := next(filter(Path.is_file, official), None):
+        log.warning("%s is not read; dataset.test=%s makes it the test set", found.name, found)
+    return [file]
+
+
+def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
     labels: list[float] = []
     rows: list[int] = []
     columns: list[int] = []
@@ -95,19 +138,28 @@ def _read(path: Path, num_features: int | None, fractions: bool) -> tuple[np.nda
         values.extend(numbers)
     if not columns:
         raise ValueError(f"{path}: no example with a feature in the file")
-    first = min(1, min(columns))
-    width = num_features or max(columns) + 1 - first
-    if max(columns) - first >= width:
+    return _Entries(labels, rows, columns, values)
+
+
+def _matrix(files: list[Path], read: list[_Entries], num_features: int | None) -> np.ndarray:
+    """Return the examples of all files; an index is the same feature in each of them."""
+    first = min(1, *(min(each.columns) for each in read))
+    last, path = max((max(each.columns), file) for each, file in zip(read, files, strict=True))
+    width, count = num_features or last + 1 - first, sum(len(each.labels) for each in read)
+    if last - first >= width:
         raise ValueError(
-            f"{path}: the indices run from 0 to {max(columns)}, which takes"
-            f" dataset.num_features={max(columns) + 1}, got {num_features}"
+            f"{path}: the indices run from 0 to {last}, which takes"
+            f" dataset.num_features={last + 1}, got {num_features}"
         )
     if num_features is None:
         advice = f"if the largest index is right, set dataset.num_features={width}"
-        check_size(path, 4 * len(labels) * width, advice, times=_MAX_TIMES)
-    x = _zeros(path, len(labels), width)
-    x[rows, np.array(columns, dtype=np.int64) - first] = values
-    return np.array(labels), x
+        for file, each in zip(files, read, strict=True):
+            check_size(file, 4 * len(each.labels) * width, advice, times=_MAX_TIMES)
+    x, start = _zeros(path, count, width), 0
+    for each in read:
+        x[start:][each.rows, np.array(each.columns, dtype=np.int64) - first] = each.values
+        start += len(each.labels)
+    return x
 
 
 def _zeros(path: Path, rows: int, columns: int) -> np.ndarray:
@@ -124,12 +176,12 @@ def _parse(fields: list[str], fractions: bool) -> tuple[float, list[int], list[f
     try:
         label = float(fields[0])
     except ValueError:
-        raise ValueError(f"label {fields[0]!r} is not a number") from None
+        raise ValueError(f"label {fields[0][:80]!r} is not a number") from None
     if fractions and not isfinite(label):
-        raise ValueError(f"target {fields[0]!r} is not a finite number")
+        raise ValueError(f"target {fields[0][:80]!r} is not a finite number")
     if not fractions and not label.is_integer():
         raise ValueError(
-            f"label {fields[0]!r} is not an integer, and classes are; for numbers set"
+            f"label {fields[0][:80]!r} is not an integer, and classes are; for numbers set"
             " dataset.task=regression"
         )
     try:
@@ -150,5 +202,5 @@ def _first_bad(fields: list[str]) -> str:
             index, value = field.split(":")
             _ = int(index), float(value)
         except ValueError:
-            return field
+            return field[:80]
     raise AssertionError("called on fields that all parse")

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data import Dataset as Map
 
 from fedlocal.data.arrays import as_tensor, short
-from fedlocal.data.dataset import Dataset, are_token_targets, of_fields
+from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets, of_fields
 from fedlocal.data.examples import pair
 from fedlocal.data.hugging_face import is_hugging_face
 from fedlocal.data.target_check import count_classes
@@ -30,7 +30,7 @@ def as_dataset(made: Any, name: str) -> Dataset:
             a Dataset of Hugging Face, or one for training and one for tests. Inputs are [n, ...];
             whole numbers [n] as targets are classes, counted from 0; floating ones, [n] or [n, d],
             are what a regression predicts. Whole numbers [n, length] as both inputs and targets
-            are tokens of one vocabulary.
+            are tokens of one vocabulary, and targets [n, H, W] of images are segmentation masks.
         name: The loader's dotted path; its last part names the dataset.
 
     Raises:
@@ -52,7 +52,7 @@ def _report_unseen(dataset: Dataset) -> None:
     """Log the classes that only test examples have, which no client can learn."""
     if dataset.num_classes is None or dataset.y_test is None or dataset.here is not None:
         return
-    if dataset.num_tokens is not None:
+    if dataset.num_tokens is not None or not dataset.has_labels:
         # A rare next token is missing from the training part of most texts.
         return
     seen = torch.bincount(dataset.y_train, minlength=dataset.num_classes)
@@ -79,6 +79,10 @@ def _of_parts(made: Sequence[Any], name: str) -> Dataset:
             (int(t.long().amax()) for t in (x_train, y_train, *rest) if t.numel()), default=0
         )
         return Dataset(name, x_train, y_train, x_test, y_test, size, num_tokens=size)
+    if are_masks(x_train, y_train):
+        found = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
+        count = count_classes(found[found != NO_TOKEN].numpy(force=True), f"dataset {name}")
+        return Dataset(name, x_train, y_train, x_test, y_test, count)
     targets = [_targets(name, y) for y in (y_train, y_test) if y is not None]
     if len({y.is_floating_point() for y in targets}) > 1:
         given = " and y_test ".join(str(y.dtype) for y in targets)

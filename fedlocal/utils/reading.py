@@ -98,6 +98,8 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
         raise
     except Exception as error:
         reason = " ".join(str(error).split())[:300] or type(error).__name__
+        if isinstance(error, RecursionError):
+            reason = "it is nested too deeply; check its brackets"
         fix = f"; {advice}" if advice else ""
         raise FileRefused(f"cannot read {path} as {content} ({reason}){fix}") from error
 
@@ -195,8 +197,8 @@ def read_numbers(path: Path) -> list[list[float]]:
             rows.append([float(cell) for cell in cells])
         except ValueError as error:
             raise FileRefused(
-                f"{path}, line {number}: {error}; give numbers alone, without names of rows and"
-                " columns"
+                f"{path}, line {number}: {str(error)[:100]}; give numbers alone, without names of"
+                " rows and columns"
             ) from None
         if len(rows[-1]) != len(rows[0]):
             raise FileRefused(

@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -19,6 +19,7 @@ from fedlocal.utils.checks import did_you_mean
 
 log = logging.getLogger(__name__)
 
+_PATTERN = re.compile(r"[*?[]")
 _NO_TARGET = 'there is no "target"; add "target": {"outcome": ["no", "yes"]}'
 
 
@@ -86,10 +87,13 @@ class Public:
             ValueError: The file names a column that the table lacks, or none that is an input.
         """
         found: dict[str, Kind] = {}
+        present, may_be_input = dict.fromkeys(names), {*free}
+        named = {column.name for column in self.columns}
+        unstated = [name for name in present if name not in named]
         for column in self.columns:
-            for name in self._meant(path, column.name, names):
+            for name in self._meant(path, column.name, present, unstated):
                 found.setdefault(name, replace(column, name=name))
-        inputs = {name: column for name, column in found.items() if name in free}
+        inputs = {name: column for name, column in found.items() if name in may_be_input}
         if not inputs:
             raise ValueError(
                 f"{self.name}: says of no column that may be an input what it holds; fill in"
@@ -97,7 +101,8 @@ class Public:
             )
         left_out = {name: f"not in {self.name}" for name in free if name not in inputs}
         left_out |= {name: f"empty in {self.name}" for name in self.empty if name in left_out}
-        stated = ["*"] if indicators else self.marked
+        stated = {"*"} if indicators else {*self.marked}
+        patterns = [each for each in stated if _PATTERN.search(each)]
         marked = [name for name, column in inputs.items() if not isinstance(column, Category)]
         return Preparation(
             *(self.target_for(), tuple(inputs.values()), left_out, path.name),
@@ -106,7 +111,7 @@ class Public:
             tuple(
                 name
                 for name in marked
-                if name in stated or any(fnmatchcase(name, each) for each in stated)
+                if name in stated or any(fnmatchcase(name, each) for each in patterns)
             ),
             self.group,
         )
@@ -139,12 +144,14 @@ class Public:
                 *(path, listed(each), self.name),
             )
 
-    def _meant(self, path: Path, given: str, names: Sequence[str]) -> list[str]:
-        """Return the columns of a table that a name or pattern of the file means."""
-        stated = {column.name for column in self.columns}
-        alike = [name for name in names if name not in stated and fnmatchcase(name, given)]
-        if given in names or alike:
-            return [given] if given in names else alike
+    def _meant(
+        self, path: Path, given: str, names: Collection[str], unstated: Sequence[str]
+    ) -> list[str]:
+        """Return the column with this name, or the `unstated` columns that this pattern means."""
+        if given in names:
+            return [given]
+        if alike := [name for name in unstated if fnmatchcase(name, given)]:
+            return alike
         raise ValueError(
             f"{path}: there is no column {given}{did_you_mean(given, names)}, which {self.name}"
             " has; write both alike, or delete it there"

@@ -43,7 +43,8 @@ def read_public(given: str | Path | Mapping[str, Any], task: str = "auto") -> Pu
     """
     name, content = "preparation", given
     if isinstance(given, str) and given.lstrip().startswith("{"):
-        content = json.loads(given)
+        with parsing(Path("dataset.preparation"), "JSON"):
+            content = json.loads(given)
     elif not isinstance(given, Mapping):
         path = Path(given).expanduser()
         name, written = str(path), read_text(path)
@@ -72,11 +73,12 @@ def read_public(given: str | Path | Mapping[str, Any], task: str = "auto") -> Pu
 
 
 def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    names = [name for name, _ in pairs]
-    for name in names:
-        if names.count(name) > 1:
+    found: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in found:
             raise ValueError(f"{name} stands there twice")
-    return dict(pairs)
+        found[name] = value
+    return found
 
 
 def _of_other_data(name: str, content: Mapping[str, Any]) -> Public:

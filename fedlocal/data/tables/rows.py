@@ -1,6 +1,7 @@
 """Rows of a table with the use of each column: target, client, group, date, input or none."""
 
 import logging
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -22,6 +23,9 @@ from fedlocal.data.tables.units import say_mixed
 from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)
+
+_CLIENT = re.compile(r"client([ _-]?(id|name))?", re.IGNORECASE)
+_SPLITS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
 
 # Name of the client whose rows have none.
 UNNAMED = "without a name"
@@ -181,6 +185,26 @@ def _owners(
     return ids.astype(np.int64), tuple(names)
 
 
+def _unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
+    """Return warnings about columns that seem to name the clients or the splits."""
+    lines = [
+        f"the column {name} seems to name the clients, and is not used for that; give"
+        f" dataset.client={name}"
+        for name in (rows.frame if rows.owners is None else ())
+        if _CLIENT.fullmatch(name) and name not in (rows.target, rows.roles.group)
+    ]
+    for name in of_kind(rows.frame, inputs, "O"):
+        cells = rows.frame[name]
+        if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in _SPLITS:
+            values = {str(value).lower() for value in cells.dropna().unique()}
+            if values & {"train", "training"} and len(values) > 1 and values <= _SPLITS:
+                lines.append(
+                    f"the column {name} seems to name the splits, but it is an input, and its test"
+                    " rows are trained on; drop it, and give these rows as dataset.test"
+                )
+    return lines
+
+
 def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
     """Return the notation with the units of target and inputs, and name what in them may mislead.
 
@@ -200,6 +224,7 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
         if alike := [name for name in rows.names if lower[name.casefold()] > 1]:
             lines.append(f"different clients, whose names seem to be one: {listed(alike)}")
         lines += between(rows.frame, [rows.target, *inputs], rows.owners, rows.names)
+    lines += _unused_roles(rows, inputs)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]
         lines += say_groups(rows.frame, others, rows.owners)

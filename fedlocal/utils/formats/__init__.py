@@ -46,6 +46,11 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         # Few names of files marked a split, and keys of a message were dropped.
         "fedlocal.data.tokens": {"reading": 1},
         "fedlocal.data.instructions": {"reading": 1},
+        # Spellings of one name were different clients and classes.
+        "fedlocal.data.npz": {"reading": 2},
+        "fedlocal.data.imagefolder": {"reading": 2},
+        "fedlocal.data.huggingface": {"reading": 3},
+        "fedlocal.data.leaf": {"reading": 1},
     },
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.

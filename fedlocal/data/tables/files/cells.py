@@ -118,14 +118,19 @@ def as_text(column: Any) -> Any:
 
 
 def _texts(cells: list[str], codes: Any, column: Any) -> Any:
-    """Return the cell of each code; one in full-width letters is its twin, if it has one."""
+    """Return the cell of each code, see `with_twins`."""
     import pandas as pd
 
-    known = {*cells}
-    meant = [twin if (twin := cell.translate(_TYPED)) in known else cell for cell in cells]
+    meant = with_twins(cells)
     # The last one is for code -1, a missing cell.
     text = pd.Series([cell or None for cell in (*meant, "")], dtype=pd.Series(["text"]).dtype)
     return pd.Series(text.array.take(codes), column.index, copy=False)
+
+
+def with_twins(cells: list[str]) -> list[str]:
+    """Return the cells; one in full-width letters becomes its twin, if that is among them."""
+    known = {*cells}
+    return [twin if (twin := cell.translate(_TYPED)) in known else cell for cell in cells]
 
 
 def meaning(cell: str) -> str | float:

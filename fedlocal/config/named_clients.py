@@ -1,0 +1,132 @@
+"""Data that name their clients decide the partition and `K`, unless the user gives these.
+
+Only the loaded data show whether they name clients. So composition lists the settings that nobody
+gave under the key `OPEN`, and the build of a run fills them in and removes the key.
+"""
+
+import logging
+from collections.abc import Callable, Collection
+from importlib.resources import files
+from typing import TYPE_CHECKING, Any
+
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal.utils.plurals import count_of
+
+if TYPE_CHECKING:
+    from fedlocal.data.dataset import Dataset
+
+log = logging.getLogger(__name__)
+
+OPEN = "_from_data_"
+NATURAL = "partitions.natural"
+# Datasets of fedlocal whose files may name clients. Those of users may do so, too.
+_MAY_NAME = (
+    "csv", "heart_disease", "huggingface", "imagefolder", "instructions", "leaf", "npz", "text",
+    "tiny_shakespeare", "tokens",
+)  # fmt: skip
+
+
+def mark_open_settings(cfg: DictConfig, given: Callable[[], Collection[str]]) -> None:
+    """List the settings that the data may decide under `OPEN`.
+
+    Args:
+        cfg: A composed configuration; changed in place.
+        given: Returns the top-level keys that the command line or a user's file sets.
+    """
+    take_open_settings(cfg)
+    target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
+    ours = str(target).startswith("fedlocal.")
+    if target is None or (ours and target.rpartition(".")[2] not in _MAY_NAME):
+        return
+    fixed = {*given()}
+    if not ours and "${K}" in str(OmegaConf.to_container(cfg.dataset)):
+        # These data depend on K.
+        fixed.add("K")
+    if keys := [key for key in ("partition", "K") if key not in fixed]:
+        with open_dict(cfg):
+            cfg[OPEN] = keys
+
+
+def take_open_settings(cfg: DictConfig) -> list[str]:
+    """Remove the list of open settings from a configuration, and return it."""
+    with open_dict(cfg):
+        return [*cfg.pop(OPEN, ())]
+
+
+def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> None:
+    """Set the open `keys`, and a `K` of null, to what the data say."""
+    count = _count_named(cfg, dataset)
+    if cfg.K is None:
+        cfg.K = count or _default_count(dataset)
+    if not count:
+        return
+    # Another scheme may be unable to fill as many clients as the data name.
+    can_fill = count * (cfg.partition.get("min_size") or 0) <= len(dataset.y_train)
+    if "K" in keys and ("partition" in keys or is_natural(cfg) or can_fill):
+        cfg.K = count
+    if "partition" in keys and count >= cfg.K:
+        use_natural(cfg)
+
+
+def is_natural(cfg: DictConfig) -> bool:
+    """Return whether a configuration has `partition=natural`."""
+    return OmegaConf.select(cfg, "partition._target_") == NATURAL
+
+
+def use_natural(cfg: DictConfig) -> None:
+    """Replace the partition of a configuration by `partition=natural`."""
+    if not is_natural(cfg):
+        option = files("fedlocal.conf").joinpath("partition", "natural.yaml")
+        settings: Any = OmegaConf.create(option.read_text(encoding="utf-8"))
+        cfg.partition = settings
+
+
+def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: bool) -> None:
+    """Warn if the clients of a run are not those that its data name.
+
+    Args:
+        cfg: The configuration.
+        dataset: Its data.
+        by_client_id: Whether the partition keeps the examples of a named client together.
+    """
+    count = _count_named(cfg, dataset)
+    if not count:
+        return
+    client = cfg.dataset.get("client")
+    source = f"dataset.client={client}" if client else cfg.dataset.get("path") or dataset.name
+    if not by_client_id:
+        log.warning(
+            "the clients are not those of %s; partition=natural takes them, with K=%d. This run"
+            " mixes their examples and splits them by %s over %s",
+            *(source, count, cfg.partition._target_, count_of(cfg.K, "client")),
+        )
+    elif count > cfg.K:
+        log.warning(
+            "K=%d merges the %d clients of %s; K=%d keeps them apart", cfg.K, count, source, count
+        )
+
+
+def _count_named(cfg: DictConfig, dataset: "Dataset") -> int:
+    """Return the number of clients that the data name; 0 if a loader made them from `K`."""
+    is_made = str(cfg.dataset._target_).startswith("fedlocal.") and "num_clients" in cfg.dataset
+    if dataset.here is not None or (is_made and dataset.client_names is None):
+        return 0
+    return _count_ids(dataset)
+
+
+def _default_count(dataset: "Dataset") -> int:
+    """Return the number of client ids; without any 8, or fewer if there are fewer examples."""
+    examples = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
+    return _count_ids(dataset) or min(8, examples)
+
+
+def _count_ids(dataset: "Dataset") -> int:
+    import numpy as np
+
+    ids, block = dataset.client_ids, 1 << 18
+    if ids is None:
+        return 0
+    # In blocks, since a copy of the ids of a large token file would double their memory.
+    parts = [np.unique(ids[first : first + block]) for first in range(0, len(ids), block)]
+    return len(np.unique(np.concatenate(parts)))

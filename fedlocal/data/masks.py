@@ -1,0 +1,49 @@
+"""Segmentation masks in files: a class for each pixel, and codes for pixels without one."""
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.dataset import NO_TOKEN
+from fedlocal.data.target_check import count_classes, first_label
+
+log = logging.getLogger(__name__)
+
+# Pascal VOC and Cityscapes mark unlabeled pixels so; in binary masks it is the foreground.
+_WHITE = 255
+
+
+def without_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
+    """Return masks [n, 1, H, W] or [n, H, W, 1] as [n, H, W]; other targets stay as they are."""
+    size = x.shape[-2:]
+    fits = x.ndim > 2 and y.shape[1:] in ((1, *size), (*size, 1))
+    return y.reshape(len(y), *size) if fits else y
+
+
+def class_masks(
+    masks: Mapping[str, NDArray[Any]], num_classes: int | None, where: str
+) -> tuple[dict[str, NDArray[np.int64]], int]:
+    """Return masks with classes from 0 and `NO_TOKEN` at unlabeled pixels, and the class count.
+
+    Args:
+        masks: Whole numbers [n, H, W] of each split.
+        num_classes: None takes the largest class plus one.
+        where: The file, for messages.
+    """
+    found = np.unique(np.concatenate([np.unique(y) for y in masks.values()])).astype(np.int64)
+    meant = np.where(found == -1, NO_TOKEN, found)
+    if _WHITE in found and (num_classes or found[found != _WHITE].max(initial=0) + 2) <= _WHITE:
+        is_binary = {*found.tolist()} == {0, _WHITE} and num_classes in (None, 2)
+        meant[found == _WHITE] = 1 if is_binary else NO_TOKEN
+    for value, read in zip(found[meant != found], meant[meant != found], strict=True):
+        role = "class 1" if read == 1 else "an unlabeled pixel, which loss and metrics ignore"
+        log.warning("%s: %d in the masks is read as %s", where, value, role)
+    labeled = meant != NO_TOKEN
+    if first_label(meant[labeled], num_classes):
+        log.warning("%s: labels count from 1; they become 0 to %d", where, meant.max() - 1)
+        meant[labeled] -= 1
+    classes = {key: meant[np.searchsorted(found, y)] for key, y in masks.items()}
+    return classes, num_classes or count_classes(meant[labeled], where)

@@ -1,0 +1,56 @@
+"""Names of clients and classes: spellings of the same text are one name, as in tables."""
+
+import logging
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.files.cells import clean_text, with_twins
+
+log = logging.getLogger(__name__)
+
+
+def unified_names(spellings: Iterable[str], where: str) -> dict[str, str]:
+    """Return the name that each spelling stands for.
+
+    Unicode forms, outer spaces, kinds of spaces and full-width letters make no different name.
+    Letter case does, with a warning.
+
+    Args:
+        spellings: Names as the data have them.
+        where: Their file and role, for warnings.
+
+    >>> unified_names(["Bern", "Bern "], "sites.npz: client_ids")
+    {'Bern': 'Bern', 'Bern ': 'Bern'}
+    """
+    given = [*dict.fromkeys(spellings)]
+    names = dict(zip(given, with_twins([*map(clean_text, given)]), strict=True))
+    counts = Counter(names.values())
+    if merged := [name for name, count in counts.items() if count > 1]:
+        log.warning("%s: several spellings are read as one name: %s", where, listed(merged))
+    folded = Counter(name.casefold() for name in counts)
+    if alike := [name for name in counts if folded[name.casefold()] > 1]:
+        log.warning("%s: different names that seem to be one: %s", where, listed(alike))
+    return names
+
+
+def numbered_names(
+    values: NDArray[Any], where: str, unify: bool = True
+) -> tuple[list[str], NDArray[np.int64]]:
+    """Return the sorted names among values [n], and the index of each value's name, [n].
+
+    Args:
+        values: Texts or numbers.
+        where: Their file and role, for warnings.
+        unify: False keeps all spellings apart, as fedlocal 0.4 did.
+    """
+    found, indices = np.unique(values, return_inverse=True)
+    if unify and found.dtype.kind == "U":
+        names = [*unified_names(found.tolist(), where).values()]
+        found, places = np.unique(names, return_inverse=True)
+        indices = places[indices]
+    return [str(name) for name in found], indices.astype(np.int64, copy=False)

@@ -1,0 +1,11 @@
+- dataset=npz
+- dataset.path=sites.npz
+- model=logistic
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1
+- seed=0
