@@ -10,5 +10,5 @@ stride: 10            # characters between windows; with 1 every character is a 
 test_fraction: 0.2    # share at the end of each speaker's text
 speakers: true        # a line NAME: starts a speech; false: no speakers, for partition=iid, ...
 vocabulary: null      # all characters in order; null: those of the text
-reading: 2            # 1: as fedlocal 0.2 read files, which runs that it began keep
-preparation: null     # public text, whose characters are the vocabulary
+reading: 3            # lower: as earlier versions read files, which runs that they began keep
+preparation: null     # public text, whose characters are the vocabulary; or a run's vocabulary.json

@@ -12,6 +12,6 @@ word_vectors: null    # GloVe's text, or .npz with words and vectors: defines th
 first_class: 1        # lowest class number
 test_fraction: 0.2    # unused for a folder
 seed: 0               # seed of the train/test split
-reading: 4            # 3: doesn't is one word for word_vectors, 2: as fedlocal 0.3, 1: as 0.2; runs keep theirs
-preparation: null     # public text or list of words: defines the vocabulary
+reading: 5            # lower: as earlier versions read files, which runs that they began keep
+preparation: null     # public text, list of words or a run's vocabulary.json: defines the vocabulary
 encoding: null        # such as cp1250; null: UTF-8, UTF-16, or cp1252 with western letters

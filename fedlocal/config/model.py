@@ -3,16 +3,18 @@
 import inspect
 import logging
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import torch
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, open_dict
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fedlocal.config.errors import made, own_failure
+from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import PREPARATION, read_preparation
 from fedlocal.models.causal import CausalLM
@@ -66,12 +68,15 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
 
 
 def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
-    """Warn if the initial weights are of a run whose table became other inputs."""
+    """Warn if the run of the initial weights had other tokens, classes or inputs of a table."""
     weights, preparation = cfg.model.initial_weights, dataset.preparation
-    if weights is None or preparation is None:
+    if weights is None:
         return
+    check_vocabulary(regular_file(Path(weights)), dataset)
     stored = Path(weights).parent / PREPARATION
-    if stored.exists() and read_preparation(stored).columns != preparation.columns:
+    if preparation is None or not stored.exists():
+        return
+    if read_preparation(stored).columns != preparation.columns:
         log.warning(
             "%s was trained on a table that was scaled and encoded otherwise: the same row gives"
             " other inputs here; dataset.preparation=%s gives the same",
@@ -121,7 +126,11 @@ def _described(name: str, forms: dict[str, str]) -> str:
 
 def model_maker(cfg: DictConfig) -> Callable[..., nn.Module]:
     """Return the chosen model as a function of (input_shape, num_outputs), without run options."""
-    own = OmegaConf.masked_copy(cfg.model, [key for key in cfg.model if key not in RUN_KEYS])
+    # A deep copy keeps its parent, so the model's settings may refer to others, as ${lr} does.
+    own = deepcopy(cfg.model)
+    with open_dict(own):
+        for key in {*own} & {*RUN_KEYS}:
+            del own[key]
     return made("model", own, _convert_="all")
 
 

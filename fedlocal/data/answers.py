@@ -1,19 +1,23 @@
 """Instruction tuning: each conversation is a row of tokens, and only its answers are targets."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.chat_forms import USUAL_FIELDS
 from fedlocal.data.chat_template import Chat, chat_of
 from fedlocal.data.conversations import Conversation, read_conversations
 from fedlocal.data.dataset import NO_TOKEN, Dataset
 from fedlocal.data.files import existing_file
+from fedlocal.data.names import unified_names
 from fedlocal.data.next_token import evenly_spaced
 from fedlocal.data.stratified_split import check_test_fraction, split_by_place
+from fedlocal.data.token_splits import warn_of_unused_splits
+from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.memory import free_memory
@@ -33,6 +37,7 @@ def instructions(
     seed: int = 0,
     template: str | None = None,
     test_windows: int | None = 256,
+    fields: Mapping[str, str | None] | None = USUAL_FIELDS,
     reading: int = 2,
 ) -> Dataset:
     """Read conversations for a language model that learns their answers.
@@ -43,7 +48,9 @@ def instructions(
     Args:
         path: JSON lines, or an array. An example has `messages`, each with a `role` (system, user
             or assistant) and a `content`; or `instruction` and `output`, and perhaps `input` and
-            `system`. An answer that is empty or has `"weight": 0` is no target.
+            `system`. The keys of Dolly, ShareGPT and prompt/completion files are read too. An
+            answer that is empty, or has a mark such as `"weight": 0`, is no target; see
+            docs/adapters.md.
         tokenizer: A name on Hugging Face, or a folder that `save_pretrained` has written.
         context: Tokens of a row.
         client: Key that names the client of each example; None for no natural clients.
@@ -53,6 +60,9 @@ def instructions(
         template: "plain", or a file of Jinja. None takes the tokenizer's chat template, or where it
             has none `fedlocal.data.chat_template.PLAIN`.
         test_windows: Largest number of test examples, which are evenly spaced; None for all.
+        fields: The file's own keys for messages, role, content, system, instruction, input and
+            output, such as {"instruction": "question"}; the others keep their usual keys.
+        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
 
     Returns:
         Inputs and targets, int64 [n, context], padded on the right. A target is the next token if
@@ -73,7 +83,9 @@ def instructions(
             "dataset=instructions needs a tokenizer; give dataset.tokenizer=NAME, such as"
             " distilbert/distilgpt2, or model=causal_lm model.name=NAME"
         )
-    train, tests = _read(path, test, client)
+    train, tests = _read(path, test, client, fields, reading)
+    if reading > 1:
+        train, tests = _with_unified_names(f"{path}: clients", train, tests)
     names = sorted({one.client for one in train}, key=_numbers_in_order)
     if test is None:
         parts = split_by_place(_owners(train, names), len(train), test_fraction, seed)
@@ -86,7 +98,7 @@ def instructions(
     if test is not None:
         _check_left(test, np.zeros_like(tested), [""], context)
     tested, size = tested[evenly_spaced(len(tested), test_windows)], len(chat.tokenizer)
-    return Dataset(
+    return DatasetWithVocabulary(
         "instructions",
         *(x[rows], y[rows], x[tested], y[tested]),
         num_classes=size,
@@ -95,21 +107,34 @@ def instructions(
         test_client_ids=None if client is None or (owners[tested] < 0).any() else owners[tested],
         client_names=None if client is None else names,
         set_aside=("test",) if test is None else (),
+        vocabulary=Vocabulary.of_tokenizer(tokenizer, chat.tokenizer.get_vocab()),
     )
 
 
 def _read(
-    path: str | Path, test: str | Path | None, client: str | None
+    path: str | Path,
+    test: str | Path | None,
+    client: str | None,
+    fields: Mapping[str, str | None] | None,
+    reading: int,
 ) -> tuple[list[Conversation], list[Conversation]]:
     """Return the examples of both files."""
     file = existing_file(path, "instructions", _CONTENT)
     if test is None:
-        return read_conversations(file, client), []
+        warn_of_unused_splits(file, "dataset.test=FILE tests on one")
+        return read_conversations(file, client, True, fields, reading), []
     if file.samefile(tested := existing_file(test, "instructions", _CONTENT)):
         raise ValueError(
             f"{test} is the file to test on and the one to train on; give another dataset.test"
         )
-    return read_conversations(file, client), read_conversations(tested, client, required=False)
+    train = read_conversations(file, client, True, fields, reading)
+    return train, read_conversations(tested, client, False, fields, reading)
+
+
+def _with_unified_names(where: str, *sets: Sequence[Conversation]) -> list[list[Conversation]]:
+    """Return the sets with one spelling for client names that are the same text."""
+    names = unified_names((one.client for examples in sets for one in examples), where)
+    return [[one._replace(client=names[one.client]) for one in examples] for examples in sets]
 
 
 def _numbers_in_order(name: str) -> tuple[int, str]:
@@ -135,11 +160,18 @@ def _rows(
     # No position with a target attends to the padding, so any token serves.
     x = np.full((len(examples), context), chat.tokenizer.eos_token_id or 0, np.int64)
     y, lengths = np.full_like(x, NO_TOKEN), np.zeros(len(x), np.int64)
+    dropped = np.zeros_like(lengths)
     for row, example in enumerate(examples):
-        ids, places = chat.encode(example)
+        ids, places, dropped[row] = chat.encode(example)
         inputs, places = ids[:-1], places[(places > 0) & (places <= context)]
         x[row, : len(inputs)], lengths[row] = inputs[:context], len(inputs)
         y[row, places - 1] = ids[places]
+    if dropped.any():
+        log.warning(
+            "%s: %s leaves out the reasoning (reasoning_content or <think>) of %s answers, so it is"
+            " not trained on; dataset.template=plain keeps a <think> block in the content",
+            *(path, chat.name, f"{dropped.sum():,}"),
+        )
     _tell(path, lengths, (y != NO_TOKEN).any(1), context)
     return torch.from_numpy(x), torch.from_numpy(y)
 
@@ -150,7 +182,7 @@ def _tell(path: str | Path, lengths: IntArray, answered: np.ndarray, context: in
         f"{path}: of {len(lengths):,} examples dataset.context={context} cuts"
         f" {(long & answered).sum():,} short, and leaves out {(long & ~answered).sum():,} that lose"
         f" their answer; the longest needs {lengths.max():,}"
-        + f"; {empty:,} with an empty answer are left out"
+        + f"; {empty:,} with only empty or masked answers are left out"
         * bool(empty)
     )
 

@@ -1,10 +1,10 @@
 """Tokens of a conversation in the chat template of a tokenizer, and those that are its answers.
 
-An answer is found as the part of the text that changes with it, so a template needs no marks. The
-text is cut into tokens as a whole, as it is when the model is asked.
+The text is cut into tokens as a whole, as it is when the model is asked.
 """
 
 import logging
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.data.answer_spans import answer_spans, reasoning_of
 from fedlocal.data.conversations import Conversation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused, parsing, read_text
@@ -26,8 +27,7 @@ PLAIN = (
     "{% endfor %}{{ '### Assistant:\n' if add_generation_prompt else '' }}"
 )
 _OTHER = "give dataset.template=plain, or a file with another"
-# Stands for an answer; Unicode keeps these characters out of texts.
-_MARK = "\ufdd0\ufdd1"
+_SPACES = re.compile(r"\s*")
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,42 +51,50 @@ class Chat:
         template = self.template
         return self.tokenizer.apply_chat_template(messages, chat_template=template, tokenize=False)
 
-    def encode(self, example: Conversation) -> tuple[IntArray, IntArray]:
-        """Return the tokens up to the end of the last answer, and the places of the answers' ones.
+    def encode(self, example: Conversation) -> tuple[IntArray, IntArray, int]:
+        """Tokenize a conversation up to the end of its last answer.
+
+        Returns:
+            The tokens, the positions of those in answers, and the number of answers whose reasoning
+            the template leaves out.
 
         Raises:
             ValueError: The template refuses the messages, leaves one out, or ends no answer.
         """
         with parsing(Path(example.place), f"messages for {self.name}"):
             text = self.text(example.messages)
-            spans = [self._span(example, at, text) for at in example.answers]
+            spans = answer_spans(self.text, example.messages, example.answers, text)
+            if spans is None:
+                raise self._refusal(example, "does not write the answer in one piece")
             # A half of an emoji fails here with its cause, and in the tokenizer without.
             text.encode()
             cut = self.tokenizer(
                 text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
             )
-        for one in example.messages:
-            if one["role"] != "assistant" and one["content"].strip() not in text:
-                raise self._refusal(example, f"leaves out the message of the {one['role']}")
+        self._check_prompts(example, text)
         ids, ends = np.array(cut["input_ids"]), np.array([end for _, end in cut["offset_mapping"]])
         places = [at for span in spans for at in self._places(example, text, ids, ends, span)]
-        return ids[: max(places, default=-1) + 1], np.array(places, np.int64)
+        dropped = sum(
+            reasoning_of(example.messages[at]) not in text[start:end]
+            for at, (start, end) in zip(example.answers, spans, strict=True)
+        )
+        return ids[: max(places, default=-1) + 1], np.array(places, np.int64), dropped
 
-    def _span(self, example: Conversation, at: int, text: str) -> tuple[int, int]:
-        """Return the first character of an answer in the text, and the one after it."""
-        marked = [*example.messages]
-        marked[at] = {"role": "assistant", "content": _MARK}
-        before, *after = self.text(marked).split(_MARK)
-        if len(after) != 1 or not (text.startswith(before) and text.endswith(after[0])):
-            raise self._refusal(example, "does not write the answer in one piece")
-        return len(before), len(text) - len(after[0])
+    def _check_prompts(self, example: Conversation, text: str) -> None:
+        """Refuse a text that lacks a message; each search starts where the last one ended."""
+        position = 0
+        for one in example.messages:
+            if one["role"] != "assistant":
+                position = max(position, found := text.find(one["content"].strip(), position))
+                if found < 0 and one["content"].strip() not in text:
+                    raise self._refusal(example, f"leaves out the message of the {one['role']}")
 
     def _places(
         self, example: Conversation, text: str, ids: IntArray, ends: IntArray, span: tuple[int, int]
     ) -> range:
         """Return the tokens of an answer with the one that ends it, which may follow a space."""
         start, end = span
-        follows = len(text) - len(text[end:].lstrip())
+        follows = next(_SPACES.finditer(text, end)).end()
         first, last = np.searchsorted(ends, [start, follows], "right")
         if last == len(ids) or ids[last] not in self.ends:
             raise self._refusal(example, "has no special token after an answer, which would end it")

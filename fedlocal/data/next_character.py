@@ -17,6 +17,7 @@ ends included; and windows are `stride` characters apart (LEAF: 1).
 import math
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -25,11 +26,20 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
+from fedlocal.data.names import unified_names
 from fedlocal.data.public_text import public_characters
 from fedlocal.data.stratified_split import check_test_fraction
+from fedlocal.data.token_splits import warn_of_unused_splits
+from fedlocal.data.vocabulary import (
+    DatasetWithVocabulary,
+    Vocabulary,
+    is_vocabulary,
+    read_vocabulary,
+)
 from fedlocal.utils.reading import in_memory, read_text
 
 _BLOCK = 1 << 20
+_LEARNT = ("the characters of the texts",)
 TINY_SHAKESPEARE = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 
@@ -40,7 +50,7 @@ def text(
     test_fraction: float = 0.2,
     speakers: bool = True,
     vocabulary: str | None = None,
-    reading: int = 2,
+    reading: int = 3,
     preparation: str | None = None,
 ) -> Dataset:
     """Read a text file, plain or gzipped, as windows of characters.
@@ -60,8 +70,9 @@ def text(
             client id, in the order in which they first speak. False reads one stream.
         vocabulary: All characters in the order of their indices; None takes those of the text in
             the order of their code points.
-        reading: 1 reads as fedlocal 0.2 did, for runs that it began; see docs/formats.md.
-        preparation: A public text, whose characters are the vocabulary where `vocabulary` is None.
+        reading: 2 reads as fedlocal 0.4 and 1 as 0.2, for runs they began; see docs/formats.md.
+        preparation: A public text, whose characters are the vocabulary where `vocabulary` is None;
+            or the vocabulary.json of a run.
 
     Returns:
         int64 inputs [n, sequence_length]; as many classes as tokens.
@@ -71,11 +82,18 @@ def text(
         ValueError: Not UTF-8, no speakers, a character that the given vocabulary does not have,
             a text shorter than a window, a setting out of range.
     """
+    is_of_run = vocabulary is None and is_vocabulary(preparation)
     if vocabulary is None and preparation is not None:
-        vocabulary = public_characters(preparation, "text")
-    return _load(
+        vocabulary = (
+            read_vocabulary(preparation, "characters").characters
+            if is_of_run
+            else public_characters(preparation, "text")
+        )
+    data = _load(
         "text", path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
     )
+    # A run may have taken its vocabulary from private texts.
+    return replace(data, learnt=_LEARNT) if is_of_run else data
 
 
 def tiny_shakespeare(
@@ -103,7 +121,7 @@ def tiny_shakespeare(
     )
 
 
-def speeches(text: str, path: Path, reading: int = 2) -> dict[str, str]:
+def speeches(text: str, path: Path, reading: int = 3) -> dict[str, str]:
     r"""Return all that each speaker says, in the order in which they first speak.
 
     A speech begins after an empty line (or at the start) with a line that ends in a colon and
@@ -113,7 +131,8 @@ def speeches(text: str, path: Path, reading: int = 2) -> dict[str, str]:
     Args:
         text: The whole file, lines ended by one newline character.
         path: Of the file, for the message.
-        reading: 1 takes lines of spaces as words, see `fedlocal.data.text`.
+        reading: Up to 2, spellings of one name are different speakers; 1 also takes lines of spaces
+            as words. See `fedlocal.data.text`.
 
     Returns:
         A speaker's speeches one after another, each with a newline at its end; a speaker who has
@@ -128,7 +147,7 @@ def speeches(text: str, path: Path, reading: int = 2) -> dict[str, str]:
     if reading > 1:
         # An empty line may hold spaces.
         text = re.sub(r"^[^\S\n]+$", "", text, flags=re.MULTILINE)
-    said: dict[str, list[str]] = {}
+    paragraphs: list[tuple[str, str]] = []
     speaker: str | None = None
     for paragraph in re.split(r"\n{2,}", text.strip("\n")):
         first, _, rest = paragraph.partition("\n")
@@ -139,8 +158,11 @@ def speeches(text: str, path: Path, reading: int = 2) -> dict[str, str]:
                 f"{path}: begins with {first[:40]!r} and not with a speaker's line NAME:; a text"
                 " without speakers needs dataset.speakers=false and, for example, partition=iid"
             )
-        words = rest if begins else paragraph
-        said.setdefault(speaker, []).extend([words, "\n"] if words else [])
+        paragraphs.append((speaker, rest if begins else paragraph))
+    names = unified_names((name for name, _ in paragraphs), str(path)) if reading > 2 else {}
+    said: dict[str, list[str]] = {}
+    for name, words in paragraphs:
+        said.setdefault(names.get(name, name), []).extend([words, "\n"] if words else [])
     return {name: "".join(words) for name, words in said.items() if words}
 
 
@@ -155,6 +177,7 @@ def _load(
     reading: int = 2,
 ) -> Dataset:
     path = existing_file(path, name, "a text file, plain or .gz,")
+    warn_of_unused_splits(path, "dataset=tokens reads validation and test files")
     check_test_fraction(test_fraction)
     if sequence_length < 1 or stride < 1:
         raise ValueError(
@@ -196,7 +219,7 @@ def _read(
             f"{path}: {'no speaker' if speakers else 'the text'} has {sequence_length + 1}"
             " characters to train on; set a smaller dataset.sequence_length"
         )
-    return Dataset(
+    return DatasetWithVocabulary(
         name,
         *_examples(train),
         *_examples(test),
@@ -205,8 +228,9 @@ def _read(
         test_client_ids=np.repeat(names, [len(part) for part in test]) if speakers else None,
         num_tokens=len(alphabet),
         client_names=list(said) if speakers else None,
-        learnt=() if vocabulary else ("the characters of the texts",),
+        learnt=() if vocabulary else _LEARNT,
         set_aside=("test",),
+        vocabulary=Vocabulary(characters=alphabet),
     )
 
 

@@ -4,8 +4,9 @@ A window's targets are its inputs one place later, and the next window begins wh
 end. So no token is a target twice. No window reaches into another file or into the test part.
 """
 
+import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,18 +15,19 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import existing_file
 from fedlocal.data.lazy_windows import lazy_examples
+from fedlocal.data.names import unified_names
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.token_files import NUMBERS, read_streams
+from fedlocal.data.token_files import read_streams
+from fedlocal.data.token_splits import SplitFiles, file_names, owners_of_tests, split_files
+from fedlocal.data.vocabulary import DatasetWithVocabulary, is_vocabulary
 from fedlocal.data.window_source import Span, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.memory import free_memory
 
-_CONTENT = "a .bin or .npy of tokens, or a text,"
-# Files of a folder that are no clients, by their names up to the first dot.
-_NOT_TRAINED = ("val", "valid", "validation", "test")
+log = logging.getLogger(__name__)
+
 # A larger number is no token of a file that names no vocabulary.
 _MOST_TOKENS = 1 << 21
 # Bytes that a run takes for each window: its owner, and its place in the partition.
@@ -48,21 +50,29 @@ def tokens(
 
     A .bin or .npy is memory-mapped, and must not be overwritten while the dataset is in use.
 
+    Files with the word val, valid, validation, dev or eval in their names are the validation set,
+    and those with test are the test set. Without test files the validation files are the test set.
+    They are taken from the folder `path`, or from next to the file `path` if the rest of their
+    names is the same: ptb.valid.txt goes with ptb.train.txt, and val.txt with any text.
+
     Args:
         path: A .bin of uint16 as nanoGPT or llm.c write it, a .npy of integers [n], or a text in
             UTF-8, plain or gzipped. In a folder each .bin and .npy is a client, or else each .txt
-            and .txt.gz, except those called val, valid, validation and test.
+            and .txt.gz, except the validation and test files.
         context: Tokens of a window.
-        test: File to test on; None takes `val` with the ending of `path` beside it, if it exists.
+        test: File to test on; None finds the test files by their names.
         test_fraction: Without a file to test on, the share at the end of each file; 0 for none.
         tokenizer: What makes tokens of a text: "characters", also for None, "bytes", a name on
-            Hugging Face, or a tokenizer.json or its folder. It adds no special tokens.
+            Hugging Face, a tokenizer.json or its folder, or the vocabulary.json of a run on
+            characters. It adds no special tokens.
         vocabulary: Number of different tokens; None takes that of the tokenizer, or the largest
             token of the windows plus 1.
         max_tokens: Whole number of tokens, such as 1e8, that are taken from the start of each file;
             None for all.
         num_clients: Consecutive parts of a single file, which are its natural clients; None for 8.
-        test_windows: Largest number of test windows, which are evenly spaced; None for all.
+        test_windows: Largest number of test windows, and of those from validation files, which are
+            evenly spaced; None for all.
+        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
 
     Returns:
         Inputs and targets, int64 [n, context], which share their memory. Indexing reads the
@@ -82,63 +92,80 @@ def tokens(
     for key, value in sizes.items():
         if value is not None:
             check_whole(f"dataset.{key}", value, 2)
-    files, tested = _files(Path(path).expanduser(), test)
-    streams, size = read_streams([*files, *tested], tokenizer, most)
-    spans = [
-        Span(str(file), stream, 0, len(stream.tokens))
-        for file, stream in zip([*files, *tested], streams, strict=True)
-    ]
-    starts, ends = spans[: len(files)], spans[len(files) :]
+    files = split_files(Path(path).expanduser(), test, reading)
+    every_file = [file for split in files for file in split]
+    streams, size, known = read_streams(every_file, tokenizer, most)
+    spans = {
+        file: Span(str(file), stream, 0, len(stream.tokens))
+        for file, stream in zip(every_file, streams, strict=True)
+    }
+    if reading > 1:
+        files = _used(files, spans, context, test is not None)
+    starts, middles, ends = ([spans[file] for file in split] for split in files)
     _check_memory(path, starts, context)
-    if not tested and test_fraction:
+    if not files.test and test_fraction:
         starts, ends = _ends_apart(starts, test_fraction)
-    train, tests = (_windows(each, context, vocabulary or size) for each in (starts, ends))
+    sources = [_windows(each, context, vocabulary or size) for each in (starts, middles, ends)]
+    train, validation, tests = sources
     every = range(context + 1)
-    count = vocabulary or size or 1 + max(one.extremes(every)[1] for one in (train, tests) if one)
-    several = len(files) > 1
-    test_rows = np.arange(len(tests))[evenly_spaced(len(tests), test_windows)]
-    is_known = tokenizer not in (None, "characters") or (vocabulary and size is None)
-    return Dataset(
+    count = vocabulary or size or 1 + max(one.extremes(every)[1] for one in sources if one)
+    x_val, y_val = _evaluated(validation, test_windows) if validation else (None, None)
+    names, owners = _clients(files.train, reading)
+    several = len(files.train) > 1
+    is_learnt = tokenizer in (None, "characters") or is_vocabulary(tokenizer)
+    is_known = not is_learnt or (vocabulary and size is None)
+    return DatasetWithVocabulary(
         "tokens",
         *lazy_examples(train),
-        *(lazy_examples(tests) if tests and test_windows is None else _read(tests, test_rows)),
+        *_evaluated(tests, test_windows),
+        x_val=x_val,
+        y_val=y_val,
         num_classes=count,
         num_tokens=count,
-        client_ids=np.repeat(np.arange(len(files)), train.counts)
+        client_ids=np.repeat(owners, train.counts)
         if several
         else _parts(len(train), num_clients, path),
-        test_client_ids=tests.spans_of(test_rows) if several and tests and not tested else None,
-        client_names=[file.name for file in files] if several else None,
+        test_client_ids=_test_owners(files, owners, tests, test_windows) if several else None,
+        client_names=names if several else None,
         learnt=() if is_known else ("the vocabulary of the texts",),
-        set_aside=() if tested else ("test",),
+        set_aside=() if files.test else ("test",),
+        vocabulary=known,
     )
 
 
-def _files(path: Path, test: str | Path | None) -> tuple[list[Path], list[Path]]:
-    """Return the files to train on, and the one to test on if there is any."""
-    files = [existing_file(one, "tokens", _CONTENT) for one in _listed(path)]
-    if test is None:
-        ending = "".join(files[0].suffixes[-2 if files[0].suffix == ".gz" else -1 :])
-        test = files[0].with_name(f"val{ending}")
-        if not test.exists() or test == files[0]:
-            return files, []
-    tested = existing_file(test, "tokens", _CONTENT)
-    if not (files := [file for file in files if not file.samefile(tested)]):
-        raise ValueError(
-            f"{test} is the file to test on and the one to train on; give another dataset.test"
-        )
-    return files, [tested]
+def _used(
+    files: SplitFiles, spans: Mapping[Path, Span], context: int, is_test_given: bool
+) -> SplitFiles:
+    """Return the files that serve as each set, and log those that were found by their names."""
+    found = [*files.validation, *([] if is_test_given else files.test)]
+    if short := [file for file in found if len(spans[file].tokens) <= context]:
+        log.warning("not used, as they are shorter than a window: %s", file_names(short))
+    validation, test = ([file for file in split if file not in short] for split in files[1:])
+    if not test:
+        validation, test = [], validation
+    if len(short) < len(found):
+        also = f"; validation set: {file_names(validation)}" * bool(validation)
+        log.warning("test set: %s%s", file_names(test), also)
+    return SplitFiles(files.train, validation, test)
 
 
-def _listed(path: Path) -> list[Path]:
-    if not path.is_dir():
-        return [path]
-    every = [one for one in sorted(path.iterdir()) if one.name.partition(".")[0]]
-    for endings in (NUMBERS, (".txt", ".txt.gz")):
-        found = [one for one in every if one.name.endswith(endings)]
-        if found := [one for one in found if one.name.partition(".")[0] not in _NOT_TRAINED]:
-            return found
-    raise FileNotFoundError(f"dataset tokens: {path} has no .bin, .npy or .txt to train on")
+def _clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
+    """Return the names of the clients, and the client of each file."""
+    names = [file.name for file in files]
+    if reading > 1:
+        names = [*unified_names(names, str(files[0].parent)).values()]
+    index = {name: at for at, name in enumerate(dict.fromkeys(names))}
+    return [*index], np.array([index[name] for name in names], np.int64)
+
+
+def _test_owners(
+    files: SplitFiles, owners: IntArray, tests: WindowSource, most: int | None
+) -> IntArray | None:
+    """Return the client of each test window; None unless each client has its own test tokens."""
+    of_spans = owners_of_tests(files) if files.test else slice(None)
+    if of_spans is None or not tests:
+        return None
+    return owners[of_spans][tests.spans_of(_evaluated_rows(tests, most))]
 
 
 def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None:
@@ -170,8 +197,15 @@ def _windows(spans: Sequence[Span], context: int, size: int | None) -> WindowSou
     return WindowSource(tuple(spans), context)
 
 
-def _read(source: WindowSource, rows: IntArray) -> tuple[Tensor, Tensor]:
-    """Return the inputs and the targets of some windows as ordinary tensors."""
+def _evaluated_rows(source: WindowSource, most: int | None) -> IntArray:
+    return np.arange(len(source))[evenly_spaced(len(source), most)]
+
+
+def _evaluated(source: WindowSource, most: int | None) -> tuple[Tensor, Tensor]:
+    """Return the inputs and targets of all windows, lazily, or of `most` as ordinary tensors."""
+    if source and most is None:
+        return lazy_examples(source)
+    rows = _evaluated_rows(source, most)
     windows = torch.from_numpy(source.read(rows, range(source.context + 1)))
     return windows[:, :-1], windows[:, 1:]
 

@@ -109,8 +109,8 @@ def check_shared(path: Path, rows: list[Row]) -> None:
 
 def classes_of(
     path: Path, cells: list[str], first_class: int, reading: int
-) -> tuple[IntArray, int]:
-    """Return the class of every text, and the number of classes."""
+) -> tuple[IntArray, list[str]]:
+    """Return the class of every text, and the names of the classes."""
     names = (
         _spellings(cells) if reading > 2 else {each: normalize("NFC", each) for each in {*cells}}
     )
@@ -118,11 +118,11 @@ def classes_of(
         # Only a file that names its columns has got here with a lower class than the first one.
         first = min(first_class, *map(int, names.values()))
         labels = np.array([int(names[cell]) - first for cell in cells])
-        return labels, count_classes(labels, str(path))
+        return labels, [str(first + label) for label in range(count_classes(labels, str(path)))]
     known = sorted(set(names.values()))
     log.warning("%s: the classes are %s", path, ", ".join(known[:10]) + ", ..." * (len(known) > 10))
     number = {cell: known.index(name) for cell, name in names.items()}
-    return np.array([number[cell] for cell in cells]), len(known)
+    return np.array([number[cell] for cell in cells]), known
 
 
 def _spellings(cells: list[str]) -> dict[str, str]:

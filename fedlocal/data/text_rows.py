@@ -21,6 +21,8 @@ log = logging.getLogger(__name__)
 
 # Names of the column of the class, in lower case.
 _CLASS = ("label", "labels", "class", "category", "target", "sentiment", "y")
+# Names of columns that say whose a row is, or to which split it belongs.
+_ABOUT_ROWS = re.compile(r"split|subset|fold|(client|site|user)([ _]?id)?", re.IGNORECASE)
 # Rows that decide which columns are text, and most rows above a table.
 _SAMPLE, _TITLES = 100, 10
 # Files of other programs by their first bytes.
@@ -154,6 +156,14 @@ def _numbers(
     if sample and not texts:
         raise ValueError(f"{path} has no column of text; for a table of numbers take dataset=csv")
     log.warning("%s: the class is %s, and the text %s", path, names[target], ", ".join(texts))
+    if unread := [names[place] for place in sorted(numbers - {target}) if sample and names[place]]:
+        log.warning("%s: columns of numbers are not read: %s", path, ", ".join(unread)[:200])
+    if misread := [name for name in texts if _ABOUT_ROWS.fullmatch(name.strip())]:
+        log.warning(
+            "%s: %s is read as part of the text, and chooses no clients or test rows; remove the"
+            " column, and give a folder with train.csv and test.csv for a fixed split",
+            *(path, ", ".join(misread)),
+        )
     return numbers
 
 

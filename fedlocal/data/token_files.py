@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.token_stream import Tokens, TokenStream, mapped_stream
+from fedlocal.data.vocabulary import Vocabulary, is_vocabulary, read_vocabulary
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_text
 
@@ -24,8 +25,8 @@ _OWN_BYTES, _TOKENIZER_BYTES = 16, 250
 
 def read_streams(
     paths: Sequence[Path], tokenizer: str | None, most: int | None
-) -> tuple[list[TokenStream], int | None]:
-    """Return the tokens [n] of each file, and the size of the vocabulary if a tokenizer tells it.
+) -> tuple[list[TokenStream], int | None, Vocabulary]:
+    """Return the tokens [n] of each file, and the vocabulary's size and content if they are known.
 
     Files of numbers are mapped and not read.
 
@@ -41,17 +42,21 @@ def read_streams(
     texts = [path for path in paths if path.suffix not in NUMBERS]
     if tokenizer == "bytes":
         cut, size = [np.frombuffer(read_bytes(path), np.uint8) for path in texts], 256
+        known = Vocabulary.of_tokenizer(tokenizer, {})
+    elif tokenizer is not None and is_vocabulary(tokenizer):
+        cut, size, known = _by_characters(texts, most, Path(tokenizer))
     elif tokenizer not in (None, "characters"):
-        cut, size = _by_tokenizer(texts, tokenizer)
+        cut, size, known = _by_tokenizer(texts, tokenizer)
     elif 0 < len(texts) < len(paths):
         raise ValueError(
             f"{texts[0]} is text and another file has numbers; name the dataset.tokenizer that"
             " made these, or give all files in one form"
         )
     else:
-        cut, size = _by_characters(texts, most) if texts else ([], None)
+        cut, size, known = _by_characters(texts, most) if texts else ([], None, Vocabulary())
     of_text = {path: TokenStream(tokens[:most]) for path, tokens in zip(texts, cut, strict=True)}
-    return [of_text[path] if path in of_text else _mapped(path, most) for path in paths], size
+    streams = [of_text[path] if path in of_text else _mapped(path, most) for path in paths]
+    return streams, size, known
 
 
 def _mapped(path: Path, most: int | None) -> TokenStream:
@@ -126,22 +131,38 @@ def _text(path: Path, bytes_each: int, most: int | None = None) -> str:
     return text
 
 
-def _by_characters(paths: Sequence[Path], most: int | None) -> tuple[list[Tokens], int]:
-    """Number the characters of the whole texts by their code points; encode the first `most`."""
+def _by_characters(
+    paths: Sequence[Path], most: int | None, stored: Path | None = None
+) -> tuple[list[Tokens], int, Vocabulary]:
+    """Encode the first `most` characters of each text.
+
+    They are numbered as in a run's `stored` vocabulary, or by code point over the whole texts.
+    """
     texts = [_text(path, _OWN_BYTES, most) for path in paths]
-    alphabet = sorted(map(ord, set[str]().union(*texts)))
+    if stored is None:
+        alphabet = "".join(sorted(set[str]().union(*texts)))
+    else:
+        alphabet = read_vocabulary(stored, "characters").characters
+        for path, text in zip(paths, texts, strict=True):
+            if unknown := "".join(sorted({*text[:most]} - {*alphabet})):
+                raise FileRefused(
+                    f"{path} has characters that {stored} lacks: {unknown[:20]!r}; remove them, or"
+                    " train both runs with dataset.tokenizer=bytes"
+                )
     index = np.zeros(0x110000, np.min_scalar_type(len(alphabet)))
-    index[alphabet] = np.arange(len(alphabet))
+    index[[*map(ord, alphabet)]] = np.arange(len(alphabet))
     points = (np.frombuffer(text[:most].encode("utf-32-le"), "<u4") for text in texts)
-    return [index[each] for each in points], len(alphabet)
+    return [index[each] for each in points], len(alphabet), Vocabulary(characters=alphabet)
 
 
-def _by_tokenizer(paths: Sequence[Path], name: str) -> tuple[list[Tokens], int]:
+def _by_tokenizer(paths: Sequence[Path], name: str) -> tuple[list[Tokens], int, Vocabulary]:
     tokenizer = _tokenizer(name)
     cut = (
         tokenizer.encode(_text(path, _TOKENIZER_BYTES), add_special_tokens=False) for path in paths
     )
-    return [np.array(one.ids, np.int32) for one in cut], max(tokenizer.get_vocab().values()) + 1
+    streams: list[Tokens] = [np.array(one.ids, np.int32) for one in cut]
+    indices = tokenizer.get_vocab()
+    return streams, max(indices.values()) + 1, Vocabulary.of_tokenizer(name, indices)
 
 
 def _tokenizer(name: str) -> Any:
@@ -157,7 +178,7 @@ def _tokenizer(name: str) -> Any:
     advice = "give characters, bytes, a tokenizer.json, or a name on Hugging Face if it is in reach"
     with parsing(Path(name), "a tokenizer", advice):
         if local.suffix == ".json":
-            return _for_whole_texts(Tokenizer.from_file(str(local)))
+            return _for_whole_texts(Tokenizer.from_str(read_text(local)))
         return _for_whole_texts(Tokenizer.from_pretrained(name))
 
 

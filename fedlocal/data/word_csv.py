@@ -8,6 +8,7 @@ number. The others are text (title, description).
     https://arxiv.org/abs/1509.01626
 """
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,15 @@ from fedlocal.data.public_text import public_words
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.text_classes import Row, check_shared, classes_of, labelled, tell_doubtful
 from fedlocal.data.text_rows import read_rows
+from fedlocal.data.token_splits import warn_of_unused_splits
+from fedlocal.data.vocabulary import (
+    DatasetWithVocabulary,
+    Vocabulary,
+    is_vocabulary,
+    read_vocabulary,
+)
 from fedlocal.data.words import LEARNT, UNKNOWN, Texts, read_word_vectors
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import in_memory
 
 
@@ -33,7 +42,7 @@ def text_csv(
     test_fraction: float = 0.2,
     seed: int = 0,
     target: str | None = None,
-    reading: int = 4,
+    reading: int = 5,
     preparation: str | None = None,
     encoding: str | None = None,
 ) -> Dataset:
@@ -61,10 +70,11 @@ def text_csv(
         test_fraction: Share of each class to test on. Not used for a folder.
         seed: Of the split.
         target: Column of the class, by the name in the first line; None finds it.
-        reading: 3 parts no word for `word_vectors`, 2 reads as fedlocal 0.3 and 1 as 0.2, for runs
-            that began so; see docs/formats.md.
-        preparation: A public text, or a list of words, whose words are the vocabulary; None takes
-            that of `word_vectors` or of the texts.
+        reading: Lower numbers read as earlier versions did, for runs that they began; see
+            docs/formats.md.
+        preparation: A public text, or a list of words, whose words are the vocabulary; or the
+            vocabulary.json of a run, whose words and classes keep their indices. None takes the
+            vocabulary of `word_vectors` or of the texts.
         encoding: Of a file that is neither UTF-8 nor UTF-16; None takes cp1252 where the letters
             are those of western languages.
 
@@ -95,32 +105,54 @@ def text_csv(
             found, column = read_rows(file, target, first_class, reading, encoding)
         rows += _examples(file, found, column, reading, first=not sizes)
         sizes.append(len(rows))
-    given = [] if word_vectors is None else read_word_vectors(word_vectors, max_words)[0]
+    warn_of_unused_splits(files[0], "only a folder's train.csv and test.csv are read", files)
+    given, stored = [], None
+    if word_vectors is not None:
+        given = read_word_vectors(word_vectors, max_words)[0]
+        if reading > 4:
+            # The byte order mark of the file.
+            given[0] = given[0].removeprefix("\ufeff")
+    elif preparation is not None and is_vocabulary(preparation):
+        stored = read_vocabulary(preparation, "words")
     with in_memory(files[0]):
         texts = Texts([row.text for row in rows], reading, given if reading > 3 else ())
-    y, num_classes = classes_of(path, [row.cell for row in rows], first_class, reading)
+    y, classes = classes_of(path, [row.cell for row in rows], first_class, reading)
     if path.is_dir():
         train, test = np.arange(sizes[0]), np.arange(*sizes)
     else:
         train, test = stratified_split(y, test_fraction, seed)
-    known = word_vectors is not None or preparation is not None
+    # A run may have taken its vocabulary from private texts.
+    known = word_vectors is not None or (preparation is not None and stored is None)
     if word_vectors is not None:
         words = given
+    elif stored is not None:
+        words = stored.words
+        y, classes = _renumbered(y, classes, stored.classes)
     elif preparation is not None:
         words = public_words(preparation, "text_csv", max_words, reading)
     else:
         words = texts.most_frequent(train, min_count, max_words, path)
-    return Dataset(
+    return DatasetWithVocabulary(
         "text_csv",
         texts.tokens(train, words, length),
         torch.from_numpy(y[train]),
         texts.tokens(test, words, length) if len(test) else None,
         torch.from_numpy(y[test]) if len(test) else None,
-        num_classes=num_classes,
+        num_classes=len(classes),
         num_tokens=UNKNOWN + 1 + len(words),
         learnt=() if known else LEARNT,
         set_aside=() if path.is_dir() else ("test",),
+        vocabulary=Vocabulary(words=words, classes=classes),
     )
+
+
+def _renumbered(
+    y: IntArray, classes: Sequence[str], stored: Sequence[str]
+) -> tuple[IntArray, Sequence[str]]:
+    """Return labels and classes in a run's numbering, if that run had all of these classes."""
+    index = {name: at for at, name in enumerate(stored)}
+    labels = np.array([index.get(name, -1) for name in classes])[y]
+    return (y, classes) if (labels < 0).any() else (labels, stored)
 
 
 def _examples(path: Path, rows: list[Row], column: str, reading: int, first: bool) -> list[Row]:

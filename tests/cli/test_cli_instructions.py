@@ -53,3 +53,11 @@ def test_padding_is_trimmed_with_equal_bits_on_flower(cli, here, monkeypatch):
     run_in_process(server_app.app, client_app.app, 2, config)
     ours, theirs = (load_file(here / name / "model.safetensors") for name in ("run", "flower"))
     assert all(torch.equal(value, theirs[name]) for name, value in ours.items())
+
+
+def test_fields_map_the_keys_of_a_file(cli, here):
+    write(here / "a.jsonl", [{"question": str(i), "answer": "yes"} for i in range(20)])
+    assert "dataset.fields.instruction=KEY" in cli(*RUN).refused
+    keys = "dataset.fields.instruction=question", "dataset.fields.output=answer"
+    done = cli(*RUN, *keys, "rounds=1", "K=2")
+    assert done.code == 0 and "18 training, 2 test windows" in done.out

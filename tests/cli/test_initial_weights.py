@@ -69,3 +69,19 @@ def test_weights_in_the_checkpoint_of_another_program(tmp_path):
     torch.save({"epoch": 3, "state_dict": prefixed}, tmp_path / "a.pt")
     load_weights(other, tmp_path / "a.pt")
     assert torch.equal(model.weight, other.weight) and torch.equal(model.bias, other.bias)
+
+
+def test_a_setting_of_the_model_may_refer_to_another_setting(cli, here):
+    done = cli(*SHORT, "model.hidden=[${H}]", "hydra.run.dir=run")
+    assert done.code == 0, done.err
+    assert load_file(here / "run/model.safetensors")["1.weight"].shape == (5, 64)
+
+
+def test_weights_of_a_table_with_other_classes_are_named(cli, here):
+    for name, classes in (("one", ("cat", "dog")), ("two", ("ant", "cat"))):
+        rows = "".join(f"{at / 7},{classes[at % 2]}\n" for at in range(40))
+        (here / f"{name}.csv").write_text(f"size,label\n{rows}")
+    table = (*SHORT, "dataset=csv", "dataset.target=label", "partition=iid", "K=2")
+    assert cli(*table, "dataset.path=one.csv", "hydra.run.dir=one").code == 0
+    done = cli(*table, "dataset.path=two.csv", "model.initial_weights=one/model.safetensors")
+    assert "other classes" in done.out + done.err and "(such as 'cat')" in done.out + done.err

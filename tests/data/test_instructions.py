@@ -85,7 +85,7 @@ def test_one_line_counts_what_the_context_cuts(tokenizer, caplog):
     assert answers(tokenizer, read(*records, context=22).y_train) == ["abc", "abc", "a"]
     assert caplog.messages[-1] == (
         "a.jsonl: of 5 examples dataset.context=22 cuts 3 short, and leaves out 1 that lose their"
-        " answer; the longest needs 24; 1 with an empty answer are left out"
+        " answer; the longest needs 24; 1 with only empty or masked answers are left out"
     )
 
 
@@ -121,11 +121,11 @@ def test_files_as_people_save_them(tmp_path, content):
     ("line", "message"),
     [
         (ONE[:-1], "the example that begins here is no JSON"),
-        ('{"prompt": "a"}', "or instruction and output, and this one has the keys 'prompt'"),
-        ('{"instruction": "a", "response": "b"}', "no answer under the key output"),
+        ('{"query": "a"}', "this one has the keys 'query'; dataset.fields maps other names"),
+        ('{"instruction": "a", "reply": "b"}', "no answer under the key output"),
         ('{"instruction": "a", "output": ["b"]}', "output must be a text"),
         (json.dumps(chat("q")), "no answer; one message needs the role assistant"),
-        (json.dumps(chat("q", "a")).replace("user", "human"), "unknown role 'human'"),
+        (json.dumps(chat("q", "a")).replace("user", "critic"), "unknown role 'critic'"),
         ('{"messages": [{"from": "gpt"}]}', "a message has the keys role and content"),
         (json.dumps(chat("q", "\ud83d")), "surrogates not allowed"),
     ],

@@ -66,7 +66,6 @@ def test_val_beside_it_or_a_named_file_is_the_test_set():
 
 def test_each_file_of_a_folder_is_a_client():
     np.arange(200, 250, dtype="<u2").tofile("web.bin")
-    np.arange(300, 350, dtype="<u2").tofile("test.bin")
     data = tokens(".", 4)
     assert data.client_names == ["train.bin", "web.bin"]
     assert data.client_ids.tolist() == (data.x_train[:, 0] >= 200).tolist()

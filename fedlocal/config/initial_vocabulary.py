@@ -1,0 +1,100 @@
+"""Warn when initial weights were trained with other token or class indices than the dataset's."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+from fedlocal.data.vocabulary import VOCABULARY, Vocabulary, read_vocabulary, vocabulary_of
+
+log = logging.getLogger(__name__)
+
+# The setting by which a dataset takes the vocabulary file of a run.
+_SETTINGS = {"tokens": "tokenizer", "text": "preparation", "text_csv": "preparation"}
+
+
+def check_vocabulary(weights: Path, dataset: Dataset) -> None:
+    """Name the differences between the vocabulary stored next to the weights and the dataset's.
+
+    Raises:
+        ValueError: The stored file is damaged.
+    """
+    stored, now = _stored(weights.parent), _present(dataset)
+    if now is None:
+        return
+    if stored is None:
+        if now.characters or now.words:
+            log.warning(
+                "%s has no %s next to it, so it is not checked that its %s are numbered as here",
+                *(weights, VOCABULARY, _kind(now)),
+            )
+        return
+    setting = _SETTINGS.get(dataset.name)
+    reuse = setting and f"dataset.{setting}={weights.with_name(VOCABULARY)} keeps their numbering"
+    for difference in (_of_tokens(stored, now, reuse), _of_classes(stored, now, reuse)):
+        if difference:
+            log.warning("%s was trained with %s", weights, difference)
+
+
+def _stored(folder: Path) -> Vocabulary | None:
+    if (folder / VOCABULARY).exists():
+        return read_vocabulary(folder / VOCABULARY)
+    if (folder / PREPARATION).exists():
+        return Vocabulary(classes=read_preparation(folder / PREPARATION).target.classes or ())
+    return None
+
+
+def _present(dataset: Dataset) -> Vocabulary | None:
+    table = dataset.preparation
+    return (
+        vocabulary_of(dataset) if table is None else Vocabulary(classes=table.target.classes or ())
+    )
+
+
+def _kind(one: Vocabulary) -> str:
+    if one.tokenizer:
+        return f"tokens of {one.tokenizer}"
+    return "characters" if one.characters else "words" if one.words else ""
+
+
+def _of_tokens(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+    if stored.characters and now.characters:
+        is_covered = {*now.characters} <= {*stored.characters}
+        advice = reuse if is_covered else "train both runs with the same characters, or on bytes"
+        return _difference("characters", stored.characters, now.characters, advice)
+    if stored.words and now.words:
+        return _difference("words", stored.words, now.words, reuse)
+    if not (_kind(stored) and _kind(now)):
+        return ""
+    if stored.tokenizer and stored.tokenizer_sha256 == now.tokenizer_sha256:
+        return ""
+    return (
+        f"another vocabulary: {_kind(stored)}, and here they are {_kind(now)}; use the tokenizer"
+        " of that run"
+    )
+
+
+def _of_classes(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+    if not (stored.classes and now.classes):
+        return ""
+    can_reuse = stored.words and {*now.classes} <= {*stored.classes}
+    return _difference("classes", stored.classes, now.classes, reuse if can_reuse else None)
+
+
+def _difference(kind: str, stored: Sequence[str], now: Sequence[str], advice: str | None) -> str:
+    """Describe how two numberings differ; "" if they are equal."""
+    if [*stored] == [*now]:
+        return ""
+    index = {name: at for at, name in enumerate(stored)}
+    groups = {
+        "numbered differently": [name for at, name in enumerate(now) if index.get(name, at) != at],
+        "new": [name for name in now if name not in index],
+        "missing": sorted(index.keys() - {*now}),
+    }
+    counts = ", ".join(
+        f"{len(names):,} {what} (such as {names[0]!r:.40})"
+        for what, names in groups.items()
+        if names
+    )
+    return f"other {kind}, so its weights do not fit these: {counts}" + f"; {advice}" * bool(advice)

@@ -1,0 +1,116 @@
+"""Where the answers are in the text that a chat template writes.
+
+The template writes the conversation again with placeholders for the answers, so it needs no marks
+of its own. All answers are replaced at once, which takes time linear in the number of turns.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from os.path import commonprefix
+
+from fedlocal.data.chat_forms import REASONING
+
+Messages = list[dict[str, str]]
+# The first character of an answer, and the one after it.
+Span = tuple[int, int]
+
+# Around the number of a placeholder; Unicode keeps these characters out of texts.
+_OPEN, _CLOSE = "\ufdd0", "\ufdd1"
+_PLACEHOLDER = re.compile(rf"{_OPEN}(\d+){_CLOSE}")
+_THINK, _END_THINK = "<think>", "</think>"
+
+
+def answer_spans(
+    render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
+) -> list[Span] | None:
+    """Return the span of each answer with its reasoning; None if one is not written in one piece.
+
+    Args:
+        render: Applies the template.
+        messages: The conversation.
+        answers: Indices of the messages to find.
+        text: What `render` makes of `messages`.
+    """
+    spans = None if _OPEN in text else _all_at_once(render, messages, answers, text)
+    if spans is not None:
+        return spans
+    # The template rewrites the text of an answer, so only its surroundings can be recognized.
+    each = [_alone(render, messages, at, text) for at in answers]
+    return None if None in each else [span for span in each if span]
+
+
+def reasoning_of(message: dict[str, str]) -> str:
+    """Return the reasoning of a message, under its own key or in a <think> block; "" for none."""
+    return (message.get(REASONING[0]) or _parts(message["content"])[1]).strip()
+
+
+def _parts(content: str) -> tuple[str, str, str, str]:
+    """Split a text into the opening tag, the reasoning, the closing tag and the final answer."""
+    first, last = content.find(_END_THINK), content.rfind(_END_THINK) + len(_END_THINK)
+    if first < 0:
+        return "", "", "", content
+    start = content.index(_THINK) + len(_THINK) if content.lstrip().startswith(_THINK) else 0
+    return content[:start], content[start:first], content[first:last], content[last:]
+
+
+def _all_at_once(
+    render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
+) -> list[Span] | None:
+    """Find the answers of a template that copies their text, apart from trimming it."""
+    hidden, owners = list[str](), list[int]()
+
+    def hide(part: str, at: int) -> str:
+        start, end = len(part) - len(part.lstrip()), len(part.rstrip())
+        hidden.append(part.strip())
+        owners.append(at)
+        return f"{part[:start]}{_OPEN}{len(hidden) - 1}{_CLOSE}{part[max(start, end) :]}"
+
+    # `shaped` keeps the spaces and the reasoning of each answer, and `bare` has neither.
+    shaped, bare = [*messages], [*messages]
+    for at in answers:
+        opening, thought, closing, final = _parts(messages[at]["content"])
+        content = opening + (hide(thought, at) if thought.strip() else thought) + closing
+        shaped[at] = {"role": "assistant", "content": content + hide(final, at)}
+        bare[at] = {"role": "assistant", "content": f"{_OPEN}{len(hidden) - 1}{_CLOSE}"}
+        if reasoning := messages[at].get(REASONING[0]):
+            shaped[at] |= dict.fromkeys(REASONING, hide(reasoning, at))
+    pieces = _PLACEHOLDER.split(render(shaped))
+    plain = pieces if shaped == bare else _PLACEHOLDER.split(render(bare))
+    numbers = [*map(int, pieces[1::2])]
+    filled = [hidden[int(piece)] if place % 2 else piece for place, piece in enumerate(pieces)]
+    order = [owners[number] for number in numbers]
+    is_in_order = order == sorted(order) and len({*numbers}) == len(numbers)
+    is_complete = [owners[int(one)] for one in plain[1::2]] == [*answers] == sorted({*order})
+    if not (is_in_order and is_complete and "".join(filled) == text):
+        return None
+    ends, spans = [*accumulate(map(len, filled))], dict[int, Span]()
+    for place, at in enumerate(order):
+        if at in spans:
+            start = spans[at][0]
+        else:
+            start = ends[2 * place] - _lead(pieces[2 * place], plain[2 * len(spans)])
+        spans[at] = start, ends[2 * place + 1]
+    return [*spans.values()]
+
+
+def _lead(before: str, before_bare: str) -> int:
+    """Return how many characters before an answer's first placeholder belong to the answer."""
+    before = before.lstrip()
+    shared = commonprefix([before, before_bare.lstrip()])  # noqa: RUF071 (texts, not paths)
+    # A template that gives a bare answer an empty block has the opening tag in both texts.
+    if shared.rstrip().endswith(_THINK) and shared != before_bare.lstrip():
+        shared = shared.rstrip().removesuffix(_THINK)
+    return len(before) - len(shared)
+
+
+def _alone(
+    render: Callable[[Messages], str], messages: Messages, at: int, text: str
+) -> Span | None:
+    """Find one answer as the part of the text that changes with it."""
+    marked = [*messages]
+    marked[at] = {"role": "assistant", "content": _OPEN + _CLOSE}
+    before, *after = render(marked).split(_OPEN + _CLOSE)
+    if len(after) != 1 or not (text.startswith(before) and text.endswith(after[0])):
+        return None
+    return len(before), len(text) - len(after[0])

@@ -1,0 +1,214 @@
+"""The usual forms of an instruction example, each read as a list of messages."""
+
+import re
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.reading import FileRefused
+
+ROLES = ("system", "user", "assistant")
+_OTHER_ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "developer": "system"}
+# The keys under which each field is looked for; reading=1 takes only the first.
+_KEYS = {
+    "messages": ("messages", "conversations", "conversation"),
+    "role": ("role", "from"),
+    "content": ("content", "value"),
+    "system": ("system",),
+    "instruction": ("instruction", "prompt"),
+    "input": ("input", "context"),
+    "output": ("output", "response", "completion"),
+}
+USUAL_FIELDS: Mapping[str, str | None] = MappingProxyType(dict.fromkeys(_KEYS))
+# Keys of a message that say whether it is trained on, each with the value that means yes.
+_MARKS: dict[str, bool] = {
+    **dict.fromkeys(("weight", "loss_weight", "loss_mask", "loss", "train", "training"), True),
+    "masked": False,
+}
+# Keys of a message that hold the reasoning before an answer. Templates differ in the one they read.
+REASONING = ("reasoning_content", "reasoning", "thinking")
+_FIELDS = "dataset.fields maps other names, as in dataset.fields.{}=KEY"
+
+
+class Turn(NamedTuple):
+    """A message as a template takes it, and whether it is an answer to train on."""
+
+    message: dict[str, str]
+    is_target: bool
+
+
+class FormReader:
+    """Reads the examples of one file.
+
+    Attributes:
+        unread: Keys of the examples so far that had no effect.
+        unread_in_messages: The same for keys inside messages.
+    """
+
+    def __init__(self, fields: Mapping[str, str | None], client: str | None, reading: int) -> None:
+        """See `fedlocal.data.instructions`.
+
+        Raises:
+            ValueError: `fields` has an unknown field.
+        """
+        for field in fields.keys() - _KEYS.keys():
+            raise ValueError(
+                f"dataset.fields has no field {field}{did_you_mean(str(field), _KEYS)}; it maps"
+                f" {', '.join(_KEYS)} to the keys of the file"
+            )
+        given = {field: (str(key),) for field, key in fields.items() if key is not None}
+        taken = {key for (key,) in given.values()}
+        usual = {
+            field: (first, *(key for key in others if key != client and reading > 1))
+            for field, (first, *others) in _KEYS.items()
+        }
+        self._keys = {f: tuple(k for k in keys if k not in taken) for f, keys in usual.items()}
+        self._keys |= given
+        if given.keys() & {"instruction", "output"} and "messages" not in given:
+            self._keys["messages"] = ()
+        self._reading = reading
+        self.unread, self.unread_in_messages = set[str](), set[str]()
+
+    def turns(self, place: str, record: Any) -> list[Turn]:
+        """Return the messages of an example, which `place` names in errors.
+
+        Raises:
+            ValueError: The example is malformed.
+        """
+        rest = {**record} if isinstance(record, dict) else {}
+        if isinstance(listed := self._take(rest, "messages"), list):
+            turns = [self._turn(place, one) for one in listed]
+        elif listed is None and self._key(rest, "instruction"):
+            turns = self._of_instruction(place, record, rest)
+        else:
+            raise FileRefused(
+                f"{place}: an example has a list of messages, or instruction and output, and this"
+                f" one {described(record)}; {_FIELDS.format('instruction')}"
+            )
+        has_system = any(turn.message["role"] == "system" for turn in turns)
+        if not has_system and (listed is None or self._reading > 1):
+            system = self._text(place, rest, "system")
+            turns = [_plain("system", system)] * bool(system) + turns
+        self.unread |= rest.keys()
+        return turns
+
+    def _of_instruction(self, place: str, record: Any, rest: dict[str, Any]) -> list[Turn]:
+        asked, answered = self._key(rest, "instruction"), self._key(rest, "output")
+        if not answered:
+            raise FileRefused(
+                f"{place}: no answer under the key {' or '.join(self._keys['output'])}; this one"
+                f" {described(record)}; {_FIELDS.format('output')}"
+            )
+        if _are_messages(rest[asked]):
+            # Answers inside a prompt are context.
+            prompt = [Turn(self._turn(place, one).message, False) for one in rest.pop(asked)]
+        else:
+            parts = (self._text(place, rest, field) for field in ("instruction", "input"))
+            prompt = [_plain("user", "\n\n".join(part for part in parts if part.strip()))]
+        if _are_messages(rest[answered]):
+            return [*prompt, *(self._turn(place, one) for one in rest.pop(answered))]
+        return [*prompt, _plain("assistant", self._text(place, rest, "output"))]
+
+    def _turn(self, place: str, given: Any) -> Turn:
+        rest = {**given} if isinstance(given, dict) else {}
+        if not (self._key(rest, "role") and self._key(rest, "content")):
+            raise FileRefused(
+                f"{place}: a message has the keys role and content, and one {described(given)};"
+                f" {_FIELDS.format('role')}"
+            )
+        role = _role(place, self._take(rest, "role"))
+        if rest.pop("tool_calls", None):
+            raise FileRefused(f"{place}: tool_calls are not read; write them into the content")
+        message = {"role": role, "content": self._text(place, rest, "content")}
+        if self._reading == 1:
+            is_wanted = rest.pop("weight", None) not in ("0", "0.0", False)
+        else:
+            is_wanted = _take_marks(rest, role)
+            message |= _take_reasoning(rest) if role == "assistant" else {}
+        self.unread_in_messages |= {key for key, value in rest.items() if value is not None}
+        has_text = any(message.get(key, "").strip() for key in ("content", *REASONING))
+        return Turn(message, role == "assistant" and is_wanted and has_text)
+
+    def _key(self, rest: Mapping[str, Any], field: str) -> str:
+        """Return the key of a field, preferably one with a value; "" for none."""
+        present = [key for key in self._keys[field] if key in rest]
+        return min(present, key=lambda key: rest[key] is None, default="")
+
+    def _take(self, rest: dict[str, Any], field: str) -> Any:
+        return rest.pop(self._key(rest, field), None)
+
+    def _text(self, place: str, rest: dict[str, Any], field: str) -> str:
+        """Remove and return the text of a field; a list of parts is joined."""
+        key, value = self._key(rest, field), self._take(rest, field)
+        if not isinstance(value, list) or not all(isinstance(part, dict) for part in value):
+            return as_text(place, key, value)
+        for part in value:
+            if part.get("type", "text") != "text" or "text" not in part:
+                raise FileRefused(
+                    f"{place}: only parts with the type text and the key text are read, and {key}"
+                    f" has {part!r:.60}; remove it"
+                )
+            self.unread_in_messages |= {k for k in part if part[k] is not None} - {"type", "text"}
+        return "".join(as_text(place, "text", part["text"]) for part in value)
+
+
+def _plain(role: str, text: str) -> Turn:
+    return Turn({"role": role, "content": text}, role == "assistant" and bool(text.strip()))
+
+
+def _are_messages(value: Any) -> bool:
+    listed: Sequence[Any] = value if isinstance(value, list) else ()
+    return any(isinstance(one, dict) and "text" not in one and "type" not in one for one in listed)
+
+
+def _role(place: str, given: Any) -> str:
+    role = _OTHER_ROLES.get(name := str(given).lower(), name)
+    if role not in ROLES:
+        raise FileRefused(
+            f"{place}: unknown role {given!r:.40}; rename it to one of {', '.join(ROLES)}"
+        )
+    return role
+
+
+def _take_marks(rest: dict[str, Any], role: str) -> bool:
+    """Remove the marks that are obeyed, and return whether all of them allow training.
+
+    Those that stay are values other than yes and no, and requests to train on another role.
+    """
+    wishes = {
+        key: truth == _MARKS[key]
+        for key in _MARKS.keys() & rest.keys()
+        if (truth := _truth(rest[key])) is not None
+    }
+    for key, is_wanted in wishes.items():
+        if role == "assistant" or not is_wanted:
+            del rest[key]
+    return all(wishes.values())
+
+
+def _truth(value: Any) -> bool | None:
+    """Return the meaning of true, false, 1 or 0; None for other values."""
+    found = re.fullmatch(r"(true|1(?:\.0*)?)|false|0(?:\.0*)?", str(value).strip().lower())
+    return None if found is None else bool(found[1])
+
+
+def _take_reasoning(rest: dict[str, Any]) -> dict[str, str]:
+    for key in REASONING:
+        if isinstance(rest.get(key), str) and (text := rest.pop(key)).strip():
+            return dict.fromkeys(REASONING, text)
+    return {}
+
+
+def as_text(place: str, key: str, value: Any) -> str:
+    """Return the value of a key, "" for null, and raise FileRefused if it is no text."""
+    if value is not None and not isinstance(value, str):
+        raise FileRefused(f"{place}: {key} must be a text in quotes, got {value!r:.60}")
+    return value or ""
+
+
+def described(value: Any) -> str:
+    """Return the keys of an object, or the start of another value, for a message."""
+    if isinstance(value, dict) and value:
+        return f"has the keys {', '.join(map(repr, value)):.200}"
+    return f"is {value!r:.60}"

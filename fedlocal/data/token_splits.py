@@ -1,0 +1,189 @@
+"""Which text or token files are for training, validation and testing, by their names."""
+
+import logging
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from fedlocal.data.files import existing_file
+from fedlocal.data.token_files import NUMBERS
+
+log = logging.getLogger(__name__)
+
+_CONTENT = "a .bin or .npy of tokens, or a text,"
+_TEXTS = (".txt", ".txt.gz")
+_SPLITS: dict[str, str] = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("val", "valid", "validation", "dev", "eval"), "validation"),
+    **dict.fromkeys(("test", "testing"), "test"),
+}
+# These may also name a client, so they mark a split only next to a file called train.
+_AMBIGUOUS = ("dev", "eval")
+# With reading=1, the files of a folder that are no clients, by their names up to the first dot.
+_FORMERLY_NOT_TRAINED = ("val", "valid", "validation", "test")
+
+
+class SplitFiles(NamedTuple):
+    """The files of each split."""
+
+    train: list[Path]
+    validation: list[Path]
+    test: list[Path]
+
+
+class _Name(NamedTuple):
+    """The last word of a file's name that marks a split ("" for none), and the words around it."""
+
+    word: str
+    before: tuple[str, ...]
+    after: tuple[str, ...]
+
+    @classmethod
+    def of(cls, path: Path) -> "_Name":
+        stem = path.name.removesuffix(_type(path))
+        words = tuple(re.findall(r"[^\W\d_]+|\d+", stem.lower()))
+        at = max((at for at, word in enumerate(words) if word in _SPLITS), default=None)
+        return cls("", words, ()) if at is None else cls(words[at], words[:at], words[at + 1 :])
+
+    @property
+    def split(self) -> str:
+        return _SPLITS.get(self.word, "train")
+
+    @property
+    def source(self) -> tuple[str, ...]:
+        """What the files of one client or corpus have in common."""
+        return (*self.before, *self.after)
+
+    @property
+    def corpus(self) -> tuple[str, ...]:
+        """The source without the number of a shard."""
+        return (*self.before, *(word for word in self.after if not word.isdecimal()))
+
+
+def split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles:
+    """Return the files of each split; see `fedlocal.data.tokens`.
+
+    Raises:
+        FileNotFoundError: No file to train on, or none at `test`.
+        ValueError: `test` is the only file to train on.
+    """
+    found = _in_folder(path, reading) if path.is_dir() else _around(path, reading, test is None)
+    train, validation, tests = ([*map(_existing, files)] for files in found)
+    if test is None:
+        return SplitFiles(train, validation, tests)
+    tested = _existing(test)
+    train, validation = (
+        [file for file in files if not file.samefile(tested)] for files in (train, validation)
+    )
+    if not train:
+        raise ValueError(
+            f"{test} is the file to test on and the one to train on; give another dataset.test"
+        )
+    return SplitFiles(train, validation, [tested])
+
+
+def owners_of_tests(files: SplitFiles) -> list[int] | None:
+    """Return the index of each test file's training file, if they form pairs by their names."""
+    train, test = ([_Name.of(file).source for file in each] for each in (files.train, files.test))
+    index = {source: at for at, source in enumerate(train)}
+    paired = len(index) == len(train) and index.keys() == {*test}
+    return [index[source] for source in test] if paired else None
+
+
+def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) -> None:
+    """Name the validation and test files that belong to a training file, except the `used` ones."""
+    _, validation, test = _companions(path)
+    _warn_unused([file for file in (*validation, *test) if file not in used], advice)
+
+
+def file_names(files: Sequence[Path]) -> str:
+    """Return the names of the first few files, for a message."""
+    more = f" and {len(files) - 4} more" * (len(files) > 4)
+    return ", ".join(file.name for file in files[:4]) + more
+
+
+def _warn_unused(files: Sequence[Path], advice: str) -> None:
+    if files:
+        log.warning("%s: not used: %s; %s", files[0].parent, file_names(files), advice)
+
+
+def _existing(path: str | Path) -> Path:
+    return existing_file(path, "tokens", _CONTENT)
+
+
+def _ending(path: Path) -> str:
+    return "".join(path.suffixes[-2 if path.suffix == ".gz" else -1 :])
+
+
+def _type(path: Path) -> str:
+    """Return the ending of a file, unless that marks its split, as in news.train."""
+    return "" if path.suffix[1:] in _SPLITS else _ending(path)
+
+
+def _of_same_type(path: Path) -> list[Path]:
+    return [one for one in _listed(path.parent, (_type(path),)) if _type(one) == _type(path)]
+
+
+def _listed(folder: Path, endings: tuple[str, ...]) -> list[Path]:
+    named = (one for one in sorted(folder.glob("[!.]*")) if one.name.endswith(endings))
+    return [one for one in named if not one.is_dir()]
+
+
+def _by_split(files: Sequence[Path]) -> SplitFiles:
+    names = {file: _Name.of(file) for file in files}
+    has_train = any(name.word and name.split == "train" for name in names.values())
+    found = SplitFiles([], [], [])
+    for file, name in names.items():
+        is_client = name.word in _AMBIGUOUS and not has_train
+        getattr(found, "train" if is_client else name.split).append(file)
+    return found
+
+
+def _in_folder(folder: Path, reading: int) -> SplitFiles:
+    numbers, texts = _listed(folder, NUMBERS), _listed(folder, _TEXTS)
+    for files, others in ((numbers, texts), (texts, numbers)):
+        if reading > 1 and (found := _by_split(files)).train:
+            _warn_unused(others, "a folder is read as either token files or texts")
+            return found
+        if train := [f for f in files if f.name.partition(".")[0] not in _FORMERLY_NOT_TRAINED]:
+            if reading > 1:
+                log.warning(
+                    "%s has only files named as validation or test sets; training on %s",
+                    *(folder, file_names(train)),
+                )
+            return SplitFiles(train, [], _val_next_to(train[0]))
+    raise FileNotFoundError(f"dataset tokens: {folder} has no .bin, .npy or .txt to train on")
+
+
+def _around(path: Path, reading: int, needs_test: bool) -> SplitFiles:
+    """Return a single training file with the validation and test files next to it."""
+    val = _val_next_to(_existing(path))
+    if reading == 1:
+        return SplitFiles([path], [], val)
+    _, validation, test = _companions(path)
+    if needs_test and not (validation or val or test):
+        _, *others = _by_split(_of_same_type(path))
+        unused = [file for files in others for file in files if file != path]
+        _warn_unused(unused, f"the names do not match {path.name}, so only dataset.test reads one")
+    return SplitFiles([path], validation or val, test)
+
+
+def _val_next_to(path: Path) -> list[Path]:
+    val = path.with_name(f"val{_ending(path)}")
+    return [val] if val.exists() and val != path else []
+
+
+def _companions(path: Path) -> SplitFiles:
+    """Return a training file with the files whose names differ from it in the split."""
+    own = _Name.of(path)
+    files = _of_same_type(path) if own.split == "train" else []
+    names = {file: _Name.of(file) for file in files}
+
+    def of_split(split: str) -> list[Path]:
+        shards = [
+            f for f, name in names.items() if (name.split, name.corpus) == (split, own.corpus)
+        ]
+        return [file for file in shards if names[file].source == own.source] or shards
+
+    return SplitFiles([path], of_split("validation"), of_split("test"))

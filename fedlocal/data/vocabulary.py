@@ -1,0 +1,87 @@
+"""What the token and class indices of a dataset stand for, and the file that stores it."""
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+
+VOCABULARY = "vocabulary.json"
+
+
+@dataclass(frozen=True)
+class Vocabulary:
+    """The meaning of indices. A field is empty where it does not apply or is not known.
+
+    Attributes:
+        characters: The character of each token.
+        words: The word of each token from 2 on; 0 is padding and 1 is any other word.
+        tokenizer: Name of the tokenizer that made the tokens.
+        tokenizer_sha256: Digest of that tokenizer's tokens and their indices.
+        classes: The name of each class, where classes are not tokens.
+    """
+
+    characters: str = ""
+    words: Sequence[str] = ()
+    tokenizer: str = ""
+    tokenizer_sha256: str = ""
+    classes: Sequence[str] = ()
+
+    @classmethod
+    def of_tokenizer(cls, name: str, indices: Mapping[str, int]) -> "Vocabulary":
+        """Return the vocabulary of a tokenizer, which is too large to store in every run."""
+        digest = hashlib.sha256(json.dumps(indices, sort_keys=True).encode())
+        return cls(tokenizer=name, tokenizer_sha256=digest.hexdigest())
+
+    def to_json(self) -> str:
+        """Return the content of `vocabulary.json`."""
+        known = {key: value for key, value in asdict(self).items() if value}
+        return json.dumps({"format": FORMAT, "vocabulary": known}) + "\n"
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class DatasetWithVocabulary(Dataset):
+    """A dataset that knows what its token or class indices stand for."""
+
+    vocabulary: Vocabulary = Vocabulary()
+
+
+def vocabulary_of(dataset: Dataset) -> Vocabulary | None:
+    """Return the vocabulary of a dataset; None if it has none."""
+    if isinstance(dataset, DatasetWithVocabulary) and dataset.vocabulary != Vocabulary():
+        return dataset.vocabulary
+    return None
+
+
+def is_vocabulary(path: str | Path | None) -> bool:
+    """Return whether a setting names the vocabulary file of a run."""
+    return path is not None and Path(path).name == VOCABULARY
+
+
+def read_vocabulary(path: str | Path, needed: str = "") -> Vocabulary:
+    """Read the vocabulary file of a run.
+
+    Args:
+        path: The file.
+        needed: A field that must not be empty, if any.
+
+    Raises:
+        FileNotFoundError: Nothing at `path`.
+        ValueError: Another kind of file, a later format, or an empty `needed` field.
+    """
+    path = Path(path).expanduser()
+    content = read_json(path)
+    with parsing(path, "the vocabulary of a run", "give the file that the run wrote"):
+        check_format(path, content["format"])
+        found = Vocabulary(**content["vocabulary"])
+        for key, value in content["vocabulary"].items():
+            kind = list if key in ("words", "classes") else str
+            if not isinstance(value, kind) or not all(isinstance(one, str) for one in value):
+                raise ValueError(f"{key} is not text")
+    if needed and not getattr(found, needed):
+        raise ValueError(f"{path} has no {needed}; give that of a run whose tokens are {needed}")
+    return found
