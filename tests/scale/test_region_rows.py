@@ -89,6 +89,20 @@ def test_either_checkpoint_resumes_either_way(first, then, tmp_path):
     assert_equal(resumed.best, whole.best)
 
 
+def test_the_guard_sees_the_models_of_the_regions():
+    def diverging():
+        torch.manual_seed(0)
+        clients = [(torch.ones(2, 4), torch.tensor([0, 0]))] * 100
+        # The norm of an update is finite in float32, and that of a row for each client is not.
+        strategy = hierarchical_fedavg(3e18, 1, global_every=100)
+        return fedlocal.simulate(torch.nn.Linear(4, 2), clients, strategy, 3, progress=False)
+
+    with as_if_large():
+        stored_once = diverging()
+    assert stored_once.divergence.startswith("the updates are finite and the server's state is not")
+    assert len(stored_once.history) == len(diverging().history) == 1
+
+
 def test_a_pickled_result_has_whole_stacks():
     with as_if_large():
         result = simulate()
