@@ -43,6 +43,7 @@ HYDRA = (
     "fedlocal/cli/failures.py",
     "fedlocal/cli/main.py",
     "fedlocal/cli/slurm.py",
+    "fedlocal/cli/sweep_size.py",
     "fedlocal/config/build.py",
     "fedlocal/config/components.py",
     "fedlocal/config/compose.py",

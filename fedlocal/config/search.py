@@ -27,11 +27,12 @@ def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> st
 
 def _declared(cfg: DictConfig) -> Mapping[str, bool | None]:
     """Return `higher_is_better` of each configured metric."""
-    # It imports torch.
-    from fedlocal.config.components import metrics_of
+    # Every command imports this file, and few need it.
+    from fedlocal.config.target_lookup import function_of
 
     try:
-        metrics = metrics_of(cfg)
+        parts = ((str(name), part) for name, part in cfg.metrics.items() if part is not None)
+        metrics = {name: function_of(f"metrics.{name}", part) for name, part in parts}
     except Exception:
         # Every trial reports why its metrics cannot be built.
         return {}
