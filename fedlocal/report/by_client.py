@@ -11,7 +11,7 @@ import numpy as np
 
 from fedlocal.report.classifier import BINS, IN_A_BIN, OF_TWO_CLASSES, RATES, SCORES, Tested
 from fedlocal.report.comparable import holds_out
-from fedlocal.report.overrides import NAME, resolved_value
+from fedlocal.report.overrides import NAME, is_unfinished, resolved_value
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.series import COSTS, REGION_COSTS, Series, is_evaluation
 from fedlocal.rounds.results.predictions_file import (
@@ -30,7 +30,10 @@ NORMAL = NormalDist().inv_cdf(0.975)
 def predictions_of(run: FinishedRun) -> Predictions | None:
     """Return the stored predictions of a run; None if it has none."""
     path = run.folder / PREDICTIONS
-    return _loaded(path, path.stat().st_mtime_ns) if path.exists() and not run.diverged else None
+    # An unfinished run may hold those of the shorter run that it extends.
+    if not path.exists() or run.diverged or is_unfinished(run):
+        return None
+    return _loaded(path, path.stat().st_mtime_ns)
 
 
 @lru_cache(256)

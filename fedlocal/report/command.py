@@ -1,4 +1,4 @@
-"""Command `fedlocal-report DIR...`: tables, curves and a page of finished runs."""
+"""Command `fedlocal-report DIR...`: tables, curves and a page of runs."""
 
 import argparse
 import sys
@@ -7,7 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from fedlocal.report.runs import FinishedRun, read_runs, unfinished_notes
+from fedlocal.report.runs import FinishedRun
 from fedlocal.report.units import bytes_per_second, seconds
 from fedlocal.utils.escaping import is_number, visible
 
@@ -30,7 +30,7 @@ WIDTHS = {"column": 3.3, "page": 7.0}
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Write the report; exits with 2 if there is no finished run or an option does not fit."""
+    """Write the report; exits with 2 if there is no run or an option does not fit."""
     options = _parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.for_paper import for_paper
@@ -38,6 +38,7 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.panels import draw_groups
     from fedlocal.report.report import ReportOptions, report_on
     from fedlocal.report.show import show, show_table
+    from fedlocal.report.unfinished import read_all_runs
     from fedlocal.report.write import write_report
 
     try:
@@ -50,7 +51,8 @@ def main(arguments: list[str] | None = None) -> None:
             from fedlocal.report.page import check_plotly
 
             check_plotly()
-        runs = select(read_runs(options.folders), options.only)
+        runs, notes = read_all_runs(options.folders)
+        runs = select(runs, options.only)
         into = _place(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError("--by chooses for --best; give both, as --best lr --by " + options.by)
@@ -64,26 +66,30 @@ def main(arguments: list[str] | None = None) -> None:
             *(options.best, options.by, options.label, options.compare),
         )
         report = report_on(runs, chosen)
+        # They may explain why a comparison is refused.
+        _tell([*notes, *report.notes])
         paper = for_paper(report, options.columns, options.across, options.against)
         table = options.table and _inside(options.out, options.table)
         write_report(report, into, options.html)
         paper.write(into, table)
-        notes = unfinished_notes(options.folders) + report.notes
         if options.figure is not None:
             design = report.design._replace(panels=options.panel, width=_inches(options.width))
             figure = _inside(options.out, options.figure)
-            notes = notes + draw_groups(report.shown, figure, options.y, options.x, design)
+            _tell(draw_groups(report.shown, figure, options.y, options.x, design))
     except (ValueError, OSError) as error:
-        print(visible(f"fedlocal-report: {error}"), file=sys.stderr)
+        _tell([str(error)])
         sys.exit(2)
-    for note in notes:
-        print(visible(f"fedlocal-report: {note}"), file=sys.stderr)
     if table or options.columns or options.across or options.best or options.compare:
         for one in filter(None, [paper.results, paper.comparison]):
             show_table(one)
         print(visible(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {into}"))
     else:
         show(report, into)
+
+
+def _tell(lines: list[str]) -> None:
+    for line in lines:
+        print(visible(f"fedlocal-report: {line}"), file=sys.stderr)
 
 
 def _keys(text: str) -> list[str]:
@@ -101,8 +107,8 @@ def _inches(width: str) -> float:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fedlocal-report",
-        description="Draw and tabulate the finished runs in or below the given folders. Runs that"
-        " differ in seed and fold alone are averaged.",
+        description="Draw and tabulate the runs in or below the given folders. Runs that differ"
+        " in seed and fold alone are averaged; unfinished runs are marked and kept apart.",
     )
     parser.add_argument("folders", nargs="+", type=Path, metavar="DIR")
     parser.add_argument(

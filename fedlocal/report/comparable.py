@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from fedlocal.report.overrides import is_unfinished, resolved_value
 from fedlocal.report.runs import FinishedRun, Group
 
 ON_ALL_DATA = re.compile("(best_)?(test|validation)_.*")
@@ -39,6 +40,7 @@ def comparable(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
 
     Where all runs have personal parameters, these metrics stay.
     """
+    runs = [_with_own_models(run, runs) if is_unfinished(run) else run for run in runs]
     # Beside models of the clients' own there may be a shared one, which is that of the others.
     personal = [_has_personal(run) and "companion" not in run.summary for run in runs]
     if len(runs) == 1 or not any(personal):
@@ -64,11 +66,25 @@ def comparable(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
     return runs, notes
 
 
+def _with_own_models(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
+    """Return an unfinished run with what a finished one of its method says of clients' models."""
+
+    def method(one: FinishedRun) -> list[str]:
+        keys = "strategy._target_", "companion._target_", "model.personal", "model.buffers"
+        return [resolved_value(one, key) for key in keys]
+
+    alike = (one.summary for one in runs if not is_unfinished(one) and method(one) == method(run))
+    summary = next(alike, {})
+    known = {key: summary[key] for key in ("own_models", "companion") if key in summary}
+    return run._replace(summary=run.summary | known)
+
+
 def _has_personal(run: FinishedRun) -> bool:
     model = run.summary.get("config", {}).get("model")
     given = model if isinstance(model, dict) else {}
     # A result that was saved from Python has no such settings.
     kept = (run.folder / "personal.safetensors").exists()
+    kept = "own_models" in run.summary if is_unfinished(run) else kept
     if "companion" not in run.summary and run.summary.get("own_models") == "beside":
         # Whole models, as of gossip, whose mean is the result of the run.
         kept = False

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.contenders import Contest, Settings, served_notes
+from fedlocal.report.contenders import Contest, Settings, served_notes, values_of
 from fedlocal.report.finals import Finals, direction
 from fedlocal.report.paper_table import (
     Column,
@@ -77,11 +77,7 @@ def compare(
     rows = [group.settings for group in finals.groups]
     blocks = [block for block in contest.blocks(rows) if len(block) > 1]
     if not blocks:
-        raise ValueError(
-            f"--compare: no two runs differ in {', '.join(contest.contenders)} and agree in"
-            f" {', '.join(contest.conditions)}; name a key that belongs to the contenders as well,"
-            f" as --compare {','.join([*contest.contenders[:1], *contest.conditions[:1]])}"
-        )
+        raise ValueError(_why_none(rows, contest))
     comparisons: list[Comparison] = []
     for metric in metrics:
         results, sign = finals.of(metric), direction(metric, finals.groups)
@@ -94,6 +90,19 @@ def compare(
                 pairs = [(at, baseline) for at in block if at != baseline]
             comparisons += _within(metric, pairs, rows, results)
     return comparisons
+
+
+def _why_none(rows: list[Settings], contest: Contest) -> str:
+    """Return the message for a contest in which no two contenders share a condition."""
+    contenders = ", ".join(contest.contenders)
+    conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
+    if len({values_of(row, contest.contenders) for row in rows}) < 2 or not conditions:
+        return f"--compare: no two finished runs differ in {contenders}; resume the others"
+    return (
+        f"--compare: no two runs differ in {contenders} and agree in {', '.join(conditions)}; name"
+        " a key that belongs to the contenders as well, as --compare"
+        f" {contest.contenders[0]},{conditions[0]}"
+    )
 
 
 def _baseline(against: str, block: list[int], rows: list[Settings], contest: Contest) -> int:

@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 from fedlocal.config.baselines import BASELINES, is_of_method
 from fedlocal.report.overrides import (
+    ADDED,
     NAME,
+    UNFINISHED,
     is_determined,
     overrides,
     resolved_value,
@@ -26,8 +28,10 @@ OF_DATA = ("dataset", "partition", "K", "client")
 # Conditions beside them, unless the name of a run or `--compare` makes one a part of the contender.
 CONDITIONS = (
     *("H", "steps", "rounds", "participation", "model", "loss", "attack", "faults"),
-    *("availability", "clock", "deadline", "privacy", "repeat"),
+    *("availability", "clock", "deadline", "privacy", "repeat", *ADDED),
 )
+# Groups of schedules that only some methods have. `rate` is that of every method.
+OF_SOME_METHODS = ("outer_rate", "period")
 
 
 class Contest(NamedTuple):
@@ -54,8 +58,8 @@ class Contest(NamedTuple):
 def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contest:
     """Divide the keys that vary.
 
-    To a contender belong the compared keys, those inside them, and what follows from them, such as
-    a step size of each method's own.
+    To a contender belong the compared keys, those inside them, and what follows from them, except
+    for a schedule. So does a learning rate, unless it forms a grid with the contenders.
 
     Args:
         rows: Settings of each group.
@@ -88,11 +92,59 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contes
     def contends(key: str) -> bool:
         if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared):
             return True
-        follows = any(is_determined([*rows], key, one) for one in compared)
-        return follows and _root(key) not in (*OF_DATA, *CONDITIONS)
+        if _root(key) in (*OF_DATA, *CONDITIONS):
+            return False
+        sources = compared
+        if is_schedule(rows, key):
+            sources = [one for one in compared if _root(one) == _root(key)]
+        return any(is_determined([*rows], key, one) for one in sources)
 
     contenders = sorted(filter(contends, keys), key=lambda key: key not in (NAME, *compared))
+    rates = [key for key in keys if key not in contenders and _is_learning_rate(key)]
+    others = [key for key in keys if key not in (*contenders, *rates)]
+    if rates and not _is_crossed(rows, Contest(contenders, others), rates):
+        return Contest([*contenders, *rates], others)
     return Contest(contenders, [key for key in keys if key not in contenders])
+
+
+def is_schedule(rows: Sequence[Settings], key: str) -> bool:
+    """Return whether a key gives the rows different schedules, and not only one to some methods."""
+    if _root(key) in OF_SOME_METHODS:
+        return not _is_learning_rate(key) and len({row[key] for row in rows} - {""}) > 1
+    return _root(key) == "rate" and not _is_learning_rate(key)
+
+
+def schedule_notes(rows: Sequence[Settings], contest: Contest) -> list[str]:
+    """Say if contenders are not compared because they were given different schedules."""
+    for key in (key for key in contest.conditions if is_schedule(rows, key)):
+        others = [one for one in contest.conditions if not is_schedule(rows, one)]
+        if not _is_crossed(rows, Contest(contest.contenders, others), [key]):
+            first = contest.contenders[0]
+            return [
+                f"runs with different schedules ({key}) are not compared, since a schedule can"
+                f" decide the result; --compare {first},{key} compares them"
+            ]
+    return []
+
+
+def _is_learning_rate(key: str) -> bool:
+    return key.rpartition(".")[2] == "lr"
+
+
+def _is_crossed(rows: Sequence[Settings], contest: Contest, keys: Sequence[str]) -> bool:
+    """Return whether some keys form a grid with the contenders, perhaps with gaps.
+
+    They do if in each condition one contender ran with all values that any of them has.
+    """
+    # An unfinished run is a part of its grid.
+    conditions = [key for key in contest.conditions if key != UNFINISHED]
+    for block in Contest(contest.contenders, conditions).blocks(rows):
+        tried: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
+        for row in (rows[at] for at in block):
+            tried.setdefault(values_of(row, contest.contenders), set()).add(values_of(row, keys))
+        if set[tuple[str, ...]]().union(*tried.values()) not in tried.values():
+            return False
+    return True
 
 
 def values_of(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ import numpy as np
 
 from fedlocal.report.by_client import predicted_metrics, predicted_value
 from fedlocal.report.comparable import accuracy_of, holds_out
+from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.series import finals_of, last_value, mean
 from fedlocal.report.target import COSTS, first_row
@@ -102,12 +103,12 @@ def _sample(group: Group, values: Sequence[float]) -> Sample:
         {run.repeat: value for run, value in zip(group.runs, values, strict=True)},
         _overlap(group.runs),
         text="diverged" if diverged and isnan(middle) else "",
-        contends=not diverged,
+        contends=not diverged and not is_unfinished(group.runs[0]),
     )
 
 
 def _overlap(runs: Sequence[FinishedRun]) -> float:
-    if len({run.repeat.fold for run in runs}) < 2:
+    if len({run.repeat.fold for run in runs}) < 2 or is_unfinished(runs[0]):
         return 0.0
     test, train = (
         sum(run.summary["cross_validation"][n] for run in runs) for n in ("test", "train")

@@ -8,6 +8,8 @@ from fedlocal.report.by_client import CLIENT, by_client, predicted_metrics
 from fedlocal.report.comparison import Comparison, compare, comparison_table, write_comparison
 from fedlocal.report.contenders import Contest, contest_of
 from fedlocal.report.finals import Finals
+from fedlocal.report.groups import finished
+from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.paper_table import PaperTable, check_file, sweep_table
 from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
@@ -69,6 +71,10 @@ def for_paper(
         shown = finals._replace(groups=valued), metrics, contest._replace(contenders=keys)
     results = sweep_table(*shown, across, design.names)
     notes = _length_notes(groups, contest)
+    if SCHEDULED_FOR in contest.conditions:
+        notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
+    if len(finished(groups)) < len(groups):
+        notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
     if tuned is not None:
         keys = " and ".join(design.names.keys([*tuned.chosen[0]]).values())
         notes.append(f"Each result is at the {keys} with the best {design.names.metric(tuned.by)}.")
@@ -78,6 +84,7 @@ def for_paper(
     paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
     if not design.compared:
         return paper
+    finals = finals._replace(groups=finished(groups))
     differences = compare(finals, columns or scores[:1], contest, against)
     table = comparison_table(differences, finals, contest, design.names)
     table = table._replace(notes=[*table.notes, *notes])

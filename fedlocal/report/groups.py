@@ -4,8 +4,10 @@ from collections import Counter
 
 import pandas as pd
 
+from fedlocal.report.lengths import has_no_effect
 from fedlocal.report.overrides import (
     flat_text,
+    is_unfinished,
     labels,
     override_keys,
     overrides,
@@ -89,12 +91,23 @@ def choice_notes(runs: list[FinishedRun]) -> list[str]:
     It reads the results of all, so that their prices add up.
     """
     compared: dict[tuple[str, ...], list[FinishedRun]] = {}
-    for run in runs:
+    for run in (_with_privacy_so_far(run, runs) for run in runs):
         report = run.summary.get("privacy") or {}
         if report.get("epsilon") is not None:
             data = *(resolved_value(run, key) for key in OF_DATA), report["neighbours"]
             compared.setdefault(data, []).append(run)
     return [_price_of_choice(group) for group in compared.values() if len(group) > 1]
+
+
+def _with_privacy_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
+    """Return an unfinished private run with its cost, under the relation of a finished one."""
+    kind, delta = (resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
+    if not is_unfinished(run) or not delta:
+        return run
+    alike = (one.summary for one in runs if resolved_value(one, "privacy._target_") == kind)
+    report = next((one["privacy"] for one in alike if "privacy" in one), {"neighbours": kind})
+    cost = {"epsilon": run.summary.get("epsilon"), "delta": float(delta)}
+    return run._replace(summary=run.summary | {"privacy": report | cost})
 
 
 def _price_of_choice(runs: list[FinishedRun]) -> str:
@@ -141,7 +154,7 @@ def with_contents(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]
 
 def repeat_notes(groups: list[Group]) -> list[str]:
     """Say where folds are missing, or the groups have different seeds."""
-    notes = list[str]()
+    notes, groups = list[str](), finished(groups)
     for group in groups:
         folds = {run.repeat.fold for run in group.runs}
         if min(folds) >= 0 and len(folds) < (
@@ -171,6 +184,11 @@ def groups_of(runs: list[FinishedRun]) -> list[Group]:
     if len(members) == 1:
         names = [members[0][0].label if len(members[0]) == 1 else "all seeds"]
     return [Group(*one) for one in zip(names, settings, members, strict=True)]
+
+
+def finished(groups: list[Group]) -> list[Group]:
+    """Return the groups of finished runs."""
+    return [group for group in groups if not is_unfinished(group.runs[0])]
 
 
 def varied_settings(groups: list[Group]) -> list[str]:
@@ -253,5 +271,7 @@ def _relevant(run: FinishedRun) -> dict[str, str]:
 
 
 def _is_relevant(key: str, run: FinishedRun) -> bool:
+    if has_no_effect(run, key):
+        return False
     # A loader of the user's may have a fold of its own.
     return key.split(".")[0] not in IRRELEVANT and (key != FOLD or run.repeat.fold < 0)

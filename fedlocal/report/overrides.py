@@ -14,6 +14,10 @@ WORD = re.compile("(?!(true|false|null|nan|inf)$)[a-z_/][a-z0-9_./-]*", re.IGNOR
 
 # Key of the name that a run was given.
 NAME = "name"
+# Settings that a report adds: the last round of an unfinished run, and the length that the schedule
+# of an extended run was made for. No name stands for them.
+UNFINISHED, SCHEDULED_FOR = "unfinished", "scheduled_for"
+ADDED = (UNFINISHED, SCHEDULED_FOR)
 # Labels leave out a value of this share of the rows, where there are more rows than a few.
 USUAL, FEW = 0.75, 4
 
@@ -24,6 +28,20 @@ def overrides(run: FinishedRun) -> dict[str, str]:
     # Hydra escapes the colons of a graph's settings.
     plain = [override.lstrip("+").replace("\\:", ":") for override in given]
     return dict(override.split("=", 1) for override in plain if "=" in override)
+
+
+def with_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:
+    """Return a run as if it had been given a further setting; unchanged for an empty value."""
+    if not value:
+        return run
+    added = {"overrides": [*run.summary.get("overrides", []), f"{key}={value}"]}
+    config = {"config": run.summary["config"] | {key: value}} if "config" in run.summary else {}
+    return run._replace(summary=run.summary | added | config)
+
+
+def is_unfinished(run: FinishedRun) -> bool:
+    """Return whether a run has only its rounds so far."""
+    return UNFINISHED in run.summary.get("config", ())
 
 
 def override_keys(runs: list[FinishedRun]) -> list[str]:
@@ -98,7 +116,7 @@ def varied_keys(rows: list[dict[str, str]]) -> list[str]:
     differ = [key for key in differ if not _is_told_by_option(rows, key) and not _again(rows, key)]
     if NAME not in differ or not all(row[NAME] for row in rows):
         return differ
-    return [key for key in differ if key == NAME or not is_determined(rows, key, NAME)]
+    return [key for key in differ if key in (NAME, *ADDED) or not is_determined(rows, key, NAME)]
 
 
 def usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
@@ -109,7 +127,7 @@ def usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
         # An empty value cannot be named in its place.
         named = not value or all(other for other, _ in others)
         common = count >= USUAL * len(rows) and len(rows) > FEW
-        if common and named and key not in (NAME, "strategy") and not _telling(rows, key):
+        if common and named and key not in (NAME, "strategy", *ADDED) and not _telling(rows, key):
             usual[key] = value
     return usual
 
@@ -136,7 +154,7 @@ def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -
     heads = heads or {key: f"{name}=" for key, name in short_names(keys).items()} | {NAME: ""}
     of_name = {"": {*keys}}
     for name in _values(rows, NAME) - {""}:
-        of_name[name] = {NAME, *varied_keys([row for row in rows if row.get(NAME) == name])}
+        of_name[name] = {NAME, *ADDED, *varied_keys([row for row in rows if row.get(NAME) == name])}
     told = {key: _telling(rows, key) for key in keys}
     text = {key: _shortened([row[key] for row in rows]) for key in keys}
     parts = [

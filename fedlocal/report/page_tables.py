@@ -8,7 +8,7 @@ import pandas as pd
 from fedlocal.report.comparable import accuracy_of
 from fedlocal.report.contenders import contest_of, values_of
 from fedlocal.report.heat_maps import HeatMap, heat_maps
-from fedlocal.report.overrides import short_names
+from fedlocal.report.overrides import UNFINISHED, short_names, varied_keys
 from fedlocal.report.printing import column, name_of
 from fedlocal.report.report import Report
 from fedlocal.report.series import AXES
@@ -87,8 +87,13 @@ def target_tables(report: Report) -> Target | None:
     order = sorted(range(len(report.groups)), key=cost)
     labels = [report.groups[row].label for row in order]
     # Periods contend here, too.
-    conditions = {*contest_of([group.settings for group in report.groups]).conditions} - {"H"}
-    blocks = [str(values_of(report.groups[row].settings, conditions)) for row in order]
+    rows = [group.settings for group in report.groups]
+    compared = [key for key in report.design.compared if key in varied_keys(rows)]
+    conditions = {*contest_of(rows, compared).conditions} - {"H"}
+    # An unfinished run is alone in its block.
+    blocks = [
+        str(row if rows[row].get(UNFINISHED) else values_of(rows[row], conditions)) for row in order
+    ]
     columns = {f"{level:g}": [rows[row] for row in order] for level, rows in found.items()}
     return Target(
         name_of(accuracy_of(report.groups)),

@@ -9,17 +9,19 @@ import pandas as pd
 
 from fedlocal.report.by_client import by_client
 from fedlocal.report.comparable import comparable
-from fedlocal.report.contenders import in_all_rows
+from fedlocal.report.contenders import contest_of, in_all_rows, schedule_notes
 from fedlocal.report.finals import Finals
 from fedlocal.report.groups import (
     choice_notes,
     data_notes,
+    finished,
     groups_of,
     repeat_notes,
     training_notes,
     with_contents,
 )
 from fedlocal.report.heat_maps import default_metric, heat_keys, size_problem
+from fedlocal.report.lengths import with_schedules, without_caps
 from fedlocal.report.lines import USUAL, Design
 from fedlocal.report.overrides import flat_text, resolved_value
 from fedlocal.report.printing import PLAIN, Names
@@ -109,18 +111,22 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
     runs, more = comparable(runs)
     notes = notes + more
     runs, more = with_contents(runs)
-    groups = groups_of(runs)
-    notes = notes + more + repeat_notes(groups)
+    runs, compared, on_schedules = with_schedules(runs, options.compared)
+    uncapped, on_caps = without_caps(runs)
+    groups = groups_of(uncapped)
+    notes = notes + more + on_schedules + on_caps + repeat_notes(groups)
     names = Names.of(options.labels, _nameable(groups)) if options.labels else PLAIN
     tuned = at_best(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups, notes = tuned.groups, notes + tuned.notes
+    rows = [group.settings for group in in_all_rows(groups)]
+    notes += schedule_notes(rows, contest_of(rows, [key for key in compared if key in rows[0]]))
     heat = heat_keys(groups, options.heat)
     if heat is not None and (reason := size_problem(groups, heat, options.heat is None)):
         if options.heat is not None:
             raise ValueError(reason)
         heat, notes = None, [*notes, reason]
-    target, reason = _target(groups, options.target)
+    target, reason = _target(finished(groups) or groups, options.target)
     priced = options.clock is not None and "seconds_per_example" in options.clock
     remarks = data_notes(runs) + training_notes(runs) + notes + _code_notes(groups)
     remarks += _step_notes(runs) + ([] if priced else _batch_notes(runs))
@@ -135,7 +141,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
         heat,
         _metric(groups, options.metric),
         remarks,
-        Design(names=names, compared=options.compared),
+        Design(names=names, compared=compared),
         tuned,
     )
 

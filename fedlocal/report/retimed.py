@@ -9,7 +9,7 @@ from omegaconf import DictConfig
 
 from fedlocal.config.components import clock_of
 from fedlocal.config.errors import one_line
-from fedlocal.report.overrides import flat_text
+from fedlocal.report.overrides import flat_text, is_unfinished
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.units import Numbers
 from fedlocal.rounds import clock as clocks
@@ -72,6 +72,8 @@ def describe_reasons(left_out: dict[str, str]) -> str:
 def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
     """Return the reason why a run cannot be timed again; "" if it can."""
     reason = run.summary.get("clock_decided")
+    if is_unfinished(run):
+        return "the run is unfinished"
     if reason is None or not (run.folder / "ledger.npz").exists():
         return "the folder keeps no ledger, it is of an older fedlocal"
     if reason:

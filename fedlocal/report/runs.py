@@ -96,18 +96,26 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
     Raises:
         ValueError: There is no summary.json in or below the folders.
     """
-    found = sorted(
-        {path.parent.resolve() for folder in folders for path in folder.rglob("summary.json")},
-        key=_natural_key,
-    )
+    found = find_folders(folders, "summary.json")
     if not found:
         searched = ", ".join(str(folder) for folder in folders)
         raise ValueError(
             f"no finished run in {searched}: no summary.json there or below; give the folder of a"
             " run or of a sweep"
         )
-    common = commonpath([folder.parent for folder in found])
-    return [_read(folder, encodable(str(folder.relative_to(common)))) for folder in found]
+    return [*map(read_run, found, labels_of(found))]
+
+
+def find_folders(folders: list[Path], *names: str) -> list[Path]:
+    """Return the folders in or below these that hold a file with one of the names, in order."""
+    files = (path for folder in folders for name in names for path in folder.rglob(name))
+    return sorted({path.parent.resolve() for path in files}, key=_natural_key)
+
+
+def labels_of(folders: list[Path]) -> list[str]:
+    """Return the path of each run below the folder that all have in common."""
+    common = commonpath([folder.parent for folder in folders])
+    return [encodable(str(folder.relative_to(common))) for folder in folders]
 
 
 def unfinished_notes(folders: list[Path]) -> list[str]:
@@ -128,9 +136,14 @@ def read_rows(folder: Path) -> list[dict[str, Any]]:
     """
     path = folder / "metrics.csv"
     check_unchanged(path)
-    text = io.StringIO(read_text(path))
+    return parse_rows(path, read_text(path))
+
+
+def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
+    """Return the rows in the text of a metrics.csv; see `read_rows`."""
     with parsing(path, "the metrics of a run"):
-        rows = [{k: _number(cell) for k, cell in row.items()} for row in csv.DictReader(text)]
+        cells = csv.DictReader(io.StringIO(text))
+        rows = [{key: _number(cell) for key, cell in row.items()} for row in cells]
         for number, row in enumerate(rows, start=1):
             missing = [key for key in PLACES if row.get(key) is None]
             # This one may be empty.
@@ -145,7 +158,8 @@ def _natural_key(path: Path) -> list[Any]:
     return [(0, int(part), "") if part.isdigit() else (1, 0, part) for part in path.parts]
 
 
-def _read(folder: Path, label: str) -> FinishedRun:
+def read_run(folder: Path, label: str) -> FinishedRun:
+    """Read the finished run in a folder."""
     path = folder / "summary.json"
     check_unchanged(path)
     rows = read_rows(folder)
@@ -165,12 +179,17 @@ def _read(folder: Path, label: str) -> FinishedRun:
         lost = [k for k, v in rows[-1].items() if isinstance(v, float) and k not in NO_RESULT]
         rows[-1] |= dict.fromkeys(lost, nan)
         summary |= dict.fromkeys(lost)
-    summary["used"] = used_settings(summary)
+    return FinishedRun(folder, label, rows, with_present_settings(summary))
+
+
+def with_present_settings(summary: dict[str, Any]) -> dict[str, Any]:
+    """Return a summary with the settings as the run used them, under their present names."""
+    summary = summary | {"used": used_settings(summary)}
     if "config" in summary:
         config = _with_present_names(summary["config"])
         lacking = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
         summary["config"] = config | lacking | summary["used"]
-    return FinishedRun(folder, label, rows, summary)
+    return summary
 
 
 def _with_present_names(config: dict[str, Any]) -> dict[str, Any]:

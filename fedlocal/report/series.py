@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.arrays import FloatArray
 
@@ -180,7 +181,11 @@ def repeats_of(groups: Sequence[Group]) -> str:
 def band_note(groups: Sequence[Group]) -> str:
     """Return what the lines and bands of these groups are; "" for single runs."""
     repeats, kept = repeats_of(groups), f"; {KEPT}" * ended_early(groups)
-    return repeats and f"lines: means over {repeats}; bands: ± one standard deviation{kept}"
+    bands = repeats and f"lines: means over {repeats}; bands: ± one standard deviation{kept}"
+    # Beside finished runs, their labels mark the unfinished ones.
+    if groups and all(is_unfinished(group.runs[0]) for group in groups):
+        return "; ".join(filter(None, ["unfinished", bands]))
+    return bands
 
 
 def mean(values: Sequence[float] | FloatArray) -> float:

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import nullcontext
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,6 +22,7 @@ from fedlocal.data.tables.other_rows import say_losses
 from fedlocal.data.tables.preparation import PREPARATION, Preparation, read_preparation
 from fedlocal.data.tables.sheets import located
 from fedlocal.objective.losses import BinaryCrossEntropy
+from fedlocal.report.checkpoint_model import export_checkpoint
 from fedlocal.report.runs import read_runs
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import csv_cell
@@ -36,10 +38,10 @@ ROWS = 10_000
 def predict(
     folder: str | Path, rows: "str | Path | DataFrame", client: int | str | None = None
 ) -> "DataFrame":
-    """Apply the model of a finished run of tables to new rows.
+    """Apply the model of a run of tables to new rows.
 
     They are filled, encoded and scaled as the training examples were, with the same codes for
-    missing values and the same units.
+    missing values and the same units. An unfinished run answers with its last checkpoint.
 
     Args:
         folder: Of the run.
@@ -54,15 +56,24 @@ def predict(
 
     Raises:
         FileNotFoundError: There is no such file, or the run was of other data.
-        ValueError: No finished run, no such client, a missing column or another unit, or a model
-            without finite answers.
+        ValueError: No run or checkpoint, no such client, a missing column or another unit, or a
+            model without finite answers.
     """
     folder = Path(folder).expanduser()
-    summary = read_runs([folder])[0].summary
+    if (folder / "summary.json").exists() or not (folder / "origin.json").exists():
+        return _predict(folder, folder, read_runs([folder])[0].summary, rows, client)
+    with TemporaryDirectory() as place:
+        return _predict(folder, Path(place), export_checkpoint(folder, Path(place)), rows, client)
+
+
+def _predict(
+    folder: Path, files: Path, summary: Mapping[str, Any], rows: Any, client: int | str | None
+) -> "DataFrame":
+    """See `predict`; `files` is the folder with the models of the run in `folder`."""
     cfg = OmegaConf.create(with_present_targets(summary["config"]))
     assert isinstance(cfg, DictConfig)
-    preparation = _preparation(folder)
-    number = None if client is None else _number_of(client, folder, cfg.K)
+    preparation = _preparation(files)
+    number = None if client is None else _number_of(client, folder, files, cfg.K)
     if isinstance(rows, str | Path):
         reading = {key: cfg.dataset.get(key) for key in ("header", "encoding", "decimal")}
         sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
@@ -73,10 +84,10 @@ def predict(
     with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preparation.encoded(sheet.frame))
     say_losses(sheet, preparation)
-    model = _model(folder, cfg, preparation)
+    model = _model(files, cfg, preparation)
     # Folders of earlier versions do not say what clients have of their own.
     if number is not None or summary.get("own_models") != "beside":
-        _take_own(model, folder, number, "own_models" in summary)
+        _take_own(model, folder, files, number, "own_models" in summary)
     with torch.no_grad():
         outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
     if not np.isfinite(outputs).all():
@@ -140,13 +151,13 @@ def _model(folder: Path, cfg: DictConfig, preparation: Preparation) -> nn.Module
     return model
 
 
-def _number_of(client: int | str, folder: Path, count: int) -> int:
+def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:
     """Return the number of a client that is given by number or name.
 
     Raises:
         ValueError: There is no such client, or the number may be a name.
     """
-    table = folder / "clients.csv"
+    table = files / "clients.csv"
     names = dict[str, int]()
     if table.exists():
         check_unchanged(table)
@@ -171,9 +182,11 @@ def _number_of(client: int | str, folder: Path, count: int) -> int:
     )
 
 
-def _take_own(model: nn.Module, folder: Path, client: int | None, expected: bool) -> None:
+def _take_own(
+    model: nn.Module, folder: Path, files: Path, client: int | None, expected: bool
+) -> None:
     """Load what a client has of its own into the model, if there is anything."""
-    personal = folder / "personal.safetensors"
+    personal = files / "personal.safetensors"
     if not (personal.exists() or expected):
         return
     if not personal.exists():

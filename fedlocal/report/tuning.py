@@ -9,6 +9,7 @@ import numpy as np
 from fedlocal.report.comparable import LEFT_OUT
 from fedlocal.report.contenders import Settings, values_of
 from fedlocal.report.finals import direction
+from fedlocal.report.groups import finished
 from fedlocal.report.overrides import labels
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.series import finals_of, last_value
@@ -43,11 +44,14 @@ def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> 
     """Choose the values of some keys for each combination of all others, by the mean over seeds.
 
     Each fold chooses for itself: it tests on examples by which the others validate. A value with
-    which a run diverged is chosen only if all did.
+    which a run diverged is chosen only if all did. Unfinished runs are left out.
 
     Raises:
-        ValueError: A key does not vary, or a run lacks the metric.
+        ValueError: A key does not vary, a run lacks the metric, or none is finished.
     """
+    notes = ["--best leaves out the unfinished runs"] * (len(finished(groups)) < len(groups))
+    if not (groups := finished(groups)):
+        raise ValueError("--best chooses among finished runs, and there is none")
     varied = [key for key in groups[0].settings if len({one.settings[key] for one in groups}) > 1]
     if unknown := [key for key in keys if key not in varied]:
         raise ValueError(
@@ -59,7 +63,7 @@ def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> 
     for group in groups:
         rivals.setdefault(values_of(group.settings, others), []).append(group)
     rows = [dict(zip(others, values, strict=True)) for values in rivals]
-    tuned, edges = Tuned([], [], by, []), list[str]()
+    tuned, edges = Tuned([], [], by, notes), list[str]()
     for label, row, some in zip(labels(rows), rows, rivals.values(), strict=True):
         folds = sorted({run.repeat.fold for group in some for run in group.runs})
         best = {fold: _best(some, fold, by) for fold in folds}

@@ -1,0 +1,167 @@
+"""The models of an unfinished run on a table, taken from its last checkpoint.
+
+A checkpoint holds the states of a method. Which model they stand for depends on the method, and for
+some on the clients' examples, so the run is built again: on its training data if they are
+unchanged, and else on placeholders.
+"""
+
+import logging
+from contextlib import chdir
+from copy import deepcopy
+from dataclasses import replace
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import torch
+import yaml
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.api.local_run import CHECKPOINT
+from fedlocal.config.build import Job, build
+from fedlocal.config.errors import ConfigError
+from fedlocal.config.own_clients import TABLE
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+from fedlocal.report.hydra_records import read_record
+from fedlocal.report.unfinished import ORIGIN
+from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
+from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.rounds.results.run_result import result_of
+from fedlocal.rounds.run_loop import with_whole_stacks
+from fedlocal.utils.formats import (
+    check_format,
+    with_former_settings,
+    with_present_targets,
+    writing_version,
+)
+from fedlocal.utils.later_members import ours
+from fedlocal.utils.reading import parsing, read_json
+
+log = logging.getLogger(__name__)
+
+# Fewest placeholders of a client.
+_PLACEHOLDERS = 10
+# Settings of where a run computes and records, which do not change its models.
+_HERE = {
+    "device": "cpu",
+    "spill": None,
+    "callbacks": {},
+    "tracking": {"_target_": "fedlocal.report.tracking.NoTracker"},
+    "runtime": {"_target_": "fedlocal.runtime.Loop"},
+}
+
+
+def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
+    """Write the models and the preparation of an unfinished run, as a finished one has them.
+
+    Returns:
+        The entries `config` and `own_models` of a summary.
+
+    Raises:
+        FileNotFoundError: The run is not on a table.
+        ValueError: It has no checkpoint, or needs training data that are missing or have changed.
+    """
+    cfg = _configuration(folder)
+    if cfg.dataset.get("_target_") != TABLE and not (folder / PREPARATION).exists():
+        raise FileNotFoundError(
+            f"there is no {folder / PREPARATION}; runs of tables have one, by which new rows are"
+            " prepared"
+        )
+    if not has_checkpoint(folder / CHECKPOINT):
+        raise ValueError(
+            f"{folder} holds an unfinished run without a checkpoint; finish it with fedlocal"
+            f" resume={folder}"
+        )
+    try:
+        job, saved = _on_training_data(folder, cfg)
+    except ConfigError as error:
+        if (job := _on_placeholders(folder, cfg)) is None:
+            raise ValueError(
+                f"{folder} is unfinished, and using its checkpoint needs its training data: {error}"
+            ) from error
+        saved = _checkpoint(folder)
+    assert job.preparation is not None
+    result = result_of(job.simulation, with_whole_stacks(saved.progress._replace(best=None)))
+    result.save_files(into)
+    (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
+    log.warning("%s is unfinished: this is its model after round %d", folder, len(result.history))
+    own = {"own_models": result.own_models} if result.own_models else {}
+    return {"config": OmegaConf.to_container(cfg, resolve=True)} | own
+
+
+def _configuration(folder: Path) -> DictConfig:
+    """Return the configuration of a run, with the defaults of keys that later versions brought."""
+    with parsing(folder / ORIGIN, "the origin of a run"):
+        origin = read_json(folder / ORIGIN)
+        check_format(folder / ORIGIN, number := origin.get("format", 1))
+        version = writing_version(origin["versions"]["fedlocal"], number)
+        stored = with_present_targets(with_former_settings(origin["config"], version))
+    merged: Any = OmegaConf.to_container(OmegaConf.merge(_defaults(), stored))
+    return DictConfig(merged | _HERE)
+
+
+def _defaults() -> dict[str, Any]:
+    config = yaml.safe_load(files("fedlocal.conf").joinpath("config.yaml").read_bytes())
+    return {key: value for key, value in config.items() if key not in ("defaults", "hydra")}
+
+
+def _checkpoint(folder: Path) -> Checkpoint:
+    """Load the checkpoint; the run is built before, which imports the classes of its states."""
+    saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
+    assert saved is not None
+    return saved
+
+
+def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
+    """Build the run; a relative path that is not found here is taken from where the run began.
+
+    Raises:
+        ConfigError: The data are missing, or are not those of the checkpoint.
+    """
+    stored = (folder / PREPARATION).absolute()
+    # A run of format 3 reads its table anew.
+    reading = stored if stored.exists() and read_preparation(stored).layouts else None
+    began = (read_record(folder, "hydra") or {}).get("hydra", {}).get("runtime", {}).get("cwd", ".")
+    path = str(cfg.dataset.get("path"))
+    is_there = not Path(path).expanduser().exists() and Path(began, path).exists()
+    with chdir(began if is_there else "."):
+        job = build(deepcopy(cfg), reading)
+    saved = _checkpoint(folder)
+    if saved.identity.data not in ("", identity_of(job.simulation, saved.identity).data):
+        raise ConfigError(f"{path} has changed, or is read differently now; restore it")
+    return job, saved
+
+
+def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
+    """Build the run without its examples; None if its models may depend on them."""
+    if not (folder / PREPARATION).exists() or cfg.get("attack"):
+        return None
+    preparation = read_preparation(folder / PREPARATION)
+    dataset = {
+        "_target_": f"{__name__}.{placeholder_rows.__name__}",
+        "count": cfg.K * max(cfg.batch_size, _PLACEHOLDERS),
+        "inputs": len(preparation.feature_names),
+        "classes": None if preparation.target.classes is None else len(preparation.target.classes),
+        "validation_fraction": 0.0,
+    }
+    plain: Any = OmegaConf.to_container(cfg)
+    unobserved = {key: _defaults()[key] for key in ("evaluate", "goal", "checkpoint")}
+    unobserved["evaluate"]["clients"] = False
+    partition = {"_target_": "partitions.iid", "_partial_": True, "seed": None}
+    changes = {"dataset": dataset, "partition": partition, "metrics": {}} | unobserved
+    try:
+        job = build(DictConfig(plain | changes))
+    except ConfigError:
+        return None
+    mixing, companion = job.simulation.strategy.mixing, job.simulation.strategy.companion
+    if ours(mixing).clients_choose or (companion is not None and companion.tuning_steps):
+        return None
+    return replace(job, preparation=preparation)
+
+
+def placeholder_rows(count: int, inputs: int, classes: int | None) -> Dataset:
+    """Return arbitrary examples in the shape of a table's; `classes` is None for numbers."""
+    x = torch.arange(count * inputs).sin().reshape(count, inputs)
+    y = x[:, :1] if classes is None else torch.arange(count) % classes
+    return Dataset("placeholders", x, y, None, None, classes)

@@ -1,0 +1,24 @@
+"""Hydra's records in a run's folder, which describe the command that began the run."""
+
+from pathlib import Path
+from typing import Any, Literal
+
+import yaml
+
+from fedlocal.utils.reading import read_text
+
+_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+
+
+def read_record(folder: Path, name: Literal["config", "hydra", "overrides"]) -> Any:
+    """Return a record with its interpolations unresolved; None if it is missing or damaged.
+
+    A folder that was copied without its hidden files has none.
+    """
+    try:
+        record = yaml.load(read_text(folder / ".hydra" / f"{name}.yaml"), _LOADER)
+    except (OSError, ValueError, yaml.YAMLError):
+        return None
+    if name == "overrides":
+        return [*map(str, record)] if isinstance(record, list) else None
+    return record if isinstance(record, dict) else None
