@@ -7,6 +7,7 @@ gave under the key `OPEN`, and the build of a run fills them in and removes the 
 import logging
 from collections.abc import Callable, Collection
 from importlib.resources import files
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -93,8 +94,9 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
     count = _count_named(cfg, dataset)
     if not count:
         return
-    client = cfg.dataset.get("client")
-    source = f"dataset.client={client}" if client else cfg.dataset.get("path") or dataset.name
+    client, path = cfg.dataset.get("client"), cfg.dataset.get("path")
+    place = f"the files in {path}" if Path(str(path)).expanduser().is_dir() else path
+    source = f"dataset.client={client}" if client else place or dataset.name
     if not by_client_id:
         log.warning(
             "the clients are not those of %s; partition=natural takes them, with K=%d. This run"

@@ -20,8 +20,8 @@ MISSING_NUMBERS = {
 
 # Exports of fixed width fill up with zero bytes.
 _BLANK = "".join(map(chr, range(33))) + "\x85\xa0\u2007\u202f\u3000\ufeff"
-# Spaces that look like the common one.
-_SPACES = re.compile(" *[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]+ *")
+# Spaces that look like the common one. The lookbehind keeps a long run of spaces linear.
+_SPACES = re.compile("(?:(?<! ) +)?[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]+ *")
 # Up to here float64 holds every whole number.
 LARGEST = 1 << 53
 

@@ -12,6 +12,8 @@ from fedlocal.data.tables.files.packing import Source
 from fedlocal.data.tables.files.separator import SEPARATORS, Row, find_separator, rows_of, usual
 from fedlocal.utils.reading import FileRefused
 
+# Cells in a line. A column takes far more time and memory than a row.
+MAX_COLUMNS = 10_000_000
 # Bytes of a sample, the lines that it has at least, as those of wide tables are long, and the lines
 # of it that count.
 SAMPLE, LINES, MOST_LINES = 1 << 18, 20, 500
@@ -42,6 +44,7 @@ def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Lay
         ValueError: Nothing in it, or a choice that its user must make.
     """
     lines, whole = _first_lines(source.file, mark, encoding)
+    _check_width(source, lines)
     # Excel understands such a first line.
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
     shown = ["\n", *lines[1:]] if declared else lines
@@ -88,6 +91,17 @@ def _first_lines(file: BinaryIO, mark: int, encoding: str) -> tuple[list[str], b
     text = codecs.getincrementaldecoder(encoding)().decode(sample, final=whole)
     lines = io.StringIO(text, newline="").readlines()
     return lines[:MOST_LINES], whole and len(lines) <= MOST_LINES
+
+
+def _check_width(source: Source, lines: list[str]) -> None:
+    """Refuse a line with more than `MAX_COLUMNS` cells, before any of them becomes a column."""
+    for number, line in enumerate(lines, start=1):
+        bare = re.sub(r'"[^"]*"', "", line) if len(line) >= MAX_COLUMNS else ""
+        if max(map(bare.count, ",;\t|")) >= MAX_COLUMNS:
+            raise FileRefused(
+                f"{source.path}, line {number}: more than {MAX_COLUMNS:,} columns, which is the"
+                " limit; check that each row ends with a line break"
+            )
 
 
 def _decimal(rows: list[Row], separator: str) -> str | None:
