@@ -10,14 +10,14 @@ Paper symbol -> name here: H -> period, P -> fragments, K -> quorum, tau -> dela
 for tokens, since all are equally long. With clients of equal speed and batches it is Streaming
 DiLoCo with mix = 0.
 
-Differences from the paper: the grace time is fixed. Updates are averaged plainly, and not by length
-and direction apart. Rounds remain: a client waits when it has finished its steps, and one that is
-stopped loses the step that it has begun, and has sent `delay` steps before. Fragments are those of
-`streaming_diloco`.
+Differences from the paper: the grace time is fixed. Updates are averaged plainly, unless `merge`
+asks for the paper's rule. Rounds remain: a client waits when it has finished its steps, and one
+that is stopped loses the step that it has begun, and has sent `delay` steps before. Fragments are
+those of `streaming_diloco`.
 """
 
-from dataclasses import dataclass, replace
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Literal, NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -30,7 +30,8 @@ from fedlocal.slots.inner.sgd import check_without
 from fedlocal.slots.mixing.partial import PartialMean
 from fedlocal.slots.period import Quorum
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.trees import weighted_mean
+from fedlocal.vectors.lengths import length
+from fedlocal.vectors.trees import ParamSpec, weighted_mean
 
 from .streaming_diloco import streaming_diloco
 
@@ -76,6 +77,46 @@ class MeanByTokens(PartialMean, ReadsSums):
         return torch.where(shares.sum() > 0, shares / shares.sum(), info.weights)
 
 
+@dataclass(frozen=True, kw_only=True)
+class LengthAndDirection(MeanByTokens):
+    """The mean length of the updates times their normalized mean direction (appendix D.2).
+
+    Embeddings have the plain mean, and do not count in the lengths.
+
+    Attributes:
+        spec: Layout of the parameters; set by `bind`.
+    """
+
+    spec: ParamSpec | None = field(default=None, repr=False)
+
+    def bind(self, spec: ParamSpec) -> Self:
+        return replace(self, spec=spec)
+
+    def mix(
+        self, state: Unmerged, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Unmerged]:
+        _, after = super().mix(state, anchor, received, clients, info)
+        return self._merged(received, self._by_tokens(state, clients, info)).unsqueeze(0), after
+
+    def _merged(self, received: Tensor, weights: Tensor) -> Tensor:
+        assert self.spec is not None, "bind the mixing to the model's layers"
+        layers = torch.tensor([name in self.spec.embeddings for name in self.spec.names])
+        embedded = layers.repeat_interleave(torch.tensor(self.spec.sizes)).to(received.device)
+        others = received.masked_fill(embedded, 0)
+        direction = _unit(weighted_mean(_unit(others), weights))
+        merged = (weights @ length(others)) * direction
+        return torch.where(embedded, weighted_mean(received, weights), merged)
+
+
+def _unit(rows: Tensor) -> Tensor:
+    """Return the rows [..., P] with length 1; a row of zeros stays zero."""
+    lengths = length(rows).unsqueeze(-1)
+    return rows / torch.where(lengths > 0, lengths, 1.0)
+
+
+MERGES = {"mean": MeanByTokens, "length_direction": LengthAndDirection}
+
+
 def decoupled_diloco(
     lr: float | Rate = 1e-3,
     period: int = 24,
@@ -93,11 +134,15 @@ def decoupled_diloco(
     decayed: Decayed = "all",
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
+    merge: Literal["mean", "length_direction"] = "mean",
 ) -> Strategy:
     """Return Decoupled DiLoCo; the other arguments are those of `streaming_diloco`.
 
     A round ends `grace` simulated seconds after `quorum` clients have finished their steps.
+    `merge="length_direction"` averages lengths and directions separately, as the paper does.
     """
+    if merge not in MERGES:
+        raise ValueError(f"merge must be mean or length_direction, got {merge!r}")
     reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
     check_without("decoupled_diloco", reason, momentum=momentum, nesterov=nesterov)
     settings = stripes, outer_lr, outer_momentum, weight_decay, betas
@@ -108,5 +153,5 @@ def decoupled_diloco(
     return replace(
         streaming,
         period=Quorum(streaming.period, clients=quorum, grace=grace),
-        mixing=MeanByTokens(mask=Fragments(fragments, stripes), delay=delay),
+        mixing=MERGES[merge](mask=Fragments(fragments, stripes), delay=delay),
     )

@@ -17,6 +17,7 @@ the noise of small batches.
 from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import Contractive, TopK
 from fedlocal.slots.compress.shifted import Shifted, without_feedback
+from fedlocal.slots.compress.whole_first import FirstMessage, WholeFirstUplink, is_whole
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
@@ -29,8 +30,13 @@ def ef21(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    first_message: FirstMessage = "compressed",
 ) -> Strategy:
-    """Return EF21; the shift takes the place of error feedback around `uplink`."""
-    link = Shifted(Contractive(without_feedback(uplink)), 1.0)
+    """Return EF21; the shift takes the place of error feedback around `uplink`.
+
+    With `first_message="whole"` g_i begins as the gradient itself.
+    """
+    shifted = WholeFirstUplink if is_whole(first_message) else Shifted
+    link = shifted(Contractive(without_feedback(uplink)), 1.0)
     inner = sgd(lr, "keep", momentum, nesterov, weight_decay)
     return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=ShiftedMean(link))

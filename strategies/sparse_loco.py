@@ -10,8 +10,8 @@ Paper symbol -> name here: H -> period, alpha -> outer_lr, beta -> error_decay, 
 residual, Q(Top-k) -> uplink. The inner momentum is the first of `betas`.
 
 Differences from the paper: its workers gather each other's messages; here a server sends the whole
-change, unless `downlink` compresses it. Positions are not entropy coded. The mean is over all
-clients, as in the paper's rule; the authors' code takes it over those that sent the coordinate.
+change, unless `downlink` compresses it. Positions are not entropy coded. By default the mean is
+over all clients, as in the paper's rule, and much shorter than that of the authors' code.
 """
 
 from dataclasses import replace
@@ -23,6 +23,7 @@ from fedlocal.slots.inner.adamw import Decayed
 from fedlocal.slots.inner.base import Buffers
 from fedlocal.slots.inner.sgd import check_without
 from fedlocal.slots.mixing import Weights
+from fedlocal.slots.mixing.senders import MeanOver, MeanOverSenders, check_mean_over
 from fedlocal.slots.strategy import Strategy
 
 from .diloco import diloco
@@ -44,14 +45,19 @@ def sparse_loco(
     momentum: float = 0.0,
     nesterov: bool = False,
     decayed: Decayed = "all",
+    mean_over: MeanOver = "clients",
 ) -> Strategy:
     """Return SparseLoCo; `uplink` is wrapped in error feedback that decays by `error_decay`.
 
+    `mean_over="senders"` averages a coordinate over the clients that sent it, as the authors' code.
     The other arguments are those of `diloco`.
     """
     reason = "AdamW's is the first of betas, and error_decay acts as the server's. Set one of these"
     check_without("sparse_loco", reason, momentum=momentum, nesterov=nesterov)
+    check_mean_over(mean_over)
     dense = diloco(
         lr, period, outer_lr, 0.0, weight_decay, betas, buffers, weights, decayed=decayed
     )
-    return replace(dense, uplink=decayed_feedback(uplink, error_decay), downlink=downlink)
+    mixing = MeanOverSenders(weights) if mean_over == "senders" else dense.mixing
+    link = decayed_feedback(uplink, error_decay)
+    return replace(dense, uplink=link, downlink=downlink, mixing=mixing)

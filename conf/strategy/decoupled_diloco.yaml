@@ -18,3 +18,4 @@ strategy:
   nesterov: false
   uplink: ${uplink}
   downlink: ${downlink}
+  merge: mean         # length_direction: the paper's, mean length times mean direction

@@ -13,3 +13,4 @@ strategy:
   weight_decay: 0.0   # decoupled
   momentum: 0.0       # refused, like nesterov: see error_decay
   nesterov: false
+  mean_over: clients  # senders: a coefficient's mean over those that sent it, as the authors' code

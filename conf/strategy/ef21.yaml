@@ -11,3 +11,4 @@ strategy:
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0
+  first_message: compressed   # or whole

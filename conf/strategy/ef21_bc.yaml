@@ -13,3 +13,4 @@ strategy:
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0
+  first_message: compressed   # whole: uncompressed both ways, as in the authors' code

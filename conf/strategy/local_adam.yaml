@@ -8,3 +8,4 @@ decayed: all        # or matrices: no weight decay of biases and gains
 weights: uniform    # or examples
 momentum: 0.0       # refused, like nesterov: see betas
 nesterov: false
+bias_correction: true   # false: the paper's step, which also has eps inside the root

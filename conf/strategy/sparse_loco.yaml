@@ -16,3 +16,4 @@ buffers: keep       # keep, reset or average AdamW's moments at a synchronisatio
 weights: uniform    # or examples
 momentum: 0.0       # refused, like nesterov: see betas and error_decay
 nesterov: false
+mean_over: clients  # senders: a coordinate's mean over those that sent it, as the authors' code

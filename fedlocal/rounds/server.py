@@ -16,6 +16,7 @@ from fedlocal.rounds.start_models import start_models
 from fedlocal.slots import Round, Timing, Updates
 from fedlocal.slots.adapters.stacks import Stacks
 from fedlocal.slots.compress.shifted import ShiftedBroadcast
+from fedlocal.slots.compress.whole_first import has_no_message
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
@@ -165,7 +166,7 @@ def server_round(
 
     Returns:
         The next state and the message of the broadcast, every tensor [A, ...]; () as the message
-        if the server takes no step yet.
+        if the server takes no step yet, or clients must receive the whole anchor.
     """
     size = distinct_rows(state.anchor).shape[1]
     # Components that read sums take them for the stack.
@@ -238,5 +239,5 @@ def _step(
             downlink=downlink,
             buffers=weighted_mean(updates.buffers, info.weights),
         ),
-        message,
+        () if has_no_message(strategy.downlink, sender) else message,
     )

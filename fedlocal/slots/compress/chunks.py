@@ -194,13 +194,28 @@ class DCT(Around):
         return self.compressor.encode(torch.cat(waves), state, noise)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        layers = self._cut(self.compressor.decode(message, noise, size))
-        return torch.cat([t.join(_flushed(left @ c @ right.T)) for t, left, c, right in layers])
+        return from_coefficients(self, self.compressor.decode(message, noise, size))
 
     def _cut(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
         """Return the chunks of each layer, between the bases of their columns and of their rows."""
         pairs = zip(tilings(self.shapes, self.chunk, len(v)), _layers(v, self.shapes), strict=True)
         return [(t, _basis(t.height, v), t.cut(part), _basis(t.width, v)) for t, part in pairs]
+
+
+def coefficients_of(dct: DCT, decoded: Tensor) -> Tensor:
+    """Return the coefficients [P] that a decoded message [P] had; those not sent are exactly 0."""
+    layers = []
+    for tiling, left, chunks, right in dct._cut(decoded):
+        waves = left.T @ chunks @ right
+        rounding = ROUNDING * torch.finfo(waves.dtype).eps * waves.norm(dim=(1, 2), keepdim=True)
+        layers.append(tiling.join(torch.where(waves.abs() < rounding, 0.0, waves)))
+    return torch.cat(layers)
+
+
+def from_coefficients(dct: DCT, coefficients: Tensor) -> Tensor:
+    """Return the vector [P] with these coefficients [P]."""
+    layers = dct._cut(coefficients)
+    return torch.cat([t.join(_flushed(left @ c @ right.T)) for t, left, c, right in layers])
 
 
 def _basis(points: int, like: Tensor) -> Tensor:

@@ -1,0 +1,57 @@
+"""Shifted links whose first message is not compressed, so that the shift starts at the gradient."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from fedlocal.slots.compress.base import Compressor, Field, OptionalField
+from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast, ShiftState, Stepped
+from fedlocal.vectors.trees import Tree, select, tree_map
+
+FirstMessage = Literal["compressed", "whole"]
+
+
+@dataclass(frozen=True)
+class WholeFirstUplink(Shifted):
+    """Sends v as it is while the shift is zero, and C(v - h) from then on."""
+
+    def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
+        first, missing = (state.shift == 0).all(), state.per_step(v) - state.shift
+        body, inner = self.compressor.encode(missing, state.inner, noise)
+        body, flag = select(first, tree_map(torch.zeros_like, body), body), first.long()[None]
+        whole = OptionalField(flag, torch.where(first, missing, 0.0))
+        message = whole, OptionalField(1 - flag, body)
+        shift = state.shift + self.decode(message, noise, len(v))
+        return message, ShiftState(shift, state.step_sum, inner)
+
+    def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
+        whole, compressed = message
+        return torch.where(whole.flag > 0, whole.body, super().decode(compressed.body, noise, size))
+
+    def layout(self, size: int) -> Tree:
+        flag = Field(1, bits=1)
+        return OptionalField(flag, Field(size)), OptionalField(flag, super().layout(size))
+
+
+@dataclass(frozen=True)
+class WholeFirstBroadcast(ShiftedBroadcast):
+    """Sets a shift of zero to v itself. No message holds that: see `has_no_message`."""
+
+    def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
+        message, after = super().encode(v, state, noise)
+        shift = torch.where((state.shift == 0).all(), state.per_step(v), after.shift)
+        return message, after._replace(shift=shift)
+
+
+def has_no_message(downlink: Compressor, state: Tree) -> bool:
+    """Return whether clients receive the whole model and shift after a step from this state."""
+    return isinstance(downlink, WholeFirstBroadcast) and not bool(state.shift.any())
+
+
+def is_whole(first_message: str) -> bool:
+    """Return whether the first message is whole; raise ValueError for an unknown value."""
+    if first_message not in ("compressed", "whole"):
+        raise ValueError(f"first_message must be compressed or whole, got {first_message!r}")
+    return first_message == "whole"

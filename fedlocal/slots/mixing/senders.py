@@ -1,0 +1,44 @@
+"""The mean of sparse updates over the clients that sent each value, and not over all clients."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from fedlocal.slots.guarantees import Guarantee, Round
+from fedlocal.slots.mixing.base import WeightedMean
+from fedlocal.vectors.trees import Tree, weighted_mean
+
+MeanOver = Literal["clients", "senders"]
+
+
+@dataclass(frozen=True)
+class MeanOverSenders(WeightedMean):
+    """Averages each coordinate over the clients whose update is not zero there."""
+
+    @property
+    def breaks(self) -> frozenset[Guarantee]:
+        """Also the plain mean and the averaging server."""
+        return super().breaks | {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
+
+    def mix(
+        self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Tree]:
+        return mean_over_senders(received, info.weights).unsqueeze(0), state
+
+
+def mean_over_senders(rows: Tensor, weights: Tensor) -> Tensor:
+    """Return the weighted mean of the nonzero values in each column of rows [S, P], [P].
+
+    >>> mean_over_senders(torch.tensor([[1.0, 4.0, 0.0], [3.0, 0.0, 0.0]]), torch.ones(2) / 2)
+    tensor([2., 4., 0.])
+    """
+    shares = weighted_mean((rows != 0).to(rows.dtype), weights)
+    return weighted_mean(rows, weights) / torch.where(shares > 0, shares, 1.0)
+
+
+def check_mean_over(mean_over: str) -> None:
+    """Raise ValueError unless it is clients or senders."""
+    if mean_over not in ("clients", "senders"):
+        raise ValueError(f"mean_over must be clients or senders, got {mean_over!r}")
