@@ -2,6 +2,7 @@
 
 import re
 import sys
+from typing import TextIO
 
 import yaml
 
@@ -23,8 +24,8 @@ def check_override_depth(override: str) -> None:
         _allow(depth, f"the value of {key[:80]}")
 
 
-def check_yaml_depth(text: str) -> None:
-    """Refuse a YAML text that is too deep, or too large once its aliases are expanded.
+def check_yaml_depth(stream: TextIO) -> None:
+    """Refuse a YAML file that is too deep, or too large once its aliases are expanded.
 
     Raises:
         ValueError: It is beyond `MAX_DEPTH` or `MAX_ALIASED`.
@@ -34,10 +35,10 @@ def check_yaml_depth(text: str) -> None:
     anchors: dict[str | None, tuple[int, int]] = {}
     opened: list[tuple[str | None, int, int]] = [(None, 0, 0)]
     aliased = 0
-    for event in yaml.parse(text, yaml.SafeLoader):
+    for event in yaml.parse(stream, yaml.SafeLoader):
         depth, size = 0, 1
         if isinstance(event, yaml.CollectionStartEvent):
-            _allow(len(opened), "it")
+            _allow(len(opened), stream.name)
             # An alias of a collection inside that collection has no end.
             anchors[event.anchor] = MAX_DEPTH, 0
             opened.append((event.anchor, 1, 1))
@@ -47,11 +48,11 @@ def check_yaml_depth(text: str) -> None:
             anchors[anchor] = depth, size
         elif isinstance(event, yaml.AliasEvent):
             depth, size = anchors.get(event.anchor, (0, 1))
-            _allow(len(opened) - 1 + depth, "it")
+            _allow(len(opened) - 1 + depth, stream.name)
             if (aliased := aliased + size) > MAX_ALIASED:
                 raise ValueError(
-                    f"its aliases stand for more than {MAX_ALIASED:,} values, which is the"
-                    " limit; keep large data in a file of their own"
+                    f"{stream.name}: its aliases stand for more than {MAX_ALIASED:,} values, which"
+                    " is the limit; keep large data in a file of their own"
                 )
         anchor, deepest, total = opened[-1]
         opened[-1] = anchor, max(deepest, depth + 1), total + size

@@ -17,7 +17,7 @@ from hydra.plugins.config_source import ConfigResult
 from omegaconf import OmegaConf
 
 from fedlocal.config.nesting import check_yaml_depth
-from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.reading import read_text
 
 # Hydra registers its own sources with its plugins.
 Plugins.instance()
@@ -61,15 +61,21 @@ def _read(source: Any, path: Path) -> ConfigResult:
     """Return the configuration in a user's file.
 
     Raises:
-        ValueError: The file is no YAML in a known encoding, or is nested too deeply.
+        ValueError: The file has an unknown encoding, or is nested too deeply.
+        yaml.YAMLError: It is no YAML.
     """
     text = read_text(path)
-    with parsing(path, "YAML"):
-        check_yaml_depth(text)
-        config = OmegaConf.load(io.StringIO(text))
-        header = source._get_header_dict(text[:512])
+    check_yaml_depth(_stream(text, path))
+    config, header = OmegaConf.load(_stream(text, path)), source._get_header_dict(text[:512])
     header["package"] = _package(text) or header["package"]
     return ConfigResult(source.provider, f"{source.scheme()}://{source.path}", config, header)
+
+
+def _stream(text: str, path: Path) -> io.StringIO:
+    """Return a text under the name of its file, which errors quote."""
+    stream = io.StringIO(text)
+    stream.name = str(path)
+    return stream
 
 
 def _package(text: str) -> str | None:
