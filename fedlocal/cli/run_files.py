@@ -13,6 +13,7 @@ from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.data.folds import Fold, Site
 from fedlocal.data.tables.overview import TABLE_1
 from fedlocal.data.tables.preparation import PREPARATION
+from fedlocal.data.vocabulary import VOCABULARY
 from fedlocal.report.curves import draw
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.results.coefficients import COEFFICIENTS, coefficients_of
@@ -41,6 +42,8 @@ def write_data(job: Job, folder: Path) -> None:
         write_atomically(folder / "client_test.npz", job.simulation.client_test.save)
     if job.preparation is not None:
         write_atomically(folder / PREPARATION, job.preparation.to_json())
+    if job.vocabulary is not None:
+        write_atomically(folder / VOCABULARY, job.vocabulary.to_json())
     if job.overview is not None and job.simulation.account is None:
         write_atomically(folder / TABLE_1, job.overview.to_csv())
 

@@ -109,6 +109,10 @@ def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # Its inputs follow when the training examples are known: `prepared`.
         dataset = dataset.unprepared
+    if fraction and dataset.name == "tokens" and dataset.x_val is not None:
+        # Version 0.4 did not read validation files, so it ran with this setting.
+        log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
+        dataset = replace(dataset, x_val=None, y_val=None)
     public = _is_public(dataset)
     dataset = dataset if limit is None else limited(dataset, limit, public)
     dataset = dataset if fraction == 0 else split_validation(dataset, fraction, public)

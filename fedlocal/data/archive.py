@@ -17,6 +17,7 @@ from fedlocal.data.masks import class_masks, without_channel
 from fedlocal.data.names import numbered_names
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes, first_label, single
+from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ def npz(
         raise ValueError(f"{path} is one array; give the folder, with x_train.npy and y_train.npy")
     if not path.is_dir():
         path = existing_file(path, "npz", "a numpy .npz with x_train and y_train")
-    arrays, client_names = _read(path, unify=reading > 2)
+    arrays, client_names, class_names = _read(path, unify=reading > 2)
     if reading == 1:
         floating = arrays["y_train"].dtype.kind == "f"
         task = task or ("regression" if floating else "classification")
@@ -95,9 +96,10 @@ def npz(
             log.warning("%s: labels count from 1; they become 0 to %d", path, labels.max() - first)
             arrays |= {key: arrays[key] - first for key in _Y if key in arrays}
         num_classes = num_classes or count_classes(labels - first, str(path))
+        class_names = class_names or [str(first + label) for label in range(num_classes)]
     tensors = {key: as_numbers(arrays[key], f"{path}: {key}") for key in _INPUTS if key in arrays}
     targets = {key: _targets(path, key, arrays[key], num_classes) for key in _Y if key in arrays}
-    return Dataset(
+    return DatasetWithVocabulary(
         "npz",
         tensors["x_train"],
         targets["y_train"],
@@ -109,11 +111,14 @@ def npz(
         y_val=targets.get("y_val"),
         test_client_ids=arrays.get("test_client_ids"),
         client_names=client_names if "client_ids" in arrays else None,
+        vocabulary=Vocabulary(classes=(class_names or ()) if classes else ()),
     )
 
 
-def _read(path: Path, unify: bool) -> tuple[dict[str, np.ndarray], list[str] | None]:
-    """Return the arrays as numbers, and the names of the clients if they have any."""
+def _read(
+    path: Path, unify: bool
+) -> tuple[dict[str, np.ndarray], list[str] | None, list[str] | None]:
+    """Return the arrays as numbers, and the names of clients and classes if they have any."""
     arrays = read_arrays(path)
     missing = [key for key in _KNOWN[:2] if key not in arrays]
     unknown = [key for key in arrays if key not in _KNOWN]
@@ -123,13 +128,13 @@ def _read(path: Path, unify: bool) -> tuple[dict[str, np.ndarray], list[str] | N
             f"{path}: has the arrays {sorted(arrays)}; needed are x_train and y_train, and"
             " optional are x_test with y_test, x_val with y_val, client_ids, and test_client_ids"
         )
-    _, classes = _numbered(path, {key: arrays[key] for key in _Y if key in arrays}, unify)
+    class_names, classes = _numbered(path, {key: arrays[key] for key in _Y if key in arrays}, unify)
     names, owners = _numbered(path, {key: arrays[key] for key in _OWNERS if key in arrays}, unify)
     arrays |= classes | owners
     for key, array in arrays.items():
         if array.dtype.kind not in "fiub" or array.ndim == 0:
             raise ValueError(f"{path}: {key} must be an array of numbers, got {array.dtype}")
-    return arrays | {key: single(arrays[key]) for key in _Y if key in arrays}, names
+    return arrays | {key: single(arrays[key]) for key in _Y if key in arrays}, names, class_names
 
 
 def _numbered(

@@ -19,6 +19,7 @@ from fedlocal.data.names import numbered_names, unified_names
 from fedlocal.data.public_text import public_words
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
+from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.words import LEARNT, UNKNOWN, Texts
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.reading import parsing
@@ -87,7 +88,8 @@ def huggingface(
     columns = _columns(path, splits[first], target, client, drop)
     used = _used(path, splits, columns, given, reading)
     whole = _joined(path, used, {*columns.inputs, columns.target, client} - {None})
-    y, num_classes = _targets(whole, columns.target, str(path), unify)
+    y, classes = _targets(whole, columns.target, str(path), unify)
+    num_classes, words = len(classes) or None, list[str]()
     names, owners = (None, None) if client is None else _owners(whole, client, str(path), unify)
     if len(used) > 1:
         ends = np.cumsum([0, *map(len, used)]).tolist()
@@ -108,7 +110,7 @@ def huggingface(
         x = inputs_of(whole, columns, str(path), size)
         num_tokens = None if x.is_floating_point() else int(x.max()) + 1
     train, test, *others = rows
-    return Dataset(
+    return DatasetWithVocabulary(
         "huggingface",
         x[train],
         y[train],
@@ -123,6 +125,7 @@ def huggingface(
         client_names=names,
         learnt=LEARNT if columns.kind == "text" and preparation is None else (),
         set_aside=() if len(used) > 1 else ("test",),
+        vocabulary=Vocabulary(words=words or (), classes=classes or ()),
     )
 
 
@@ -196,20 +199,20 @@ def _joined(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
         return concatenate_datasets([part.select_columns([*columns]) for part in parts])
 
 
-def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, int | None]:
-    """Return targets and the number of classes, None for numbers to predict."""
+def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
+    """Return targets and the names of the classes, none for numbers to predict."""
     values = column_of(whole, target, name)
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():
             log.warning("%s: %s is %s and is predicted as a number", name, target, values.dtype)
-        return as_targets(values.reshape(len(values), -1), f"{name}: {target}"), None
+        return as_targets(values.reshape(len(values), -1), f"{name}: {target}"), []
     if values.dtype.kind == "U":
         classes, values = numbered_names(values, f"{name}: {target}", unify)
-        return torch.from_numpy(values), len(classes)
+        return torch.from_numpy(values), classes
     if unify and (merged := _merged_labels(whole, target, values, name)):
-        return torch.from_numpy(merged[1]), len(merged[0])
-    count = getattr(whole.features[target], "num_classes", None)
-    return as_targets(values, f"{name}: {target}"), count or count_classes(values, name)
+        return torch.from_numpy(merged[1]), merged[0]
+    y, names = as_targets(values, f"{name}: {target}"), getattr(whole.features[target], "names", [])
+    return y, names or [*map(str, range(count_classes(values, name)))]
 
 
 def _owners(whole: Any, client: str, name: str, unify: bool) -> tuple[list[str], NDArray[np.int64]]:

@@ -18,6 +18,7 @@ from fedlocal.data.names import unified_names
 from fedlocal.data.pictures import Colour, read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.stratified_split import stratified_split
+from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 
 log = logging.getLogger(__name__)
 # Usual names of the parts of a data set, in any case; the first one that is there is taken.
@@ -77,7 +78,7 @@ def imagefolder(
     else:
         whole = _read(path, size, colour, clients, reading)
         train, test = map(whole.rows, stratified_split(whole.y, test_fraction, seed))
-    return Dataset(
+    return DatasetWithVocabulary(
         "imagefolder",
         *train.examples(),
         *test.examples(),
@@ -86,6 +87,7 @@ def imagefolder(
         test_client_ids=test.client_ids if clients else None,
         client_names=train.clients if clients else None,
         set_aside=() if parts else ("test",),
+        vocabulary=Vocabulary(classes=train.classes),
     )
 
 

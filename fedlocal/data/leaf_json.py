@@ -24,6 +24,7 @@ from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.public_text import public_characters, public_words
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
+from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.words import LEARNT, UNKNOWN, Texts
 from fedlocal.utils.reading import parsing, read_json
 
@@ -104,8 +105,9 @@ def leaf(
     elif num_classes is None:
         labels = [user.y for user in (*train, *test)]
         num_classes = count_classes(np.concatenate(labels), str(path))
-    inputs, num_tokens = _inputs(path, [x] if x_test is None else [x, x_test], preparation)
-    return Dataset(
+    inputs, words = _inputs(path, [x] if x_test is None else [x, x_test], preparation)
+    num_tokens = UNKNOWN + 1 + len(words) if words else None
+    return DatasetWithVocabulary(
         "leaf",
         inputs[0],
         y,
@@ -119,6 +121,7 @@ def leaf(
         client_names=list(names),
         learnt=_learnt(train[0].x.dtype.kind, alphabet) if preparation is None else (),
         set_aside=("test",),
+        vocabulary=Vocabulary(characters=alphabet or "", words=words or ()),
     )
 
 
@@ -210,14 +213,14 @@ def _joined(
 
 def _inputs(
     path: Path, parts: list[NDArray[Any]], preparation: str | None
-) -> tuple[list[Tensor], int | None]:
-    """Return the inputs to train and to test on, and the number of tokens of tweets."""
+) -> tuple[list[Tensor], list[str]]:
+    """Return the inputs to train and to test on, and the vocabulary of tweets."""
     kind = parts[0].dtype.kind
     if kind == "U":
         files = [[path / _PICTURES / name for name in part.tolist()] for part in parts]
-        return [read_pictures("leaf", each, _SIZE, stretch) for each in files], None
+        return [read_pictures("leaf", each, _SIZE, stretch) for each in files], []
     if kind != "O":
-        return [torch.from_numpy(part) for part in parts], None
+        return [torch.from_numpy(part) for part in parts], []
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.
     texts = Texts(np.concatenate(parts), reading=2)
     rows = np.split(np.arange(sum(map(len, parts))), [len(parts[0])])[: len(parts)]
@@ -225,4 +228,4 @@ def _inputs(
         words = texts.most_frequent(rows[0], min_count=2, max_words=_MOST_WORDS, path=path)
     else:
         words = public_words(preparation, "leaf", _MOST_WORDS, reading=2)
-    return [texts.tokens(each, words, _WORDS) for each in rows], UNKNOWN + 1 + len(words)
+    return [texts.tokens(each, words, _WORDS) for each in rows], words

@@ -19,6 +19,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.files import existing_file
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import listed
+from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.utils.reading import check_size, in_memory, read_text
 
 log = logging.getLogger(__name__)
@@ -85,11 +86,12 @@ def libsvm(
         train, tested = slice(count), slice(count, None)
     column = targets.astype(np.float32)[:, None] if numbers else labels.astype(np.int64)
     inputs, y = torch.from_numpy(x), torch.from_numpy(column)
-    return Dataset(
+    return DatasetWithVocabulary(
         "libsvm",
         *(inputs[train], y[train], inputs[tested], y[tested]),
         num_classes=None if numbers else len(classes),
         set_aside=("test",) if test is None else (),
+        vocabulary=Vocabulary(classes=() if numbers else [str(int(one)) for one in classes]),
     )
 
 

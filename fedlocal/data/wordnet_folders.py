@@ -15,6 +15,7 @@ from fedlocal.data.files import existing_file
 from fedlocal.data.image_folder import hidden
 from fedlocal.data.pictures import crop, read_pictures
 from fedlocal.data.pixels import IMAGENET
+from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.utils.reading import read_text
 
 _ENDINGS = {".jpeg", ".jpg", ".png"}
@@ -75,7 +76,13 @@ def _load(name: str, root: str | Path, size: int, cache: str | None) -> Dataset:
     for listed in (train, val):
         parts.append(read_pictures(name, [file for file, _ in listed], size, crop, cache))
         parts.append(_indices(name, classes, listed))
-    return Dataset(name, *parts, num_classes=len(classes), pixels=IMAGENET)
+    return DatasetWithVocabulary(
+        name,
+        *parts,
+        num_classes=len(classes),
+        pixels=IMAGENET,
+        vocabulary=Vocabulary(classes=classes),
+    )
 
 
 def _by_folder(name: str, folder: Path) -> list[tuple[Path, str]]:
