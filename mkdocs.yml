@@ -93,6 +93,7 @@ nav:
       - sweep.md
       - reports.md
       - formats.md
+      - limits.md
       - conventions.md
       - differences.md
       - changelog.md

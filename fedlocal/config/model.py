@@ -21,6 +21,7 @@ from fedlocal.models.causal import CausalLM
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.options import ModelOptions
+from fedlocal.utils.model_size import refusing_huge_models
 from fedlocal.utils.reading import parsing, regular_file
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,9 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
             f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), and"
             f" says: {error}"
         ) from error
-    with torch.random.fork_rng(devices=[]):
+    # A run copies its model, and without a GPU both stay in the host's memory.
+    copies = 1 if torch.accelerator.is_available() else 2
+    with torch.random.fork_rng(devices=[]), refusing_huge_models(copies):
         torch.manual_seed(cfg.seed)
         try:
             model = make(*given)

@@ -1,6 +1,7 @@
 """Lossless conversion of arrays of numbers to tensors; anything else is refused."""
 
 import logging
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -144,6 +145,11 @@ def of_array(values: Any, label: str) -> Tensor:
     check_unmasked(values, label)
     if type(values).__module__.startswith("scipy.sparse"):
         raise ValueError(f"{label} is sparse; pass it dense: .toarray()")
+    if isinstance(values, Mapping):
+        raise ValueError(
+            f"{label} is a dict ({', '.join(map(str, values))}), and must be one tensor; pass one"
+            " of its entries, or pad and stack them into one tensor that your own loss takes apart"
+        )
     try:
         array = np.asarray(values)
     except (RuntimeError, TypeError, ValueError) as error:

@@ -27,7 +27,7 @@ class WithCopies(WindowSource):
         return len(self.original) + len(self.copied) if self.chosen is None else len(self.chosen)
 
     def read(self, rows: IntArray, columns: range) -> IntArray:
-        originals, count = self._windows(rows).astype("i8"), len(self.original)
+        originals, count = self.windows_of(rows).astype("i8"), len(self.original)
         is_copy = originals >= count
         originals[is_copy] = self.copied[originals[is_copy] - count]
         tokens = self.original.read(originals, columns)

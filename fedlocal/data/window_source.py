@@ -75,9 +75,10 @@ class WindowSource:
 
     def spans_of(self, rows: IntArray) -> IntArray:
         """Return the index of the span of each of these rows, [m]."""
-        return self._starts.searchsorted(self._windows(rows), "right") - 1
+        return self._starts.searchsorted(self.windows_of(rows), "right") - 1
 
-    def _windows(self, rows: IntArray) -> Rows:
+    def windows_of(self, rows: IntArray) -> Rows:
+        """Return the number of the window that each of these rows holds."""
         return rows if self.chosen is None else self.chosen[rows]
 
     def read(self, rows: IntArray, columns: range) -> IntArray:
@@ -86,7 +87,7 @@ class WindowSource:
         Raises:
             FileRefused: A file has changed.
         """
-        windows, spans = self._windows(rows), self.spans_of(rows)
+        windows, spans = self.windows_of(rows), self.spans_of(rows)
         result = np.empty((len(rows), len(columns)), np.int64)
         for index in set(spans.tolist()):
             stream, here = self.spans[index].stream, spans == index

@@ -21,8 +21,8 @@ def check_model_fits(nbytes: int, copies: int = 1) -> None:
 
 
 @contextmanager
-def refusing_huge_models() -> Iterator[None]:
-    """Raise MemoryError once the parameters that are created exceed the available memory.
+def refusing_huge_models(copies: int = 1) -> Iterator[None]:
+    """Raise MemoryError once this many copies of the new parameters exceed the available memory.
 
     A layer registers a parameter before it writes to it, so the memory is not yet in use.
     """
@@ -34,10 +34,10 @@ def refusing_huge_models() -> Iterator[None]:
         if not parameter.is_cpu or nn.parameter.is_lazy(parameter):
             return
         alive[id(parameter)], total = parameter, total + parameter.nbytes
-        if total > available:
+        if copies * total > available:
             # Tied and replaced parameters have been counted more than once.
             total = sum(each.nbytes for each in alive.values())
-            _check(total, 1, available)
+            _check(total, copies, available)
 
     with register_module_parameter_registration_hook(count):
         yield
@@ -51,7 +51,7 @@ def _check(nbytes: int, copies: int, available: int) -> None:
     from rich.filesize import decimal
 
     if copies * nbytes > available:
-        more = f", a round needs {copies} more copies" if copies > 1 else ""
+        more = f", a run needs room for {copies} copies of them" if copies > 1 else ""
         raise MemoryError(
             f"the model's parameters take at least {decimal(nbytes)}{more}, and"
             f" {decimal(available)} are available"

@@ -154,3 +154,9 @@ def test_a_backdoor_cannot_be_counted_on_masks():
     examples = clients(signs)
     with pytest.raises(ValueError, match=r"Backdoor .* a target of this run is \[6, 9\]"):
         run(pixelwise(0.3, -0.2), examples, test=examples[0], attack=Backdoor(clients=[0]))
+
+
+def test_a_dict_of_boxes_is_refused_as_one():
+    target = {"boxes": torch.tensor([[1.0, 1, 5, 5]]), "labels": torch.tensor([1])}
+    with pytest.raises(ValueError, match=r"is a dict \(boxes, labels\), and must be one tensor"):
+        run(pixelwise(1.0), [[(image, target) for image in torch.randn(3, 1, H, W)]])

@@ -1,0 +1,44 @@
+"""The page of limits states those of the code, and input past them needs little memory."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS
+from fedlocal.config.nesting import MAX_ALIASED, MAX_DEPTH
+from fedlocal.data.tables.files.layout import MAX_COLUMNS
+
+CAPPED = (
+    "import resource; resource.setrlimit(resource.RLIMIT_DATA, (2 << 30, 2 << 30));"
+    "from fedlocal.cli.main import main; main()"
+)
+
+
+def test_the_page_states_each_limit():
+    rows = (Path(__file__).parents[2] / "docs/limits.md").read_text().splitlines()
+    limits = {"jobs": MAX_JOBS, "Optuna": MAX_GRID_POINTS, "overrides": MAX_DEPTH}
+    for word, limit in (limits | {"aliases": MAX_ALIASED, "columns": MAX_COLUMNS}).items():
+        (row,) = (row for row in rows if row.startswith("|") and word in row.split("|")[1])
+        assert row.split("|")[2].split()[0].rstrip(".;") == f"{limit:,}"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the cap on memory needs Linux")
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        (["model.hidden=" + "[" * 500 + "]" * 500], f"{MAX_DEPTH}"),
+        (
+            ["dataset=csv", "dataset.path=wide.csv", "dataset.target=a"],
+            f"{MAX_COLUMNS:,} columns",
+        ),
+        ([f"model.hidden={[2000] * 500}"], "the model's parameters take at least"),
+    ],
+    ids=["nesting", "columns", "model"],
+)
+def test_input_past_a_limit_is_refused_within_two_gigabytes(here, given, said):
+    (here / "wide.csv").write_text("a," * (MAX_COLUMNS + 1))
+    done = subprocess.run([sys.executable, "-c", CAPPED, *given], capture_output=True, text=True)
+    (line,) = done.stderr.splitlines()
+    assert done.returncode in (1, 2) and said in line
