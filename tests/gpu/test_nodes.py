@@ -12,7 +12,7 @@ import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.cli.check.cases import all_cases
-from fedlocal.cli.check.inputs import write_inputs
+from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.run_loop import advance
@@ -102,6 +102,9 @@ def option_on_the_cpu(line):
 @pytest.mark.parametrize("line", quick(OPTIONS, "downlink=qsgd", "model.batch_norm=true"))
 def test_every_option(line, float64, here):
     write_inputs(here)
+    if line == "model=causal_lm":
+        pytest.importorskip("peft")
+        write_language_model(here)
     with fake_cuda.present(float64=float64):
         assert_as_on_the_cpu(option_run(line, "gpu"), lambda: option_on_the_cpu(line))
 
