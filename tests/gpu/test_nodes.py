@@ -104,6 +104,8 @@ def test_every_option(line, float64, here):
     write_inputs(here)
     if line == "model=causal_lm":
         pytest.importorskip("peft")
+        # The run on the CPU is cached, so each test writes the same weights.
+        torch.manual_seed(0)
         write_language_model(here)
     with fake_cuda.present(float64=float64):
         assert_as_on_the_cpu(option_run(line, "gpu"), lambda: option_on_the_cpu(line))
