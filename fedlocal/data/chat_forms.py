@@ -87,7 +87,8 @@ class FormReader:
                 f" one {described(record)}; {_FIELDS.format('instruction')}"
             )
         has_system = any(turn.message["role"] == "system" for turn in turns)
-        if not has_system and (listed is None or self._reading > 1):
+        is_text = isinstance(rest.get(self._key(rest, "system")), str | None)
+        if not has_system and (listed is None or (self._reading > 1 and is_text)):
             system = self._text(place, rest, "system")
             turns = [_plain("system", system)] * bool(system) + turns
         self.unread |= rest.keys()
@@ -132,7 +133,8 @@ class FormReader:
 
     def _key(self, rest: Mapping[str, Any], field: str) -> str:
         """Return the key of a field, preferably one with a value; "" for none."""
-        present = [key for key in self._keys[field] if key in rest]
+        keys = self._keys[field]
+        present = [k for k in keys if k in rest and (k == keys[0] or _may_be(field, k, rest))]
         return min(present, key=lambda key: rest[key] is None, default="")
 
     def _take(self, rest: dict[str, Any], field: str) -> Any:
@@ -151,6 +153,13 @@ class FormReader:
                 )
             self.unread_in_messages |= {k for k in part if part[k] is not None} - {"type", "text"}
         return "".join(as_text(place, "text", part["text"]) for part in value)
+
+
+def _may_be(field: str, key: str, record: Mapping[str, Any]) -> bool:
+    """Return whether another usual key of a field holds that field, and not metadata."""
+    if field == "messages":
+        return isinstance(record[key], list) and not {"instruction", "output"} <= record.keys()
+    return field != "input" or isinstance(record[key], str | None)
 
 
 def _plain(role: str, text: str) -> Turn:

@@ -36,7 +36,7 @@ def class_masks(
     found = np.unique(np.concatenate([np.unique(y) for y in masks.values()])).astype(np.int64)
     meant = np.where(found == -1, NO_TOKEN, found)
     if _WHITE in found and (num_classes or found[found != _WHITE].max(initial=0) + 2) <= _WHITE:
-        is_binary = {*found.tolist()} == {0, _WHITE} and num_classes in (None, 2)
+        is_binary = {*found[found >= 0].tolist()} == {0, _WHITE} and num_classes in (None, 2)
         meant[found == _WHITE] = 1 if is_binary else NO_TOKEN
     for value, read in zip(found[meant != found], meant[meant != found], strict=True):
         role = "class 1" if read == 1 else "an unlabeled pixel, which loss and metrics ignore"

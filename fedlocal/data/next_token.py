@@ -6,7 +6,9 @@ end. So no token is a target twice. No window reaches into another file or into 
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -93,11 +95,15 @@ def tokens(
         if value is not None:
             check_whole(f"dataset.{key}", value, 2)
     files = split_files(Path(path).expanduser(), test, reading)
-    every_file = [file for split in files for file in split]
-    streams, size, known = read_streams(every_file, tokenizer, most)
+    read = partial(read_streams, tokenizer=tokenizer, most=most)
+    try:
+        streams, size, known = read([*chain(*files)])
+    except ValueError:
+        files = _readable(files, split_files(Path(path).expanduser(), test, 1), read)
+        streams, size, known = read([*chain(*files)])
     spans = {
         file: Span(str(file), stream, 0, len(stream.tokens))
-        for file, stream in zip(every_file, streams, strict=True)
+        for file, stream in zip(chain(*files), streams, strict=True)
     }
     if reading > 1:
         files = _used(files, spans, context, test is not None)
@@ -131,6 +137,21 @@ def tokens(
         set_aside=() if files.test else ("test",),
         vocabulary=known,
     )
+
+
+def _readable(
+    files: SplitFiles, needed: SplitFiles, read: Callable[[list[Path]], object]
+) -> SplitFiles:
+    """Return the files without those that were only found by their names and cannot be read."""
+
+    def is_kept(file: Path) -> bool:
+        try:
+            return file in chain(*needed) or bool(read([file]))
+        except ValueError as error:
+            log.warning("not used: %s", error)
+            return False
+
+    return SplitFiles(files.train, *([*filter(is_kept, split)] for split in files[1:]))
 
 
 def _used(

@@ -46,7 +46,7 @@ def _warn(augment: Augment, y: Tensor, reason: str) -> None:
 
 
 def _are_masks(y: Tensor) -> bool:
-    return not y.is_floating_point() or all(((b == 0) | (b == 1)).all() for b in blocks_of(y))
+    return not y.is_floating_point() or all(block.equal(block.round()) for block in blocks_of(y))
 
 
 def _ignored(loss: Any) -> int | None:

@@ -86,6 +86,12 @@ def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
     result.save_files(into)
     (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
     log.warning("%s is unfinished: this is its model after round %d", folder, len(result.history))
+    if result.own_models and job.simulation.clients.names is None and cfg.dataset.get("client"):
+        log.warning(
+            "the clients' names need the training data: client= is a position from 0, not a value"
+            " of the column %s",
+            cfg.dataset.client,
+        )
     own = {"own_models": result.own_models} if result.own_models else {}
     return {"config": OmegaConf.to_container(cfg, resolve=True)} | own
 

@@ -92,3 +92,13 @@ def test_deep_json_is_refused(here):
     (here / "a.json").write_text(nested(100_000))
     with pytest.raises(ValueError, match=r"a\.json as JSON \(it is nested too deeply"):
         read_json(here / "a.json")
+
+
+def test_a_former_package_name_below_a_comment_has_no_effect(here):
+    (here / "mine/model").mkdir(parents=True)
+    option = (
+        "# Copyright\n# @package _group_\n_target_: fedlocal.models.logistic\n_partial_: true\n"
+    )
+    (here / "mine/model/own_one.yaml").write_text(option)
+    cfg = compose(f"hydra.searchpath=[file://{here}/mine] model=own_one").cfg
+    assert cfg.model._target_ == "fedlocal.models.logistic"

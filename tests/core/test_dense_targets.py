@@ -84,6 +84,15 @@ def test_a_model_that_is_right_has_no_loss_on_augmented_batches(name):
     assert [row["local_loss"] for row in result.history] == [0, 0]
 
 
+def test_classes_that_are_stored_as_floats_are_not_interpolated():
+    def distance_from_the_classes(output, target):
+        return 0 * output.mean() + (target * (target - 2)).abs().mean()
+
+    examples = clients(lambda x: 2 * (x > 0).double())
+    result = run(pixelwise(1.0), examples, loss=distance_from_the_classes, augment=ResizedCrop())
+    assert result.history[-1]["local_loss"] == 0
+
+
 def test_numbers_are_resized_like_their_images():
     result = run(pixelwise(2.0), clients(lambda x: 2 * x), loss=MSE(), augment=ResizedCrop())
     assert result.history[-1]["local_loss"] == 0

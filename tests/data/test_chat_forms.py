@@ -194,3 +194,21 @@ def test_unknown_fields_and_parts_are_refused():
         read(chat("q", "a"), fields={"outptu": "a"})
     with pytest.raises(ValueError, match=r"line 1: only parts with the type text .* 'image'"):
         read(marked(0, content=[{"type": "image", "url": "bee.png"}]))
+
+
+ALPACA = {"instruction": "Legs?", "output": "Six."}
+
+
+@pytest.mark.parametrize(
+    ("record", "metadata"),
+    [
+        (ALPACA, {"conversation": "c17"}),
+        (ALPACA, {"conversations": ["c17", "c18"]}),
+        (ALPACA, {"context": ["p1", "p2"]}),
+        (ALPACA, {"context": {"page": 1}}),
+        (chat("Legs?", "Six."), {"system": False}),
+    ],
+)
+def test_metadata_under_a_usual_key_are_named_and_not_read(record, metadata, caplog):
+    assert read(record | metadata).x_train.equal(read(record).x_train)
+    assert any("not read" in line and next(iter(metadata)) in line for line in caplog.messages)

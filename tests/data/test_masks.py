@@ -30,8 +30,9 @@ def net(input_shape, num_outputs):
         (np.uint8(255) * (Y > 0), Y > 0, 2),
         (np.where(Y == 2, 255, Y).astype("uint8"), np.where(Y == 2, -100, Y), 2),
         (Y - 1, np.where(Y == 0, -100, Y - 1), 2),
+        (np.array([0, 255, -1])[Y], np.where(Y == 2, -100, Y), 2),
     ],
-    ids=["plain", "channel", "from 1", "bool", "white", "void", "minus 1"],
+    ids=["plain", "channel", "from 1", "bool", "white", "void", "minus 1", "white and minus 1"],
 )
 def test_masks_are_classes_of_pixels(tmp_path, stored, meant, classes):
     np.savez(tmp_path / "a.npz", x_train=X, y_train=stored, x_test=X[:5], y_test=stored[:5])

@@ -132,3 +132,11 @@ def test_other_text_datasets_name_the_splits_that_they_do_not_read(caplog):
     assert "split is read as part of the text" in caplog.text
     text_csv("train.csv")
     assert "not used: dev.csv, test.csv" in caplog.text
+
+
+def test_an_unreadable_file_that_was_only_found_by_its_name_is_named(caplog):
+    Path("test.bin").touch()
+    assert sources("train.bin", "train.bin val.bin") == ["train.bin", "", "val.bin"]
+    assert any(line.startswith("not used: ") and "test.bin" in line for line in caplog.messages)
+    with pytest.raises(ValueError, match=r"test\.bin"):
+        tokens("train.bin", 4, test="test.bin")
