@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -9,15 +10,9 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.cli.provenance import (
-    FILE,
-    TARGET,
-    Origin,
-    given,
-    is_bound,
-    load_origin,
-    same_part,
-)
+from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin, same_part
+from fedlocal.cli.same_command import has_value, is_same_command
+from fedlocal.config.arguments import quoted
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import NATURAL, take_open_settings, use_natural
@@ -34,6 +29,9 @@ log = logging.getLogger(__name__)
 LENGTH = ("rounds", "steps")
 # Keys whose null a run replaces by what its data and method give, and stores.
 CHOSEN = ("K", "evaluate.clients", "goal.metric")
+# Keys that the server of a deployment sets to what its nodes report at each start.
+REPORTED = ("dataset.sizes", "dataset.tested", "dataset.learnt")
+ON_NODES = "fedlocal.data.on_nodes"
 # Hydra's record of a sweep, in its folder.
 SWEEP = "multirun.yaml"
 # The version that began a sweep, in its folder, if that is before 0.5.
@@ -48,23 +46,21 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     Args:
         cfg: Configuration of the run; changed in place.
         overrides: Its overrides.
-        folder: Folder of the run. Nothing is kept if it holds none that was given the same.
+        folder: Folder of the run. If it holds none that was given the same settings, only the
+            clients and the reading of an earlier version or of its sweep are kept.
 
     Raises:
         ConfigError: The origin of the run in the folder cannot be read.
     """
     before = _origin(folder) if (folder / FILE).is_file() else None
-    now, began = Origin([*overrides], {}, {}, {}), _former_version(folder.parent)
-    if before is None or given(before) != given(now):
-        clients = [] if began is None else _keep_clients(cfg, {})
-        return clients + (_keep_reading(cfg, folder.parent, began) if before is None else [])
+    began = former_version(folder.parent)
+    if before is None or not is_same_command(before, cfg, overrides):
+        return _keep_data(cfg, overrides, folder.parent, before, began)
     clients = _keep_clients(cfg, flatten(before.config))
     kept = {
         key: value
-        for key, value in _defaults(before, now).items()
-        if repr(OmegaConf.select(cfg, key)) != repr(value)
-        and _is_own(cfg, key)
-        and not (key.endswith(TARGET) and same_part(key, value, OmegaConf.select(cfg, key)))
+        for key, value in _defaults(before, overrides).items()
+        if not has_value(cfg, key, value) and _is_own(cfg, key)
     }
     own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
     for key, value in kept.items():
@@ -88,12 +84,34 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
     path = folder / PREPARATION
     if cfg.dataset.get(TARGET) != TABLE or not has_checkpoint(folder / CHECKPOINT):
         return None
-    if not path.is_file() or given(_origin(folder)) != given(Origin([*overrides], {}, {}, {})):
+    if not path.is_file() or not is_same_command(_origin(folder), cfg, overrides):
         return None
     try:
         return path if read_preparation(path).layouts else None
     except ValueError as error:
         raise ConfigError(str(error)) from error
+
+
+def _keep_data(
+    cfg: DictConfig, overrides: Sequence[str], sweep: Path, before: Origin | None, began: str | None
+) -> list[str]:
+    """Keep the clients and the reading with which a folder or its sweep began, as overrides.
+
+    Args:
+        cfg: Configuration of the run; changed in place.
+        overrides: Its overrides, whose settings stay.
+        sweep: The folder above that of the run.
+        before: Origin of the run in the folder, if there is one.
+        began: Version before 0.5 that began the sweep, if one did.
+    """
+    is_former = began is not None or (before is not None and _is_former(before))
+    clients = _keep_clients(cfg, {}) if is_former else []
+    if READING in map(override_key, overrides) or (before is not None and not is_former):
+        return clients
+    if before is not None:
+        return clients + _keep_reading(cfg, before, began or before.versions["fedlocal"])
+    first = _first_job(sweep) if (sweep / SWEEP).is_file() else None
+    return clients + ([] if first is None else _keep_reading(cfg, first, began or __version__))
 
 
 def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
@@ -114,7 +132,7 @@ def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-def _former_version(sweep: Path) -> str | None:
+def former_version(sweep: Path) -> str | None:
     """Return the version that began a sweep if it is before 0.5; otherwise None.
 
     A job that resumes stores the present version, so the sweep's folder keeps the former one.
@@ -125,11 +143,16 @@ def _former_version(sweep: Path) -> str | None:
     if (sweep / BEGAN).is_file():
         with parsing(sweep / BEGAN, "the version that began a sweep"):
             return str(read_json(sweep / BEGAN)["fedlocal"])
-    version = None if first is None else first.versions["fedlocal"]
-    if version is None or tuple(map(int, version.split(".")[:2])) >= (0, 5):
+    if first is None or not _is_former(first):
         return None
+    version = first.versions["fedlocal"]
     write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
     return version
+
+
+def _is_former(origin: Origin) -> bool:
+    """Return whether a version before 0.5 wrote an origin."""
+    return tuple(map(int, origin.versions["fedlocal"].split(".")[:2])) < (0, 5)
 
 
 def _first_job(sweep: Path) -> Origin | None:
@@ -142,16 +165,15 @@ def _first_job(sweep: Path) -> Origin | None:
     return None
 
 
-def _keep_reading(cfg: DictConfig, sweep: Path, began: str | None) -> list[str]:
-    """Let a job that begins in a resumed sweep read its data as the sweep's other jobs do."""
+def _keep_reading(cfg: DictConfig, first: Origin, began: str) -> list[str]:
+    """Let a run read its data as the run `first` does, which the version `began` began."""
     now, target = OmegaConf.select(cfg, READING), OmegaConf.select(cfg, f"dataset.{TARGET}")
-    first = _first_job(sweep) if now is not None and (sweep / SWEEP).is_file() else None
-    if first is None:
+    if now is None:
         return []
     dataset = first.config.get("dataset", {})
     if not same_part("dataset", dataset.get(TARGET, ""), target):
         # Each dataset has its own numbers of readings.
-        dataset = with_former_settings({TARGET: target, "reading": now}, began or __version__)
+        dataset = with_former_settings({TARGET: target, "reading": now}, began)
     if (reading := dataset.get("reading", now)) == now:
         return []
     OmegaConf.update(cfg, READING, reading)
@@ -165,19 +187,22 @@ def _origin(folder: Path) -> Origin:
         raise ConfigError(str(error)) from error
 
 
-def _defaults(before: Origin, now: Origin) -> dict[str, Any]:
+def _defaults(before: Origin, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the settings of the run in the folder that neither command gives."""
-    keys = {override_key(one) for origin in (before, now) for one in origin.overrides}
-    same_length = _length(before) == _length(now)
+    keys = {*map(override_key, [*before.overrides, *overrides]), "checkpoint.keep", "baselines"}
+    if before.config.get("dataset", {}).get(TARGET) == ON_NODES:
+        keys |= {*REPORTED}
+    same_length = _length(before.overrides) == _length(overrides)
     return {
         key: value
         for key, value in flatten(before.config).items()
-        if key not in (*keys, "checkpoint.keep", "baselines") and (same_length or is_bound(key))
+        # A group that may change, such as tracking, may have another option now.
+        if key not in keys and (is_bound(key) or (same_length and key.split(".")[0] not in keys))
     }
 
 
-def _length(origin: Origin) -> list[str]:
-    return [one for one in origin.overrides if override_key(one) in LENGTH]
+def _length(overrides: Sequence[str]) -> dict[str, str]:
+    return {override_key(one): one for one in overrides if override_key(one) in LENGTH}
 
 
 def _is_own(cfg: DictConfig, key: str) -> bool:
@@ -191,4 +216,16 @@ def _is_own(cfg: DictConfig, key: str) -> bool:
 
 
 def _text(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
+    """Return a value as it is written in an override.
+
+    >>> print(_text("mine.Net"), _text("a,b"), _text("1"), _text([{"a": None}, 0.5]))
+    mine.Net 'a,b' '1' [{a:null},0.5]
+    """
+    if isinstance(value, list):
+        return f"[{','.join(map(_text, value))}]"
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{key}:{_text(each)}" for key, each in value.items()) + "}"
+    if not isinstance(value, str):
+        return json.dumps(value).replace("Infinity", "inf")
+    is_word = re.fullmatch(r"(?!(null|true|false|inf|nan)$)[a-z_][\w.]*", value, re.IGNORECASE)
+    return value if is_word else quoted(value)

@@ -1,9 +1,18 @@
 """Resumes the folder of a private run that another version of fedlocal began."""
 
+from collections.abc import Collection
 from pathlib import Path
 
 from fedlocal.api.local_run import CHECKPOINT
-from fedlocal.cli.provenance import FILE, Origin, given, is_upgrade, load_origin
+from fedlocal.cli.provenance import (
+    FILE,
+    TARGET,
+    Origin,
+    check_same,
+    is_upgrade,
+    load_origin,
+    same_part,
+)
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.rounds.checkpoints.private_resume import next_checkpoint, restart, restarts_of
@@ -14,6 +23,9 @@ from fedlocal.rounds.run_loop import Progress, initial_progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.reading import read_json
 
+# The target of privacy=none.
+NOTHING = "fedlocal.config.nothing.nothing"
+
 
 def check_resumable(folder: Path, job: Job, before: str, now: str) -> None:
     """Raise ConfigError if version `now` cannot resume a private run that `before` began."""
@@ -21,23 +33,33 @@ def check_resumable(folder: Path, job: Job, before: str, now: str) -> None:
         raise ConfigError(f"{folder}: {reason}")
 
 
-def first_progress(folder: Path, job: Job, origin: Origin) -> Progress:
+def first_progress(folder: Path, job: Job, origin: Origin, unread: Collection[str]) -> Progress:
     """Return the progress of a run without a checkpoint.
 
     A private run of another version may have computed rounds before its first checkpoint was due.
+    A run with its seed would draw the same noise, so it must be that run, and is charged for them.
+    The settings that are `unread` may differ.
 
     Raises:
         ConfigError: These rounds cannot be accounted for.
     """
-    sim = job.simulation
-    progress = initial_progress(sim)
-    if sim.account is None or not (folder / FILE).is_file():
+    progress = initial_progress(job.simulation)
+    if not (folder / FILE).is_file():
         return progress
     before = load_origin(folder)
-    if not is_upgrade(before, origin) or sorted(given(before)) != sorted(given(origin)):
+    same_seed = before.config["seed"] == origin.config["seed"]
+    if not (is_upgrade(before, origin) and same_seed and _is_private(before)):
+        return progress
+    check_same(folder, before, origin, job.checkpoint.strict, unread)
+    if job.simulation.account is None:
         return progress
     check_resumable(folder, job, before.versions["fedlocal"], origin.versions["fedlocal"])
     return restarted_progress(folder, job, before, origin, progress)
+
+
+def _is_private(origin: Origin) -> bool:
+    privacy = origin.config.get("privacy")
+    return bool(privacy) and not same_part("privacy", privacy.get(TARGET, ""), NOTHING)
 
 
 def restarted_progress(

@@ -4,7 +4,7 @@ import hashlib
 import json
 import platform
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -113,7 +113,9 @@ def _digest(content: Mapping[str, Any]) -> str:
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
-def check_same(folder: Path, before: Origin, now: Origin, strict: bool) -> None:
+def check_same(
+    folder: Path, before: Origin, now: Origin, strict: bool, unread: Collection[str] = ()
+) -> None:
     """Refuse to resume a folder with another run than its own.
 
     Args:
@@ -121,10 +123,12 @@ def check_same(folder: Path, before: Origin, now: Origin, strict: bool) -> None:
         before: Origin of the run in it.
         now: Origin of the run that would resume it.
         strict: Whether other code is refused; otherwise it warns.
+        unread: Top-level settings that the run does not read, which may differ.
 
     Raises:
         ConfigError: They differ; the message lists the differences.
     """
+    before = before._replace(config=before.config | {key: now.config[key] for key in unread})
     if is_upgrade(before, now):
         before, now = _comparable(before, now)
     settings, code = other_settings(before, now), other_code(before, now)

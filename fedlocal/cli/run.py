@@ -221,11 +221,10 @@ def resumable_progress(
     """
     finished = (folder / SUMMARY).exists()
     if not finished and not has_checkpoint(folder / CHECKPOINT):
-        return first_progress(folder, job, origin)
+        return first_progress(folder, job, origin, unread)
     # Checked first: other code may be unable to read the checkpoint.
     before = load_origin(folder)
-    same = {key: origin.config[key] for key in unread}
-    check_same(folder, before._replace(config=before.config | same), origin, job.checkpoint.strict)
+    check_same(folder, before, origin, job.checkpoint.strict, unread)
     rows = read_rows(folder) if finished else []
     # Judged by the rows: a kept checkpoint may be older than the last round.
     if finished and (read_divergence(folder) or has_all_rounds(as_finished(folder, job), rows)):

@@ -108,6 +108,38 @@ def test_a_run_without_a_checkpoint_is_charged_for_its_first_rounds(resume):
     assert first["train_loss"] != pytest.approx(before[0]["train_loss"], rel=1e-4)
 
 
+EARLY = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['early']} hydra.run.dir=early".split()
+
+
+@pytest.mark.parametrize("added", ["seed=0", "strategy=local_sgd", "privacy.clip=1.0"])
+def test_the_first_rounds_are_charged_however_the_command_is_written(resume, cli, added):  # noqa: F811
+    assert cli(added, *reversed(EARLY)).code == 0
+    assert json.loads(Path("early/summary.json").read_text())["epsilon"] == is_epsilon_of(2, 20)
+
+
+@pytest.mark.parametrize("other", ["lr=0.2", "privacy.noise=3", "privacy=none"])
+def test_other_settings_with_the_noise_of_the_first_rounds_are_refused(resume, cli, other):  # noqa: F811
+    before = Path("early/origin.json").read_bytes()
+    assert "holds another run" in cli(*EARLY, other).refused
+    assert Path("early/origin.json").read_bytes() == before
+    assert not Path("early/checkpoint").exists()
+
+
+def test_another_seed_is_not_charged_for_the_first_rounds(resume, cli):  # noqa: F811
+    assert cli(*EARLY, "seed=1").code == 0
+    assert json.loads(Path("early/summary.json").read_text())["epsilon"] == is_epsilon_of(2, 16)
+
+
+def test_a_longer_run_with_reordered_overrides_is_charged_at_its_first_noise(resume, cli):  # noqa: F811
+    shutil.rmtree("client/checkpoint")
+    given = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['client']}".replace("rounds=16", "rounds=64").split()
+    assert cli(*reversed(given), "hydra.run.dir=client").code == 0
+    report = json.loads(Path("client/summary.json").read_text())["privacy"]
+    assert is_epsilon_of(report["noise"], 16, 0.5).expected == pytest.approx(8, abs=0.01)
+    assert (report["rounds"], report["rounds_charged_twice"]) == (58, 6)
+    assert report["epsilon"] == is_epsilon_of(report["noise"], 64, 0.5)
+
+
 def test_the_schedule_of_the_interrupted_process_counts(resume):
     summary = resume("client", "checkpoint.every=1")
     assert summary["privacy"]["rounds_charged_twice"] == 4
