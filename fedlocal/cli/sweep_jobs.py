@@ -6,15 +6,18 @@ sweep each job takes the place of the run that has its settings, and a new one a
 
 import json
 from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
 from functools import partial
-from itertools import count
+from itertools import combinations, count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.cli.provenance import FILE, is_bound, load_origin
+from fedlocal.cli.kept_settings import former_version
+from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin
 from fedlocal.config.baselines import override_key
+from fedlocal.config.named_clients import NATURAL, OPEN, take_open_settings, use_natural
 from fedlocal.config.unread import TOP, unread
 
 # Settings that decide which keys a method reads.
@@ -45,7 +48,7 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
         compose: Composes overrides.
     """
     earlier = dict(_runs(sweep))
-    places = _matched(jobs, earlier, compose)
+    places = _matched(jobs, earlier, compose, bool(earlier and former_version(sweep)))
     copies, lines = _copies(jobs, places, compose)
     taken = {*earlier, *range(len(jobs))}
     free = (number for number in count() if number not in taken)
@@ -60,7 +63,7 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
     if others := [number for number in earlier if number not in numbers]:
         shared = set.intersection(*map(set, jobs))
         names = [
-            f"{number} ({' '.join(one for one in earlier[number] if one not in shared)})"
+            f"{number} ({' '.join(one for one in earlier[number].overrides if one not in shared)})"
             for number in others[:NAMED]
         ]
         more = f" and {len(others) - NAMED} more" * (len(others) > NAMED)
@@ -68,38 +71,69 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
     return Placed(numbers, lines)
 
 
-def _runs(sweep: Path) -> Iterator[tuple[int, Job]]:
-    """Yield number and overrides of each run that has begun in a sweep's folder."""
+def _runs(sweep: Path) -> Iterator[tuple[int, Origin]]:
+    """Yield number and origin of each run that has begun in a sweep's folder."""
     numbers = (path.parent.name for path in sweep.glob(f"*/{FILE}"))
     for number in sorted(int(name) for name in numbers if name.isdecimal()):
         try:
-            yield number, load_origin(sweep / str(number)).overrides
+            yield number, load_origin(sweep / str(number))
         except ValueError:
             # Its job says what is damaged.
             continue
 
 
-def _matched(jobs: Sequence[Job], earlier: dict[int, Job], compose: Composer) -> dict[int, int]:
-    """Return the folder of each job that has one: by all its settings, else but for its length."""
-    places = {at: at for at, job in enumerate(jobs) if [*job] == earlier.get(at)}
+def _matched(
+    jobs: Sequence[Job], earlier: dict[int, Origin], compose: Composer, is_former: bool
+) -> dict[int, int]:
+    """Return the folder of each job that has one: by all its settings, else but for its length.
+
+    In a sweep that `is_former`, begun before 0.5, the data decide no settings.
+    """
+
+    def composed(job: Job, bound: bool) -> DictConfig | None:
+        cfg = compose([one for one in job if not bound or is_bound(override_key(one))])
+        if cfg is not None and is_former:
+            take_open_settings(cfg)
+        return cfg
+
+    texts = {number: origin.overrides for number, origin in earlier.items()}
+    places = {at: at for at, job in enumerate(jobs) if [*job] == texts.get(at)}
     for bound in (False, True):
-        key, used = partial(_resolved, compose, bound=bound), {*places.values()}
+        used = {*places.values()}
         waiting = [at for at in range(len(jobs)) if at not in places]
         folders: dict[str, list[int]] = {}
         for number in (number for number in earlier if waiting and number not in used):
-            folders.setdefault(key(earlier[number]), []).append(number)
-        folders.pop("", None)
+            if (cfg := composed(texts[number], bound)) is not None:
+                for key in map(_resolved, _as_decided(cfg, earlier[number].config)):
+                    folders.setdefault(key, []).append(number)
         for at in waiting if folders else ():
-            if same := folders.get(key(jobs[at])):
-                places[at] = same.pop(same.index(at) if at in same else 0)
+            cfg = composed(jobs[at], bound)
+            found = [] if cfg is None else folders.get(_resolved(cfg), [])
+            if same := [number for number in found if number not in used]:
+                places[at] = at if at in same else same[0]
+                used.add(places[at])
     return places
 
 
-def _resolved(compose: Composer, job: Job, bound: bool) -> str:
-    """Return the settings that a job reads, or those that it must keep; "" if they are refused."""
-    cfg = compose([one for one in job if not bound or is_bound(override_key(one))])
-    if cfg is None:
-        return ""
+def _as_decided(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:
+    """Yield a run's configuration, also as if it gave settings that its data have decided."""
+    yield cfg
+    keys = [*cfg.get(OPEN, ())]
+    for given in (each for size in (1, 2) for each in combinations(keys, size)):
+        other = deepcopy(cfg)
+        take_open_settings(other)
+        with open_dict(other):
+            if "K" in given:
+                other.K = stored["K"]
+            if stored["partition"].get(TARGET) == NATURAL and "partition" in given:
+                use_natural(other)
+            if rest := [key for key in keys if key not in given]:
+                other[OPEN] = rest
+        yield other
+
+
+def _resolved(cfg: DictConfig) -> str:
+    """Return the settings that a job reads."""
     keys = [key for key in map(str, cfg) if key not in (*OF_RECORD, *unread(cfg))]
     try:
         values: Any = {key: OmegaConf.select(cfg, key) for key in keys}

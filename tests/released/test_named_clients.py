@@ -22,7 +22,10 @@ def ends(here):  # noqa: F811
     ]
 
 
-@pytest.mark.parametrize("command", [["resume=run"], [*RUN, "hydra.run.dir=run"]])
+@pytest.mark.parametrize(
+    "command",
+    [["resume=run"], [*RUN, "hydra.run.dir=run"], [*RUN[::-1], "seed=0", "hydra.run.dir=run"]],
+)
 def test_a_run_resumes_with_its_partition(ends, cli, command):  # noqa: F811
     done = cli(*command)
     assert done.code == 0 and "8 clients by dirichlet" in done.out, done
@@ -38,3 +41,19 @@ def test_jobs_that_begin_in_a_resumed_sweep_are_split_like_the_first(ends, cli):
     shutil.rmtree("sweep/1")
     assert cli("resume=sweep").code == 0
     assert end_of(Path("sweep/1"), KEYS) == ends[1]
+
+
+@pytest.mark.parametrize("added", ["lr=0.1,0.2", "K=4,8", "partition=iid,dirichlet"])
+def test_a_sweep_gains_a_setting_and_resumes_its_run(ends, cli, added):  # noqa: F811
+    sweep = "-m", *RUN, added, "hydra.sweep.dir=sweep"
+    done = cli(*sweep)
+    assert done.code == 0 and "other runs stay" not in done.out + done.err, done
+    assert end_of(Path("sweep/0"), KEYS) == ends[0]
+    assert len([*Path("sweep").glob("*/summary.json")]) == 2
+    assert cli(*sweep).out.count("(finished before)") == 2
+
+
+def test_a_setting_that_differs_is_all_that_a_refusal_names(ends, cli):  # noqa: F811
+    assert "another run: seed: 0 -> 1; give" in cli(*RUN, "seed=1", "hydra.run.dir=run").err
+    given = "dataset.reading=3", "hydra.run.dir=run"
+    assert "another run: dataset.reading: 2 -> 3; give" in cli(*RUN, *given).err
