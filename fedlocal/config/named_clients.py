@@ -5,12 +5,13 @@ gave under the key `OPEN`, and the build of a run fills them in and removes the 
 """
 
 import logging
+import re
 from collections.abc import Callable, Collection
 from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf import DictConfig, ListConfig, OmegaConf, open_dict
 
 from fedlocal.utils.plurals import count_of
 
@@ -44,9 +45,17 @@ def mark_open_settings(cfg: DictConfig, given: Callable[[], Collection[str]]) ->
     if not ours and "${K}" in str(OmegaConf.to_container(cfg.dataset)):
         # These data depend on K.
         fixed.add("K")
+    if refers_to_partition(cfg):
+        # Another scheme may lack the setting that is referred to.
+        fixed.add("partition")
     if keys := [key for key in ("partition", "K") if key not in fixed]:
         with open_dict(cfg):
             cfg[OPEN] = keys
+
+
+def refers_to_partition(settings: DictConfig | ListConfig) -> bool:
+    """Return whether settings or overrides have a reference such as `${partition.alpha}`."""
+    return re.search(r"\$\{\s*\.*partition\b", str(OmegaConf.to_container(settings))) is not None
 
 
 def take_open_settings(cfg: DictConfig) -> list[str]:

@@ -105,6 +105,29 @@ def test_a_run_resumes_with_the_clients_of_its_data(cli):
     assert split_of(" ".join([NPZ, *kept])) == ("natural", SIZES)
 
 
+def test_a_reference_to_the_partition_gives_it(summary):
+    found = summary(*NPZ.split(), "name=a${partition.alpha}")
+    assert (found["name"], found["choices"]["partition"]) == ("a0.1", "dirichlet")
+
+
+@pytest.mark.parametrize(
+    ("path", "added", "folder"),
+    [
+        ("sites.npz", "K=8,4", {"K": 4, "choices": "natural"}),
+        ("plain.npz", "K=4,8", {"K": 8, "choices": "dirichlet"}),
+        ("sites.npz", "partition=dirichlet,natural", {"K": 4, "choices": "natural"}),
+    ],
+)
+def test_a_sweep_over_what_the_data_decided_finds_the_finished_run(cli, path, added, folder):
+    sweep = "-m", *NPZ.split(), f"dataset.path={path}", "hydra.sweep.dir=a"
+    assert cli(*sweep).code == 0
+    done = cli(*sweep, added)
+    assert done.code == 0 and "1 of 2 runs are in" in done.out + done.err, done
+    assert done.out.count("(finished before)") == 1 and len([*Path("a").glob("*/origin.json")]) == 2
+    found = json.loads(Path("a/0/summary.json").read_text())
+    assert {"K": found["config"]["K"], "choices": found["choices"]["partition"]} == folder
+
+
 def test_a_folder_of_images_keeps_its_clients():
     for index in range(24):
         folder = Path("images", "abc"[index % 3], "xy"[index % 2])
