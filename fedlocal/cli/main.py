@@ -46,6 +46,7 @@ from fedlocal.config.arguments import (
 )
 from fedlocal.config.compose import Composed, about, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.named_clients import refers_to_partition
 from fedlocal.config.unread import tell_unread
 from fedlocal.report.sweep import FAILED, SweepReport, show_failed
 from fedlocal.utils.escaping import visible
@@ -140,7 +141,7 @@ def prepare_job(
         if type(handler) is logging.StreamHandler:
             handler.addFilter(NOTICES)
     folder = Path(HydraConfig.get().runtime.output_dir)
-    kept = keep_settings(cfg, _composed(cfg).overrides, folder)
+    keep_settings(cfg, _composed(cfg).overrides, folder)
     if isinstance(cfg.K, int) and cfg.K >= MANY and _sweep() is None and not _rank():
         tell(f"preparing {cfg.K:,} clients")
     job = build(cfg, stored_reading(cfg, _composed(cfg).overrides, folder))
@@ -162,9 +163,9 @@ def prepare_job(
     if stacked:
         job = join_stack(job, description["config"], folder.name)
     if job.engine is not None:
-        # Other processes compose the configuration again.
+        # Other processes compose the configuration again, and find the kept settings themselves.
         folders = users_folders(HydraConfig.get().runtime.config_sources)
-        description["overrides"] = [*description["overrides"], *kept, *folders]
+        description["overrides"] = [*description["overrides"], *_partition(cfg), *folders]
     return partial(_run, job, folder, description, _sweep(), held)
 
 
@@ -277,6 +278,17 @@ def _composed(cfg: DictConfig) -> Composed:
     conf = HydraConfig.get()
     given: Any = OmegaConf.to_container(conf.overrides.task)
     return Composed(cfg, filled_in(given, cfg), group_choices(conf.runtime.choices))
+
+
+def _partition(cfg: DictConfig) -> list[str]:
+    """Return the override for a partition that is given by nothing but a reference to it.
+
+    The overrides that other processes get have values in place of references.
+    """
+    composed, task = _composed(cfg), HydraConfig.get().overrides.task
+    chosen = f"partition={composed.choices.get('partition')}"
+    is_needed = refers_to_partition(OmegaConf.create(task)) and chosen not in composed.overrides
+    return [chosen] if is_needed else []
 
 
 def _sweep() -> str | None:

@@ -1,6 +1,7 @@
 """ServerApp: the same job, with its clients on Flower's nodes."""
 
 import logging
+import shlex
 from dataclasses import replace
 from pathlib import Path
 from time import strftime
@@ -8,12 +9,12 @@ from time import strftime
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
+from fedlocal.cli.kept_settings import keep_settings
 from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
 from fedlocal.flower.node_counts import build_with_counts
 from fedlocal.flower.remote_population import population
-from fedlocal.flower.resumed_settings import as_begun
 from fedlocal.flower.runtime import FlowerEngine
 from fedlocal.flower.transport import Meeting, NodesMissing
 from fedlocal.report.tracking.stdout import Echo
@@ -46,7 +47,10 @@ def _run(grid: Grid, line: str, folder: Path, sweep: str | None, met: dict[str, 
 
     `met` has the nodes of earlier runs by their `device` setting, and receives those of this run.
     """
-    composed = as_begun(compose(line), folder)
+    composed = compose(line)
+    # Nodes have no folder of the run, so their line gives the settings that it keeps.
+    kept = keep_settings(composed.cfg, composed.overrides, folder)
+    line = " ".join([line, *(shlex.quote(f"++{one}") for one in kept)])
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     if job.simulation.account is not None and job.simulation.clients.here is not None:

@@ -1,0 +1,49 @@
+"""The ServerApp finds the settings that a run keeps, and sends them to its nodes."""
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from fedlocal.cli.provenance import load_origin
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.server_app import app as server_app
+from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.gpu.test_named_devices import engine_in_process  # noqa: F401 - fixture
+from tests.released.stored import end_of
+from tests.released.stored_named_clients import KEYS, RUN
+from tests.released.test_named_clients import ends  # noqa: F401 - fixture
+
+pytestmark = pytest.mark.usefixtures("cli")
+
+
+def serve(overrides: Sequence[str], folder: str) -> None:
+    run_in_process(server_app, client_app, 2, {"overrides": " ".join(overrides), "folder": folder})
+
+
+def test_nodes_compute_what_the_earlier_version_did(ends):  # noqa: F811
+    # The nodes have no states that fit a checkpoint of one process.
+    shutil.rmtree("run/checkpoint")
+    serve(RUN, "run")
+    assert end_of(Path("run"), KEYS) == ends[0]
+    written = Path("run/summary.json").read_bytes()
+    serve(RUN, "run")
+    assert Path("run/summary.json").read_bytes() == written
+
+
+def test_a_new_job_of_an_earlier_sweep_is_found_again(ends, cli, engine_in_process):  # noqa: F811
+    given = [*RUN, "runtime=flower", "seed=1"]
+    sweep = "-m", *given, "hydra.sweep.dir=sweep"
+    assert cli(*sweep).code == 0
+    assert load_origin(Path("sweep/1")).overrides == given
+    assert end_of(Path("sweep/1"), KEYS) == ends[1]
+    assert "(finished before)" in cli(*sweep).out
+
+
+def test_a_reference_gives_the_partition_in_every_process(ends, cli, engine_in_process):  # noqa: F811
+    given = *RUN, "rounds=1", "runtime=flower", "name=a${partition.alpha}", "hydra.run.dir=new"
+    assert cli(*given).code == 0
+    assert load_origin(Path("new")).config["partition"]["alpha"] == 0.1
+    assert "(finished before)" in cli(*given).out
