@@ -53,18 +53,12 @@ class Snapshot:
     @property
     def progress(self) -> Progress:
         """The state from which the run can be resumed; do not write to its tensors."""
-        return with_whole_stacks(self._stored)
-
-    @property
-    def _stored(self) -> Progress:
-        """`progress` as the run stores it, possibly with `SharedRows`."""
-        _, history, records, *_ = self._progress
-        return self._progress._replace(history=history[: self.round], records=records[: self.round])
+        return with_whole_stacks(stored_progress(self))
 
     @cached_property
     def result(self) -> Result:
         """The result that a run would have that ends here; computed when it is read."""
-        return result_of(self._sim, self._stored)
+        return result_of(self._sim, stored_progress(self))
 
     @property
     def model(self) -> nn.Module:
@@ -74,6 +68,12 @@ class Snapshot:
     def client_model(self, client: int) -> nn.Module:
         """Return one client's model in eval mode. See `Result.client_model`."""
         return self.result.client_model(client)
+
+
+def stored_progress(run: Snapshot) -> Progress:
+    """Return the progress of a snapshot as the run stores it, possibly with `SharedRows`."""
+    _, history, records, *_ = progress = run._progress
+    return progress._replace(history=history[: run.round], records=records[: run.round])
 
 
 class Callback:

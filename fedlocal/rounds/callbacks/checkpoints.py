@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
 
-from fedlocal.rounds.callbacks.base import Callback, Snapshot
+from fedlocal.rounds.callbacks.base import Callback, Snapshot, stored_progress
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import Identity, identity_of
 from fedlocal.rounds.simulation import Simulation
@@ -30,7 +30,7 @@ class Checkpoints(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         if self._held or self._schedule.due(run.round):
-            save_checkpoint(self._folder, Checkpoint(self._identity, run._stored))
+            save_checkpoint(self._folder, Checkpoint(self._identity, stored_progress(run)))
 
     @cached_property
     def _identity(self) -> Identity:

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from math import isfinite
 from typing import NamedTuple
 
-from fedlocal.rounds.callbacks.base import Callback, OnRound, Snapshot
+from fedlocal.rounds.callbacks.base import Callback, OnRound, Snapshot, stored_progress
 from fedlocal.rounds.checkpoints.changed_values import Changes
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import EPSILON
@@ -166,7 +166,7 @@ class Duration(Callback):
 
 
 def _times(run: Snapshot) -> _Times:
-    state = run._stored.state
+    state = stored_progress(run).state
     return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
 

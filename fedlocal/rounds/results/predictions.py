@@ -12,7 +12,7 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.client_scores import client_examples, client_outputs
 from fedlocal.rounds.evaluations.scoring import Examples, evaluated_on
 from fedlocal.rounds.results.predictions_file import MOST_CLIENTS, NO_CLASS, Predictions
-from fedlocal.rounds.results.result import Result
+from fedlocal.rounds.results.result import Result, averaged_buffers
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.later_members import ours
@@ -49,7 +49,7 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
         used = used if result.own_models else used[:]
     elif sim.test is not None and (site or int(y.max()) < 2):
         sets, places = [sim.test], [site or "test set"]
-        shared = result.params[None], LocalParts((), expand(result._averaged_buffers, 1))
+        shared = result.params[None], LocalParts((), expand(averaged_buffers(result), 1))
         used = shared if result.own_models in ("", "beside") else None
     else:
         return None

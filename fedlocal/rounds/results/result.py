@@ -121,11 +121,6 @@ class Result:
         return self.__dict__ | whole | {"sim": None}
 
     @property
-    def _averaged_buffers(self) -> Tree:
-        """`server_state.buffers`, without making the state's whole stacks."""
-        return vars(self)["server_state"].buffers
-
-    @property
     def _rows(self) -> Tensor | LazyRows:
         """`client_params`, without gathering them."""
         return vars(self)["client_params"]
@@ -147,7 +142,7 @@ class Result:
 
     @property
     def _keeps_parts(self) -> bool:
-        averaged = self._averaged_buffers != () or not self.layout.buffers.names
+        averaged = averaged_buffers(self) != () or not self.layout.buffers.names
         return bool(self.layout.personal.names) or not averaged
 
     def client_model(self, client: int) -> nn.Module:
@@ -217,7 +212,7 @@ class Result:
 
     def evaluated_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
         """Return the shared parameters [S, P] and other parts of the models that clients use."""
-        averaged = expand(self._averaged_buffers, len(clients))
+        averaged = expand(averaged_buffers(self), len(clients))
         if not self.own_models:
             return expand(self.params, len(clients)), LocalParts((), averaged)
         models, kept = self._kept(clients)
@@ -238,7 +233,7 @@ class Result:
         states = self.clients.take(clients)
         if self.companion is None:
             return separate, states.own.parts
-        own = local_parts(states.own, self._averaged_buffers, len(clients))
+        own = local_parts(states.own, averaged_buffers(self), len(clients))
         return own_models(self.companion, self.sim, clients, states, received, own, self._end)
 
     @property
@@ -388,6 +383,11 @@ class Result:
         )
         ended = "" if self.is_finished else ", interrupted"
         return f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{shown}{ended})"
+
+
+def averaged_buffers(result: Result) -> Tree:
+    """Return `result.server_state.buffers`, without making the whole stacks of that state."""
+    return vars(result)["server_state"].buffers
 
 
 # Set after the class is made: a dataclass would take it for the default of the field.
