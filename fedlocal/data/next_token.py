@@ -164,7 +164,8 @@ def _used(
     validation, test = ([file for file in split if file not in short] for split in files[1:])
     if not test:
         validation, test = [], validation
-    if len(short) < len(found):
+    # nanoGPT's layout needs no explanation.
+    if len(short) < len(found) and [file.stem for file in found] != ["val"]:
         also = f"; validation set: {file_names(validation)}" * bool(validation)
         log.warning("test set: %s%s", file_names(test), also)
     return SplitFiles(files.train, validation, test)

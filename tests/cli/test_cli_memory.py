@@ -1,5 +1,6 @@
 """Where the memory does not suffice, the command says what takes it."""
 
+import gc
 import json
 from pathlib import Path
 
@@ -89,7 +90,15 @@ def test_the_usual_run_has_no_such_line(cli):
     assert "memory" not in cli("K=4", "rounds=1", "guard=skip").out
 
 
-def test_on_the_command_line_a_client_adds_its_state(cli):
+@pytest.fixture
+def no_garbage_collection():
+    """When the collector runs decides whether one more copy of the model is alive at the peak."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def test_on_the_command_line_a_client_adds_its_state(cli, no_garbage_collection):
     """With the default guard, checkpoints, the progress display and a tracker."""
     peaks = []
     for count in (4, 12):

@@ -13,6 +13,7 @@ from fedlocal.rounds import in_flight, receivers, run_loop, synchronous
 from fedlocal.rounds.callbacks.progress_checks import Duration
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_due
+from fedlocal.rounds.run_loop import Progress
 from fedlocal.utils import device
 from strategies import async_local_sgd, local_sgd
 from tests.ragged import ragged_clients, small_model
@@ -102,7 +103,7 @@ def told(capsys, rounds, every, first, each, evaluation, until=20) -> str:
             round=done,
             rounds=rounds,
             is_finished=done == rounds,
-            progress=SimpleNamespace(state=state),
+            _progress=Progress(state, [], []),
         )
 
     callback.on_start(at(0))
