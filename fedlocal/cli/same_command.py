@@ -1,4 +1,4 @@
-"""Whether a command asks for the run in a folder, however its overrides are written."""
+"""Comparison of a command with a stored run, however its overrides are written."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -67,7 +67,7 @@ def _read(source: Any, path: Path) -> ConfigResult:
     text = read_text(path)
     check_yaml_depth(_stream(text, path))
     config, header = OmegaConf.load(_stream(text, path)), source._get_header_dict(text[:512])
-    # Hydra no longer expands these two names, and ignores them below another comment.
+    # Hydra does not expand these two names, and ignores them below another comment.
     if (package := _package(text)) and "_group_" not in package and "_name_" not in package:
         header["package"] = package
     return ConfigResult(source.provider, f"{source.scheme()}://{source.path}", config, header)

@@ -1,4 +1,4 @@
-"""Where the answers are in the text that a chat template writes.
+"""Positions of the answers in the text that a chat template writes.
 
 The template writes the conversation again with placeholders for the answers, so it needs no marks
 of its own. All answers are replaced at once, which takes time linear in the number of turns.

@@ -1,4 +1,4 @@
-"""Which text or token files are for training, validation and testing, by their names."""
+"""Assignment of text and token files to training, validation and test sets by name."""
 
 import logging
 import re
@@ -52,7 +52,7 @@ class _Name(NamedTuple):
 
     @property
     def source(self) -> tuple[str, ...]:
-        """What the files of one client or corpus have in common."""
+        """Common part of the file names of one client or corpus."""
         return (*self.before, *self.after)
 
     @property

@@ -1,4 +1,4 @@
-"""What the token and class indices of a dataset stand for, and the file that stores it."""
+"""The vocabulary and class names of a dataset, and the file that stores them."""
 
 import hashlib
 import json

@@ -57,7 +57,7 @@ class Augment(ABC):
 
 @dataclass(frozen=True)
 class DenseTargets:
-    """What an augmentation needs to know of targets with a value for each pixel.
+    """Properties of per-pixel targets that an augmentation needs.
 
     Attributes:
         are_masks: Whether they are classes, which must not be interpolated.
