@@ -2,17 +2,18 @@
 
 The loss must be known to leave out ignored targets. The model must give equal outputs in a trial,
 and its backward pass must not read the padding. The trial reads no example, so a server and its
-nodes come to the same result.
+nodes come to the same result. `reads_padding` then tries the padding tokens of the data.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from fedlocal.data.lazy_windows import LazyWindows
 from fedlocal.objective.dry_run import KEY, deep_copy
 from fedlocal.objective.keyed_random import Keyed
 from fedlocal.objective.precision import comparable
@@ -29,6 +30,9 @@ LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)
 _MOVED = 0.02
 # Largest magnitude with which a score enters the tolerance: an excluded class may have -1e9.
 _LARGEST_SCORE = 100.0
+# Number of token windows that are searched for padding tokens.
+_SEARCHED_WINDOWS = 1024
+_NOT_TRIMMED = "padding is not trimmed: the model's outputs or gradients depend on it"
 
 
 def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
@@ -47,10 +51,55 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
     lengths: tuple[int, ...] = ()
     # The trials that follow report a model that also fails on the run's own examples.
     with suppress(Exception):
-        lengths = _equal_lengths(deep_copy(model), loss, _tokens(model, x))
+        lengths = _equal_lengths(_moved(model), loss, _tokens(model, x))
     if not lengths:
-        log.info("padding is not trimmed: the model's outputs or gradients depend on it")
+        log.info(_NOT_TRIMMED)
     return Trimming(lengths, x.shape[1], ignored) if lengths else None
+
+
+@comparable()
+@torch.no_grad()
+def reads_padding(
+    model: nn.Module, trimming: Trimming, sets: Iterable[tuple[Tensor, Tensor]]
+) -> bool:
+    """Return whether a model counts, or looks for, the most frequent padding tokens of some sets.
+
+    Args:
+        model: The model; it is not changed.
+        trimming: The result of `trimming_of`.
+        sets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
+    """
+    found = torch.cat([_padding_tokens(x, y, trimming.ignored) for x, y in sets])
+    if not len(found):
+        return False
+    padding, counts = found.unique(return_counts=True)
+    model, length = _moved(model), trimming.lengths[0]
+    ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
+    tokens = _tokens(model, found.new_empty(2, length))
+    # The run reports a model that fails on its own padding.
+    with suppress(Exception):
+        if all(_is_causal(model.train(mode), tokens, ending) for mode in (False, True)):
+            return False
+    log.info(_NOT_TRIMMED)
+    return True
+
+
+def _padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
+    """Return the last token of each sequence whose last target is ignored."""
+    if isinstance(x, LazyWindows):
+        rows = torch.arange(min(len(x), _SEARCHED_WINDOWS), device=x.device)
+        x, y = x[rows], y[rows]
+    return x[:, -1][y[:, -1] == ignored].long()
+
+
+@torch.no_grad()
+def _moved(model: nn.Module) -> nn.Module:
+    """Return a copy of a model with noise on its trained parameters."""
+    model, generator = deep_copy(model), torch.Generator().manual_seed(KEY)
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            parameter += _MOVED * torch.randn(parameter.shape, generator=generator).to(parameter)
+    return model
 
 
 def _tokens(model: nn.Module, like: Tensor) -> Tensor:
@@ -76,11 +125,7 @@ def _equal_lengths(
     model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor
 ) -> tuple[int, ...]:
     """Return the lengths at which a model, which is changed, gives the untrimmed outputs."""
-    generator, context = torch.Generator().manual_seed(KEY), tokens.shape[1]
-    for parameter in model.parameters():
-        if parameter.requires_grad:
-            parameter += _MOVED * torch.randn(parameter.shape, generator=generator).to(parameter)
-    lengths = [length for length in LENGTHS if length < context]
+    lengths = [length for length in LENGTHS if length < tokens.shape[1]]
     # Two examples in train mode: the dropout mask of the second depends on the first one's length.
     for training, inputs in ((False, tokens[:1]), (True, tokens)):
         model.train(training)
@@ -117,13 +162,16 @@ def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Ten
         return model(inputs.clone())
 
 
-def _is_causal(model: nn.Module, tokens: Tensor) -> bool:
+def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -> bool:
     """Return whether other tokens in the second half leave every bit of the first half's outputs.
 
-    This finds a dependence that is still below the tolerance of `_is_equal`, and may grow.
+    This finds a dependence that is still below the tolerance of `_is_equal`, and may grow. The
+    other tokens end with `ending`, if it is given.
     """
     length = tokens.shape[1]
     other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)
+    if ending is not None:
+        other[:, -len(ending) :] = ending
     changed = _output(model, tokens) != _output(model, other)
     # Classes are along the last axis or, as in torch, along the second.
     return not changed.narrow(1 if changed.shape[1] == length else 2, 0, length // 2).any()

@@ -387,12 +387,13 @@ def with_auxiliary_loss(module, output):
 class ForLeftPadding(nn.Module):
     """Counts positions from the first token, on the assumption that all padding precedes it."""
 
-    def __init__(self, padding_idx):
+    def __init__(self, padding_idx, counted=None):
         super().__init__()
         self.tokens = nn.Embedding(50_000, TOKENS, padding_idx)
+        self.counted = counted or padding_idx or 0
 
     def forward(self, x):
-        padding = (x == (self.tokens.padding_idx or 0)).sum(1, keepdim=True)
+        padding = (x == self.counted).sum(1, keepdim=True)
         return self.tokens(x) * (torch.arange(x.shape[1]) - padding).cos()[..., None]
 
 
@@ -412,6 +413,24 @@ def test_a_gradient_that_reads_the_padding_keeps_its_bits(make, untrimmed):
 @pytest.mark.parametrize("padding_idx", [None, 3])
 def test_a_model_that_counts_padding_tokens_is_not_trimmed(padding_idx):
     assert lengths_of(made(partial(ForLeftPadding, padding_idx))) is None
+
+
+@pytest.mark.parametrize("counted", [40_123, 40_124], ids=["training set", "test set"])
+def test_a_model_that_counts_the_padding_token_of_the_data_keeps_its_bits(counted, monkeypatch):
+    def padded_with(token):
+        x, y = padded((5, 9, 12))
+        return x.masked_fill(torch.arange(CONTEXT) >= 12, token), y
+
+    def result():
+        model, test = made(partial(ForLeftPadding, None, counted)), padded_with(40_124)
+        options = {"loss": LOSS, "test": test, "runtime": Loop(), "progress": False}
+        return simulate(model, [padded_with(40_123)], fedavg(0.1, 1), 1, **options)
+
+    ours = result()
+    monkeypatch.setattr(construction, "trimming_of", lambda *_: None)
+    theirs = result()
+    assert torch.equal(ours.params, theirs.params)
+    assert_close(ours, theirs)
 
 
 @pytest.mark.parametrize("options", [{"sparse": True}, {"padding_idx": 3}], ids=str)
