@@ -11,6 +11,8 @@ from fedlocal.utils.checks import did_you_mean
 
 # Partitioners that keep the examples of one owner together.
 BY_OWNER = ("NaturalIdPartitioner", "GroupedNaturalIdPartitioner")
+# Rows that are read at once: `datasets` makes an object of over 1 kB for each selected row.
+_BLOCK = 1024
 
 
 def flwr_partition(
@@ -65,8 +67,15 @@ def flwr_partition(
         raise ValueError(f"{name}: {error}") from error
     columns = {"row": rows} | ({"label": column[rows]} if "partition_by" in known else {})
     # Without a given fingerprint, the table would be copied to compute one.
-    chosen.dataset = Dataset(pyarrow.table(columns), fingerprint="rows")
+    chosen.dataset = Dataset(pyarrow.table(columns), fingerprint="rows").with_format("arrow")
     if (count := chosen.num_partitions) != num_clients:
         raise ValueError(f"{name} makes {count} parts here, not {num_clients}; give K={count}")
-    parts = (chosen.load_partition(k).with_format("arrow")[:] for k in range(num_clients))
-    return [part["row"].to_numpy().astype(np.int64) for part in parts]
+    return [_rows_of(chosen.load_partition(k)) for k in range(num_clients)]
+
+
+def _rows_of(partition: Any) -> NDArray[np.int64]:
+    """Return the indices of a partition's examples."""
+    rows = np.empty(len(partition), np.int64)
+    for first in range(0, len(rows), _BLOCK):
+        rows[first : first + _BLOCK] = partition[first : first + _BLOCK]["row"].to_numpy()
+    return rows
