@@ -1,6 +1,7 @@
 """Gradient of a batch from those of its parts, of which one at a time is in memory."""
 
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -10,35 +11,48 @@ from fedlocal.objective.random_stream import Stream
 from fedlocal.vectors.trees import take, tree_map
 
 
+class Divisible(NamedTuple):
+    """The examples of a batch, which can be read in parts.
+
+    Attributes:
+        size: Number of examples.
+        read: Returns the inputs and the targets of some rows.
+        weight: Returns the total weight that the targets of some rows have in the loss, [].
+    """
+
+    size: int
+    read: Callable[[slice], tuple[Tensor, Tensor]]
+    weight: Callable[[slice], Tensor]
+
+
 def accumulated(
     gradient: Callable[[Tensor, Tensor, Batch], StepGradient],
-    examples: Callable[[slice], tuple[Tensor, Tensor]],
+    examples: Divisible,
     batch: Batch,
-    counts: Tensor,
     parts: int,
 ) -> StepGradient:
     """Return the mean of gradient and loss over parts, weighted by the targets that count.
 
     Args:
         gradient: Function of a part's inputs, targets and batch; it changes no buffer.
-        examples: Returns the inputs and the targets of some rows of the batch.
+        examples: The examples of the batch.
         batch: Its mask and key.
-        counts: Weight of each example's targets in the loss, [B].
-        parts: Number of parts, at most B.
+        parts: Number of parts, if there are as many examples.
     """
+    parts = min(parts, examples.size)
     # With one key all parts would drop the same units.
     keys = () if batch.key == () else Stream(batch.key).bits((parts,))
 
-    total_count = counts.sum()
+    total_count = examples.weight(slice(None))
 
     def share(index: int, rows: slice) -> StepGradient:
         indices, mask = take((batch.indices, batch.mask), rows)
-        found = gradient(*examples(rows), Batch(indices, mask, key=take(keys, index)))
-        weight = counts[rows].sum().to(found.shared.dtype) / total_count
+        found = gradient(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
+        weight = examples.weight(rows).to(found.shared.dtype) / total_count
         # A mean over no target may be NaN.
         return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)
 
-    first, *others = enumerate(_slices(len(counts), parts))
+    first, *others = enumerate(_slices(examples.size, parts))
     total = share(*first)
     for part in others:
         total = tree_map(torch.add, total, share(*part))

@@ -20,6 +20,7 @@ from fedlocal.rounds.checkpoints.fingerprint import identity_of, shared_digest
 from fedlocal.rounds.cohort import work_of
 from fedlocal.rounds.evaluations import client_scores, in_parts, scoring
 from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.runtime.tracing import trace
 from tests import fake_cuda
 from tests.flower.rig import Rig
 from tests.runs import MEASURED, final
@@ -194,6 +195,16 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     monkeypatch.setattr(next_token, "lazy_examples", in_memory)
     assert cli(*settings, *runtime, "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
+
+
+@pytest.mark.parametrize(("parts", "is_traced"), [(2, True), (65, False)])
+def test_a_step_of_many_parts_is_not_traced(cli, here, monkeypatch, parts, is_traced):
+    write(here / "train.bin", 400)
+    traces, record = [], trace.record
+    monkeypatch.setattr(trace, "record", lambda *a, **k: traces.append(1) or record(*a, **k))
+    more = f"batch_size=0 accumulate={parts} K=1 H=1 rounds=1 runtime.program=recorded"
+    assert cli(*RUN.split(), *more.split()).code == 0
+    assert bool(traces) == is_traced
 
 
 @pytest.mark.parametrize(
