@@ -18,6 +18,7 @@ from fedlocal.cli.own_citation import own_entry
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.own_packages import HOME, PACKAGES
+from fedlocal.utils.reading import read_text
 
 # Groups whose options have papers.
 GROUPS = ("strategy", "mixing", "attack", "loss")
@@ -63,7 +64,7 @@ def targets() -> dict[str, str]:
     paths = [path for g in GROUPS for path in sorted((conf / g).glob("*.yaml"))]
     found = {}
     for name, path in {path.stem: path for path in paths}.items():
-        text = path.read_text(encoding="utf-8")
+        text = read_text(path)
         if target := re.search(r"^ *_target_: (\S+)", text, re.M):
             found[name] = target[1]
         elif path.parent.name == "strategy":
@@ -104,7 +105,7 @@ def _entries_for(target: str) -> list[str]:
 def _read(folder: Path) -> tuple[tuple[frozenset[str], str], ...]:
     """Read the entries in a folder, each with the names of its strategies."""
     path = folder / "references.bib"
-    return tuple(_entries(path.read_text(encoding="utf-8"))) if path.exists() else ()
+    return tuple(_entries(read_text(path))) if path.exists() else ()
 
 
 def _entries(text: str) -> Iterator[tuple[frozenset[str], str]]:

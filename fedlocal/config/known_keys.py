@@ -2,16 +2,17 @@
 
 from functools import cache
 from importlib.resources import files
+from pathlib import Path
 
 from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.utils.reading import read_text
 
 
 @cache
 def top_level() -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the keys of conf/config.yaml, and its groups."""
-    main = OmegaConf.create(
-        files("fedlocal.conf").joinpath("config.yaml").read_text(encoding="utf-8")
-    )
+    main = OmegaConf.create(read_text(Path(str(files("fedlocal.conf") / "config.yaml"))))
     assert isinstance(main, DictConfig)
     chosen = [item for item in main.defaults if not isinstance(item, str)]
     groups = [str(name) for item in chosen for name in item if not str(name).startswith("override")]

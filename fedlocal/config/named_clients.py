@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from omegaconf import DictConfig, ListConfig, OmegaConf, open_dict
 
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.reading import read_text
 
 if TYPE_CHECKING:
     from fedlocal.data.dataset import Dataset
@@ -87,8 +88,8 @@ def is_natural(cfg: DictConfig) -> bool:
 def use_natural(cfg: DictConfig) -> None:
     """Replace the partition of a configuration by `partition=natural`."""
     if not is_natural(cfg):
-        option = files("fedlocal.conf").joinpath("partition", "natural.yaml")
-        settings: Any = OmegaConf.create(option.read_text(encoding="utf-8"))
+        option = Path(str(files("fedlocal.conf") / "partition" / "natural.yaml"))
+        settings: Any = OmegaConf.create(read_text(option))
         cfg.partition = settings
 
 

@@ -200,7 +200,7 @@ def _read(
     vocabulary: str | None,
     reading: int,
 ) -> Dataset:
-    content = read_text(path)
+    content = read_text(path, zeros_are_text=True)
     if not content or content.isspace():
         raise ValueError(f"{path}: the text is empty")
     said = speeches(content, path, reading) if speakers else {"": content}

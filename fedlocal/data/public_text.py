@@ -23,13 +23,14 @@ def public_words(path: str | Path, name: str, max_words: int, reading: int) -> l
         ValueError: No text, or one without words.
     """
     path = _file(path, name)
-    return Texts([read_text(path)], reading).most_frequent(np.arange(1), 1, max_words, path)
+    text = read_text(path, zeros_are_text=True)
+    return Texts([text], reading).most_frequent(np.arange(1), 1, max_words, path)
 
 
 def public_characters(path: str | Path, name: str) -> str:
     """Return the different characters of a text by their code points; see `public_words`."""
     path = _file(path, name)
-    characters = "".join(sorted({*read_text(path)}))
+    characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
     if not characters:
         raise ValueError(f"{path}: the text is empty")
     return characters

@@ -54,7 +54,8 @@ def read_rows(
     Raises:
         ValueError: Another kind of file, an unknown encoding, or a malformed row.
     """
-    content = read_text(path) if reading < 3 and not encoding else _content(path, encoding)
+    is_plain = reading < 3 and not encoding
+    content = read_text(path, zeros_are_text=True) if is_plain else _content(path, encoding)
     limit = csv.field_size_limit(len(content) + 1)
     try:
         columns = _Columns(",", 0) if reading == 1 else _columns(path, content, target, reading)

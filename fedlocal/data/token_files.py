@@ -121,7 +121,7 @@ def _map_start(
 
 def _text(path: Path, bytes_each: int, most: int | None = None) -> str:
     """Return a whole text, if the memory suffices to cut its first `most` characters."""
-    text = read_text(path)
+    text = read_text(path, zeros_are_text=True)
     count = min(len(text), most or len(text))
     if (needed := bytes_each * count) > (free := free_memory()):
         raise FileRefused(

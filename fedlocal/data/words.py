@@ -1,12 +1,14 @@
 """Texts as words: a vocabulary, the tokens of each text, and files of word vectors."""
 
 import gzip
+import io
 import logging
 import re
 import unicodedata
 from array import array
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
@@ -19,6 +21,7 @@ from torch import Tensor
 from fedlocal.data.files import existing_file
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import parsing, read_npz
+from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
 log = logging.getLogger(__name__)
 
@@ -202,11 +205,22 @@ def read_word_vectors(
     return words.tolist(), _finite(path, vectors)
 
 
+@contextmanager
+def _lines(path: Path, packed: bool) -> Iterator[Iterator[str]]:
+    """Open a text line by line, since only the start of several gigabytes may be needed."""
+    with gzip.GzipFile(path) if packed else path.open("rb") as file:
+        mark, encoding = find_encoding(file.read(SAMPLE_BYTES))
+        # Former readings of `text_csv` have the mark of UTF-8 in their first word.
+        file.seek(0 if encoding == "utf-8" else mark)
+        with io.TextIOWrapper(file, encoding, newline="\n") as text:
+            yield text
+
+
 def _read_text(path: Path, limit: int, packed: bool) -> tuple[list[str], NDArray[np.float32]]:
     vectors: dict[str, NDArray[np.float64]] = {}
     with (
         parsing(path, "word vectors", "each line must be a word and its numbers"),
-        (gzip.open if packed else open)(path, "rt", encoding="utf-8", newline="\n") as file,
+        _lines(path, packed) as file,
     ):
         first = next(file, "").split()
         # word2vec and fastText begin with the number of words and their width.

@@ -4,10 +4,10 @@ Only regular files are opened, since a pipe may never end. What unpacks to much 
 size is refused before it fills the memory. Nothing in a file is executed or unpickled.
 """
 
-import codecs
 import gzip
 import io
 import json
+import logging
 import tomllib
 import zipfile
 from collections.abc import Iterator
@@ -16,9 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.text_encoding import find_encoding
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
+
+log = logging.getLogger(__name__)
 
 # Values may take this many times the bytes of their file. Published data sets take up to 30 times;
 # what is made to fill a memory takes 1000 times.
@@ -153,23 +156,31 @@ def read_bytes(path: Path) -> bytes:
     return unpacked.getvalue()
 
 
-def read_text(path: Path) -> str:
+def read_text(path: Path, zeros_are_text: bool = False) -> str:
     """Read a whole text file, gzipped or not; every line ends with one newline character.
 
-    It is UTF-8, or UTF-16 with a byte order mark, which is the "Unicode text" of spreadsheets.
+    Args:
+        path: A file in UTF-8, in UTF-16, which is the "Unicode text" of spreadsheets, or in UTF-32.
+        zeros_are_text: True for running text, which may hold any character; see `find_encoding`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
         ValueError: As `read_bytes`, or in another encoding.
     """
     content = read_bytes(path)
-    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    mark, encoding = find_encoding(content, zeros_are_text=zeros_are_text)
     try:
-        text = content.decode("utf-16" if wide else "utf-8-sig")
+        text = str(memoryview(content)[mark:], encoding)
     except UnicodeDecodeError as error:
         raise ValueError(
-            f"{path}: not UTF-8 text ({error.reason} at byte {error.start}); save it as UTF-8"
+            f"{path}: not UTF-8 text ({error.reason} at byte {mark + error.start}); save it as"
+            " UTF-8"
         ) from None
+    if zeros_are_text and (likely := find_encoding(content).name) != encoding:
+        log.warning(
+            "%s: its zero bytes are read as characters; if it is text in %s, save it as UTF-8",
+            *(path, likely),
+        )
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 

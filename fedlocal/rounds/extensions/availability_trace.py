@@ -18,6 +18,7 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
 from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_json
+from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 from fedlocal.vectors.trees import Tree
 
 log = logging.getLogger(__name__)
@@ -141,10 +142,12 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
         )
     if repeat_seconds is not None:
         check_number("availability.repeat_seconds", repeat_seconds, above=0)
-    first = read_bytes(file)[:1]
-    if first in (b"\x80", b"{"):
-        stored = read_json(file) if first == b"{" else _unpickled(file)
-        columns, count = _of_fedscale(file, stored)
+    start = read_bytes(file)[:SAMPLE_BYTES]
+    mark, encoding = find_encoding(start)
+    if start.startswith(b"\x80"):
+        columns, count = _of_fedscale(file, _unpickled(file))
+    elif start[mark:].decode(encoding, "replace").lstrip().startswith("{"):
+        columns, count = _of_fedscale(file, read_json(file))
     else:
         columns, count = _of_table(file)
     entries, starts, ends, periods = columns

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.text_encoding import find_encoding
 
 NAME = re.compile(r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{]+)""", re.I)
 
@@ -35,6 +36,10 @@ def arff_as_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
 
 def _lines(file: BinaryIO, size: int = -1) -> list[str]:
     file.seek(0)
-    lines = file.read(size).removeprefix(b"\xef\xbb\xbf").splitlines()
-    # Any byte is a character there, and the reader of CSV decides on the encoding.
-    return [line.decode("latin-1") for line in lines]
+    content = file.read(size)
+    mark, encoding = find_encoding(content)
+    content = content[mark:]
+    if encoding != "utf-8":
+        content = content.decode(encoding, "replace").encode()
+    # Any byte is a character there, and the reader of CSV tells UTF-8 from cp1252.
+    return [line.decode("latin-1") for line in content.splitlines()]

@@ -1,4 +1,4 @@
-"""Encoding of a file, and refusal of one that is no text."""
+"""Checks that a table is text, and that one which is not in its encoding is in cp1252."""
 
 import re
 from functools import partial
@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
-_MARKS = {"\ufeff".encode(name): name for name in ("utf-8", "utf-32-le", "utf-16-le", "utf-16-be")}
 # Of files in neither UTF-8 nor UTF-16: western Windows, Excel on a Mac, eastern Windows.
 _LIKELY = ("cp1252", "mac_roman", "cp1250", "cp1251")
 # What no western language writes: letters of other encodings as they look in cp1252.
@@ -45,23 +45,17 @@ def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str,
         ValueError: The file is of a kind that cannot be a table of text.
     """
     file.seek(0)
-    sample = file.read(1 << 18)
-    # Every second byte of Latin text in UTF-16 is zero.
-    even, odd = sample[::2].count(0), sample[1::2].count(0)
-    shown = (
-        "utf-8" if max(even, odd) <= len(sample) / 8 else f"utf-16-{'le' if odd > even else 'be'}"
-    )
-    mark = next(filter(sample.startswith, _MARKS), b"")
-    encoding = _MARKS.get(mark) or given or shown
+    sample = file.read(SAMPLE_BYTES)
+    mark, encoding = find_encoding(sample, given)
     # Any byte is a character there.
-    text = sample[len(mark) :].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
+    text = sample[mark:].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
     raw = sample.decode("latin-1")
     kinds = [kind for form, kind in _KINDS.items() if re.match(form, text) or re.match(form, raw)]
     if 100 * len(_CONTROLS.findall(text)) > len(text):
         kinds.append("binary data; save it as CSV in the program that wrote it")
     if kinds:
         raise FileRefused(f"{path}: no table but {kinds[0]}")
-    return len(mark), encoding, text
+    return mark, encoding, text
 
 
 def check_western(path: Path, file: BinaryIO, encoding: str) -> None:

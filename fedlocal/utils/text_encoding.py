@@ -1,0 +1,38 @@
+"""Detection of a text file's encoding, for every reader of files that users write."""
+
+from typing import NamedTuple
+
+# Number of first bytes that decide the encoding.
+SAMPLE_BYTES = 1 << 18
+# The mark of UTF-32 begins with that of UTF-16, so it comes first.
+_MARKS = {"\ufeff".encode(name): name for name in ("utf-8", "utf-32-le", "utf-16-le", "utf-16-be")}
+
+
+class Encoding(NamedTuple):
+    """The length of a file's byte order mark, and the codec of the bytes after it."""
+
+    mark: int
+    name: str
+
+
+def find_encoding(start: bytes, given: str | None = None, zeros_are_text: bool = False) -> Encoding:
+    r"""Return the encoding that a byte order mark names, else `given`, else UTF-16 or UTF-8.
+
+    Args:
+        start: The content of the file, or at least its first `SAMPLE_BYTES`.
+        given: The encoding that the user has named.
+        zeros_are_text: Whether the text may hold the character U+0000. Zero bytes then indicate
+            neither UTF-32 nor UTF-16 without a mark.
+
+    >>> find_encoding(b"\xff\xfea\0"), find_encoding(b"\0a\0b")
+    (Encoding(mark=2, name='utf-16-le'), Encoding(mark=0, name='utf-16-be'))
+    """
+    for mark, name in _MARKS.items():
+        if start.startswith(mark) and not (zeros_are_text and 0 in mark):
+            return Encoding(len(mark), name)
+    # Every second byte of Latin text in UTF-16 is zero. A crash may leave zeros at the end.
+    sample = start[:SAMPLE_BYTES].rstrip(b"\0")
+    even, odd = sample[::2].count(0), sample[1::2].count(0)
+    if given or zeros_are_text or max(even, odd) <= len(sample) / 8:
+        return Encoding(0, given or "utf-8")
+    return Encoding(0, "utf-16-le" if odd > even else "utf-16-be")
