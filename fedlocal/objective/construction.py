@@ -10,19 +10,16 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
 from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
-from fedlocal.data.target_check import check_indices, check_targets
 from fedlocal.objective.accumulation_check import check_accumulation
-from fedlocal.objective.accuracy import function_of, ignored_target
 from fedlocal.objective.augment import NoAugment
-from fedlocal.objective.class_criteria import NOTHING, CrossEntropy
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.criteria import place_loss as on_device
+from fedlocal.objective.default_loss import default_loss, loss_of_masks
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.dry_run import DryRun, deep_copy
 from fedlocal.objective.gradient_check import check_gradient
@@ -49,8 +46,17 @@ from fedlocal.objective.model import (
 from fedlocal.objective.model_traits import Traits, inspect
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers, ModelOptions, StepOptions
-from fedlocal.objective.rowwise_check import WIDTHS, is_rowwise
-from fedlocal.objective.trimming import Trimming
+from fedlocal.objective.rowwise_check import is_rowwise
+from fedlocal.objective.target_checks import check_all_targets
+from fedlocal.objective.trial_examples import (
+    NUM_TRIAL_EXAMPLES,
+    drawn_examples,
+    first_examples,
+    probe_inputs,
+    spread_examples,
+    trial_size,
+    trimmed,
+)
 from fedlocal.objective.trimming_check import trimming_of
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.mixing import ClassMeans
@@ -58,10 +64,6 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.trees import BufferSpec
 
-# Number of examples in the trial before the first round.
-NUM_TRIAL_EXAMPLES = 8
-# Examples of a trial with `accumulate`: enough for two parts of different sizes.
-FEWEST_TRIAL_EXAMPLES = 3
 # Copies of the trained parameters that every run makes; most make 15 to 30.
 FEWEST_COPIES = 6
 
@@ -92,7 +94,7 @@ def objective_of(
 ) -> Start:
     """Copy a model to its device, split its tensors and try it on one batch.
 
-    Without a loss it is chosen by the targets: see `_usual_loss`. Where clients exchange means of
+    Without a loss it is chosen by the targets: see `default_loss`. Where clients exchange means of
     classes in place of parameters, all parameters are personal.
 
     Raises:
@@ -119,28 +121,28 @@ def objective_of(
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
         ids = torch.from_numpy(rows).to(x.device)
-        return _trimmed(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
+        return trimmed(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
 
     def tried(rows: IntArray) -> tuple[Tensor, Tensor]:
-        return examples(rows[: _trial_size(steps.accumulate)])
+        return examples(rows[: trial_size(steps.accumulate)])
 
     steps.augment.check(examples(np.arange(1))[0])
-    few = np.arange(min(len(x), _trial_size(steps.accumulate)))
+    few = np.arange(min(len(x), trial_size(steps.accumulate)))
     if placed is None:
-        placed = _usual_loss(model, examples(few)[0], y)
+        placed = default_loss(model, examples(few)[0], y)
         y = y[:, None] if placed is squared_error and y.dim() == 1 else y
     if placed is cross_entropy and y.dim() > 2:
-        placed = _loss_of_masks(model, *examples(few))
+        placed = loss_of_masks(model, *examples(few))
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
     first = DryRun(deep_copy(model).eval(), criterion, *examples(few))
     with torch.no_grad():
-        _check_all_targets(criterion, first, y)
+        check_all_targets(criterion, first, y)
     traits, still = _tried(model, criterion, clients, batch_size, tried, options.buffers)
     _check_real(traits.changed, model)
     # Outputs that are drawn at random depend on the batch as well.
     rowwise = not traits.random[1] and is_rowwise(
-        deep_copy(model).eval(), _probe(clients, examples)
+        deep_copy(model).eval(), probe_inputs(clients, examples)
     )
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:
@@ -182,28 +184,10 @@ def objective_of(
     check_gradient(*start, torch.from_numpy(few).to(x.device))
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
-        check_accumulation(*start, torch.from_numpy(_spread(clients, len(few))).to(x.device))
+        check_accumulation(
+            *start, torch.from_numpy(spread_examples(clients, len(few))).to(x.device)
+        )
     return start if objective.in_context is None else _tried_in_context(start, *examples(few))
-
-
-def _trimmed(trimming: Trimming | None, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the examples of a trial, without the padding that they all have."""
-    if trimming is None:
-        return inputs, targets
-    length = trimming.length_of(targets)
-    return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
-
-
-def _trial_size(accumulate: int) -> int:
-    """Return the number of examples in a trial, which shall not need the memory that parts save."""
-    return NUM_TRIAL_EXAMPLES if accumulate == 1 else FEWEST_TRIAL_EXAMPLES
-
-
-def _spread(clients: Clients, count: int) -> IntArray:
-    """Return examples from the first client in this process to the last; one's own may be alike."""
-    chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
-    held = np.concatenate(chunks or [np.zeros(1, int)])
-    return held[np.linspace(0, len(held) - 1, count).astype(int)]
 
 
 def _tried_in_context(start: Start, inputs: Tensor, targets: Tensor) -> Start:
@@ -222,35 +206,6 @@ def _tried_in_context(start: Start, inputs: Tensor, targets: Tensor) -> Start:
     random = objective.random[0] or traits.random[0], objective.random[1]
     unkeyed = objective.unkeyed or traits.unkeyed
     return start._replace(objective=replace(objective, random=random, unkeyed=unkeyed))
-
-
-def _usual_loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
-    """Return squared error for numbers of the output's shape, and cross-entropy for all else.
-
-    Numbers 0 and 1 are classes, which cross-entropy refuses as numbers, with the fix.
-    """
-    with torch.no_grad():
-        output = DryRun(deep_copy(model).eval(), cross_entropy, inputs, targets).output()
-    column = targets[:, None] if targets.dim() == 1 else targets
-    if not targets.is_floating_point() or column.shape[1:] != output.shape[1:]:
-        return cross_entropy
-    return cross_entropy if bool(((targets == 0) | (targets == 1)).all()) else squared_error
-
-
-def _loss_of_masks(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
-    """Return a cross-entropy for scores [B, C, H, W] if only these fit the targets [B, H, W]."""
-    with torch.no_grad():
-        shape = DryRun(deep_copy(model).eval(), cross_entropy, inputs, targets).output().shape
-    if targets.is_floating_point() or shape[2:] != targets.shape[1:]:
-        return cross_entropy
-    if shape[:-1] != targets.shape:
-        return CrossEntropy(ignore_index=NOTHING, class_dim=1)
-    warnings.warn(
-        f"the classes are taken to be the last dimension of the model's output {[*shape]}; if they"
-        " are its channels, use loss=cross_entropy loss.class_dim=1, or CrossEntropy(class_dim=1)",
-        stacklevel=5,
-    )
-    return cross_entropy
 
 
 def _own_l2(model: nn.Module) -> float:
@@ -291,44 +246,16 @@ def check_test(start: Start, x: Tensor, y: Tensor, name: str = "test") -> None:
         ValueError: Model or loss cannot take them.
     """
     objective, loss = start.objective, start.objective.loss
-    model, count = deep_copy(objective.evaluated), _trial_size(objective.accumulate)
-    first = _trimmed(objective.trimming, objective.normalise(x[:count]), y[:count])
+    model, count = deep_copy(objective.evaluated), trial_size(objective.accumulate)
+    first = trimmed(objective.trimming, objective.normalise(x[:count]), y[:count])
     dry_run = DryRun(model, loss, *first)
     try:
         with torch.no_grad():
             # A copy: balanced weights are those of the training examples.
-            _check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
+            check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
         dry_run.trial()
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from error
-
-
-def _check_all_targets(loss: Loss, dry_run: DryRun, targets: Tensor) -> None:
-    """Check all targets of a set, in windows as long as the trial's examples if it trims."""
-    output = dry_run.output()
-    if dry_run.targets.shape[1:] == targets.shape[1:]:
-        _check_targets(loss, output, targets)
-        return
-    length, context = dry_run.targets.shape[1], targets.shape[1]
-    for first in range(0, context, length):
-        _check_targets(loss, output, targets.narrow(1, min(first, context - length), length))
-
-
-def _check_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
-    """Check targets against the model's output, for losses whose targets are known."""
-    if isinstance(loss, Criterion):
-        loss.fit(output, targets)
-    elif loss is cross_entropy:
-        check_targets(output.shape, targets)
-    elif _takes_indices(loss):
-        ignored = ignored_target(loss)
-        check_indices(output.shape, targets, -100 if ignored is None else ignored)
-
-
-def _takes_indices(loss: Loss) -> bool:
-    """Return whether the loss is one of torch's for class indices."""
-    functions = (F.cross_entropy, F.nll_loss)
-    return isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or function_of(loss) in functions
 
 
 def _tried(
@@ -343,42 +270,20 @@ def _tried(
     here = clients.present
     widths = clients.widths(batch_size)[here]
     rows = (
-        _first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
+        first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
         if len(here)
         else np.zeros(NUM_TRIAL_EXAMPLES, int)
     )
-    given, still = pool(rows) if len(here) else _drawn(*pool(rows)), ()
+    given, still = pool(rows) if len(here) else drawn_examples(*pool(rows)), ()
     traits = inspect(in_train_mode(model, still), loss, *given)
     if buffers == "frozen" and traits.changed:
         still = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
         traits = inspect(in_train_mode(model, still), loss, *given)
     if len(here) and widths.min() < len(rows):
         smallest = here[widths.argmin()]
-        rows = _first_examples(clients, smallest, widths.min())
+        rows = first_examples(clients, smallest, widths.min())
         _check_smallest(in_train_mode(model, still), loss, smallest, pool(rows))
     return traits, still
-
-
-def _first_examples(clients: Clients, client: int, count: int) -> IntArray:
-    """Return the first `count` examples of a client, without a copy of all of them."""
-    return np.concatenate([chunk[:count] for chunk in clients.chunks[client]])[:count]
-
-
-def _probe(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tensor]]) -> Tensor:
-    """Return inputs of examples that are in this process, or random ones where none are."""
-    if clients.here is None:
-        return pool(np.arange(min(len(clients.x), max(WIDTHS))))[0]
-    if not clients.here:
-        return _drawn(*pool(np.zeros(max(WIDTHS), int)))[0]
-    return pool(np.concatenate([clients.examples(k) for k in clients.here])[: max(WIDTHS)])[0]
-
-
-def _drawn(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-    """Draw examples in place of those that other machines hold: zeros may hide what changes."""
-    if not x.is_floating_point():
-        return x, y
-    generator = torch.Generator().manual_seed(NUM_TRIAL_EXAMPLES)
-    return torch.randn(x.shape, generator=generator, dtype=x.dtype).to(x), y
 
 
 def _check_smallest(

@@ -11,7 +11,7 @@ import strategies
 from fedlocal import models
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
-from fedlocal.objective import construction
+from fedlocal.objective import construction, trial_examples
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
@@ -32,7 +32,8 @@ def only_counted(monkeypatch):
     monkeypatch.setattr(VmappedRunner, "_compares", lambda *_: False)
     monkeypatch.setattr(construction, "is_rowwise", lambda *_: True)
     monkeypatch.setattr(construction, "check_gradient", lambda *_: None)
-    monkeypatch.setattr(construction, "NUM_TRIAL_EXAMPLES", 2)
+    for module in (construction, trial_examples):
+        monkeypatch.setattr(module, "NUM_TRIAL_EXAMPLES", 2)
     # The compiler has no code for the stand-in.
     monkeypatch.setattr(backends, "can_compile", lambda: False)
 
