@@ -2,32 +2,27 @@
 
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from math import ceil
 from pathlib import Path
 from typing import Any
 
+from fedlocal.api.private_calls import from_checkpoint, mark_killed, without_checkpoint
 from fedlocal.rounds.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.rounds.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
-from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, Checkpointing, load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws, settings_digest
-from fedlocal.rounds.checkpoints.private_resume import (
-    ADVICE,
-    as_resumed,
-    next_checkpoint,
-    restart,
-    restarts_of,
-)
+from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
+from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
+from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.privacy.refusals import why_not_resumed
-from fedlocal.rounds.privacy.restarts import can_restart, restarted
+from fedlocal.rounds.privacy.restarts import can_restart
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.results.result_files import check_python_folder
 from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import Progress, continued, initial_progress, run
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 
 CHECKPOINT = "checkpoint"
@@ -51,16 +46,18 @@ def run_to_result(
         resume: Folder for the checkpoints; None saves none.
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
     """
-    with _alone_in(resume), defer_signals([signal.SIGINT]) as held:
-        schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
-        every = schedule.every
-        first = initial_progress(sim) if resume is None else resumed(sim, Path(resume), every)
+    schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
+    folder = nullcontext(False) if resume is None else _alone_in(Path(resume), sim)
+    with folder as existed, defer_signals([signal.SIGINT]) as held:
+        if resume is None or not existed:
+            first = initial_progress(sim)
+        else:
+            first = resumed(sim, Path(resume), schedule.every)
         sim = as_resumed(sim, first)
         checks = progress_checks(guard_of(sim).loss)
         followers = [*callbacks, *checks, *_display(progress_bar, sim)]
         if resume is not None:
             place = Path(resume) / CHECKPOINT
-            place.parent.mkdir(parents=True, exist_ok=True)
             followers.append(Checkpoints(place, schedule, sim, held))
         running = Callbacks(sim, first, [*followers, StopAtSignal(held)])
         # Its server state would stay in memory until the end.
@@ -84,16 +81,18 @@ def run_to_result(
 def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
     """Return the progress of the run in this folder, or that of a new run.
 
-    `every` is the number of rounds between checkpoints. It tells which rounds a private run of
-    another version may have computed.
+    `every` is the number of rounds between the checkpoints of this call.
 
     Raises:
         ValueError: The folder has a checkpoint of another run.
     """
     check_python_folder(folder)
-    saved = load_checkpoint(folder / CHECKPOINT, sim.start.device)
-    if saved is None:
+    place = folder / CHECKPOINT
+    saved = load_checkpoint(place, sim.start.device)
+    if saved is None and sim.account is None:
         return initial_progress(sim)
+    if saved is None:
+        return without_checkpoint(sim, place, (every, ceil(sim.rounds / CHECKPOINTS)))
     now = identity_of(sim, saved.identity)
     if difference := saved.identity.difference(now):
         other = saved.identity.version != now.version
@@ -119,8 +118,8 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
         return progress
     compared = "its method and settings are not compared"
     if sim.account is not None:
-        progress = _restarted(sim, Checkpoint(saved.identity, progress), folder, every)
-        compared = "and epsilon holds only if it had the same rounds= and checkpoint= as this call"
+        progress = from_checkpoint(sim, saved._replace(progress=progress), place, every)
+        compared = "and so are its method and privacy"
     print(
         f"fedlocal: {folder} was begun with fedlocal {saved.identity.version} and goes on with"
         f" {now.version}; its data are the same, {compared}{other_draws(saved.identity, sim)}",
@@ -129,30 +128,15 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
     return progress
 
 
-def _restarted(sim: Simulation, saved: Checkpoint, folder: Path, every: int) -> Progress:
-    """Return the progress of a private run that another version began.
-
-    Raises:
-        ValueError: Its settings may differ, which would make the account of its rounds wrong.
-    """
-    identity, progress = saved
-    if identity.run != settings_digest(sim, identity.version):
-        raise ValueError(
-            f"resume={folder}: fedlocal {identity.version} began this run, and its privacy, method,"
-            " model or seed cannot be shown to be the same, so its rounds cannot be accounted for;"
-            f" give the same arguments as before, or {ADVICE}"
-        )
-    last = restarted(sim, restarts_of(progress)).rounds
-    until = next_checkpoint(len(progress.history), every, last)
-    return restart(sim, progress, until, folder / CHECKPOINT)
-
-
-def _alone_in(folder: str | Path | None) -> AbstractContextManager[None]:
-    """Hold the folder of a run, if there is one."""
-    if folder is None:
-        return nullcontext()
-    Path(folder).mkdir(parents=True, exist_ok=True)
-    return lock_folder(Path(folder))
+@contextmanager
+def _alone_in(folder: Path, sim: Simulation) -> Iterator[bool]:
+    """Hold the folder of a run, and yield whether it existed."""
+    existed, was_killed = folder.exists(), has_lock_of_other_version(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    with lock_folder(folder):
+        if was_killed and sim.account is not None:
+            mark_killed(folder / CHECKPOINT)
+        yield existed
 
 
 def _display(wanted: bool, sim: Simulation) -> list[Callback]:

@@ -1,9 +1,12 @@
-"""Resumes the folder of a private run that another version of fedlocal began."""
+"""Resumes the folder of a private run that cannot repeat its interrupted rounds exactly."""
 
-from collections.abc import Collection
+import logging
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from math import ceil
 from pathlib import Path
 
-from fedlocal.api.local_run import CHECKPOINT
+from fedlocal.api.local_run import CHECKPOINT, CHECKPOINTS
 from fedlocal.cli.provenance import (
     FILE,
     TARGET,
@@ -11,50 +14,55 @@ from fedlocal.cli.provenance import (
     check_same,
     is_upgrade,
     load_origin,
+    other_settings,
     same_part,
 )
+from fedlocal.config.baselines import override_key
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
-from fedlocal.rounds.checkpoints.private_resume import next_checkpoint, restart, restarts_of
-from fedlocal.rounds.privacy.refusals import why_not_resumed
+from fedlocal.rounds.checkpoints.lost_rounds import (
+    latest_next_checkpoint,
+    next_checkpoint,
+    rounds_in_files,
+    rounds_in_table,
+)
+from fedlocal.rounds.checkpoints.private_resume import restart, restarts_of
+from fedlocal.rounds.privacy.refusals import is_on_nodes, why_not_resumed
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, can_restart, restarted
 from fedlocal.rounds.results.result_files import SUMMARY
 from fedlocal.rounds.run_loop import Progress, initial_progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.reading import read_json
 
+log = logging.getLogger(__name__)
+
 # The target of privacy=none.
 NOTHING = "fedlocal.config.nothing.nothing"
-
-
-def check_resumable(folder: Path, job: Job, before: str, now: str) -> None:
-    """Raise ConfigError if version `now` cannot resume a private run that `before` began."""
-    if reason := why_not_resumed(job.simulation, before, now, can_restart(job.simulation)):
-        raise ConfigError(f"{folder}: {reason}")
 
 
 def first_progress(folder: Path, job: Job, origin: Origin, unread: Collection[str]) -> Progress:
     """Return the progress of a run without a checkpoint.
 
-    A private run of another version may have computed rounds before its first checkpoint was due.
-    A run with its seed would draw the same noise, so it must be that run, and is charged for them.
-    The settings that are `unread` may differ.
+    A private run may have computed rounds before its first checkpoint was due. A run with its seed
+    would draw the same noise, so after an upgrade it must be that run. The settings that are
+    `unread` may differ.
 
     Raises:
         ConfigError: These rounds cannot be accounted for.
     """
     progress = initial_progress(job.simulation)
-    if not (folder / FILE).is_file():
+    if not (folder / FILE).is_file() or not _is_private(before := load_origin(folder)):
         return progress
-    before = load_origin(folder)
-    same_seed = before.config["seed"] == origin.config["seed"]
-    if not (is_upgrade(before, origin) and same_seed and _is_private(before)):
+    if is_upgrade(before, origin) and before.config["seed"] == origin.config["seed"]:
+        check_same(folder, before, origin, job.checkpoint.strict, unread)
+    elif other_settings(before, origin, unread):
+        log.warning(
+            "%s held a private run with other settings; epsilon assumes that nothing of that run"
+            " is published, and does not include its rounds",
+            folder,
+        )
         return progress
-    check_same(folder, before, origin, job.checkpoint.strict, unread)
-    if job.simulation.account is None:
-        return progress
-    check_resumable(folder, job, before.versions["fedlocal"], origin.versions["fedlocal"])
-    return restarted_progress(folder, job, before, origin, progress)
+    return charged_progress(folder, job, before, origin, progress, before.versions["fedlocal"])
 
 
 def _is_private(origin: Origin) -> bool:
@@ -62,30 +70,77 @@ def _is_private(origin: Origin) -> bool:
     return bool(privacy) and not same_part("privacy", privacy.get(TARGET, ""), NOTHING)
 
 
-def restarted_progress(
-    folder: Path, job: Job, before: Origin, now: Origin, progress: Progress
+def charged_progress(
+    folder: Path, job: Job, before: Origin, now: Origin, progress: Progress, version: str
 ) -> Progress:
-    """Return the progress with the charge for the rounds up to the checkpoint that was due.
+    """Return the progress with the charge for the rounds that a private run computes twice.
 
     Args:
         folder: Folder of the run.
         job: The job that resumes it.
-        before: Origin of the interrupted process, whose length and checkpoints count.
+        before: Origin of the interrupted command.
         now: Origin of the job.
         progress: Progress of the checkpoint.
+        version: Version of fedlocal that computed the rounds after the checkpoint.
 
     Raises:
         ConfigError: The rounds cannot be accounted for.
     """
-    last = before.config["rounds"]
-    if all(before.config[key] == now.config[key] for key in ("rounds", "goal")):
-        # A budget may have ended it earlier.
-        last = restarted(job.simulation, restarts_of(progress)).rounds
-    due = next_checkpoint(len(progress.history), before.config["checkpoint"]["every"], last)
+    sim, present = job.simulation, now.versions["fedlocal"]
+    if sim.account is None or (version == present and not is_on_nodes(sim)):
+        return progress
+    if reason := why_not_resumed(sim, version, present, can_restart(sim)):
+        raise ConfigError(f"{folder}: {reason}")
     try:
-        return restart(job.simulation, progress, max(due, _rows_in(folder)), folder / CHECKPOINT)
+        until = max(_bounds(folder, sim, before, now, progress))
+        return restart(sim, progress, until, folder / CHECKPOINT)
     except ValueError as error:
         raise ConfigError(f"{folder}: {error}") from error
+
+
+def _bounds(
+    folder: Path, sim: Simulation, before: Origin, now: Origin, progress: Progress
+) -> Iterator[int]:
+    """Yield the last round that each command that has left a trace in the folder may have reached.
+
+    A command that passed a checkpoint would have replaced the present one.
+    """
+    done, rows, restarts = len(progress.history), rounds_in_table(folder), restarts_of(progress)
+    last = stored = before.config["rounds"]
+    if all(before.config[key] == now.config[key] for key in ("rounds", "goal")):
+        # A budget may have ended it earlier.
+        last = restarted(sim, restarts).rounds
+    yield rounds_in_files(folder)
+    if is_on_nodes(sim):
+        # The server saves every round, whatever `checkpoint.every` says.
+        yield next_checkpoint(max(done, rows), 1, last)
+        return
+    every = before.config["checkpoint"]["every"]
+    yield next_checkpoint(done, every, last)
+    longest = restarted(replace(sim, rounds=max(stored, _first_length(before))), restarts).rounds
+    for earlier in _earlier_intervals(before):
+        yield next_checkpoint(done, earlier, longest)
+    if rows > done > 0 and (every == 0 or done % every):
+        # The last command did not save this round, so one with an unknown schedule did.
+        yield latest_next_checkpoint(done, longest)
+
+
+def _first_length(origin: Origin) -> int:
+    """Return the rounds of the run's first command, which `privacy.rounds` keeps."""
+    is_given = "privacy.rounds" in map(override_key, origin.overrides)
+    return (not is_given and origin.config["privacy"].get("rounds")) or origin.config["rounds"]
+
+
+def _earlier_intervals(origin: Origin) -> list[int]:
+    """Return the values of `checkpoint.every` that commands before the last one may have had.
+
+    `resume=` appends its overrides to those of the command before.
+    """
+    texts = [one for one in origin.overrides if override_key(one) == "checkpoint.every"]
+    given = [int(text) for one in texts if (text := one.partition("=")[2]).isdecimal()]
+    if (first := _first_length(origin)) == origin.config["rounds"]:
+        return given[:-1]
+    return [*given, ceil(first / CHECKPOINTS)]
 
 
 def as_finished(folder: Path, job: Job) -> Simulation:
@@ -94,9 +149,3 @@ def as_finished(folder: Path, job: Job) -> Simulation:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}
     return restarted(job.simulation, [Restart(**each) for each in report.get(RESTARTS, ())])
-
-
-def _rows_in(folder: Path) -> int:
-    """Return the number of rounds in metrics.csv, whose last row may be incomplete."""
-    table = folder / "metrics.csv"
-    return len(table.read_bytes().splitlines()[1:]) if table.is_file() else 0

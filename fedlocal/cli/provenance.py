@@ -128,10 +128,9 @@ def check_same(
     Raises:
         ConfigError: They differ; the message lists the differences.
     """
-    before = before._replace(config=before.config | {key: now.config[key] for key in unread})
     if is_upgrade(before, now):
         before, now = _comparable(before, now)
-    settings, code = other_settings(before, now), other_code(before, now)
+    settings, code = other_settings(before, now, unread), other_code(before, now)
     if settings:
         raise ConfigError(
             f"{folder} holds another run: {_listed(settings)}; give the same settings, or another"
@@ -194,10 +193,10 @@ def code_sha256(origin: Origin) -> str:
     return hashlib.sha256(repr(sorted(origin.code.items())).encode()).hexdigest()
 
 
-def other_settings(before: Origin, now: Origin) -> list[str]:
-    """Return the settings that differ between two runs, a short line each."""
+def other_settings(before: Origin, now: Origin, unread: Collection[str] = ()) -> list[str]:
+    """Return the settings that differ between two runs and are not `unread`, a short line each."""
     changes = _changes(_bound(before.config), _bound(now.config))
-    return [f"{key}: {old} -> {new}" for key, old, new in changes]
+    return [f"{key}: {old} -> {new}" for key, old, new in changes if key not in unread]
 
 
 def other_code(before: Origin, now: Origin) -> list[str]:

@@ -15,12 +15,7 @@ import torch
 
 from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.cli.failures import own_settings
-from fedlocal.cli.private_runs import (
-    as_finished,
-    check_resumable,
-    first_progress,
-    restarted_progress,
-)
+from fedlocal.cli.private_runs import as_finished, charged_progress, first_progress
 from fedlocal.cli.provenance import Origin, check_same, load_origin, origin_of, save_origin
 from fedlocal.cli.run_files import DATA, PARTITION, write_data, write_outcome
 from fedlocal.config.build import Job
@@ -249,11 +244,9 @@ def resumable_progress(
             f"{folder} holds another run: settings and code are the same, and {difference} differ;"
             f" a file that they name has changed{reader}. Restore it, or run in another folder"
         )
-    check_resumable(folder, job, saved.identity.version, now.version)
     progress = continued(job.simulation, saved.progress)
+    progress = charged_progress(folder, job, before, origin, progress, saved.identity.version)
     if saved.identity.version != now.version:
-        if job.simulation.account is not None:
-            progress = restarted_progress(folder, job, before, origin, progress)
         unknown = "" if saved.identity.data else "; whether both read the same examples is unknown"
         print(
             f"fedlocal: {visible(str(folder))} was begun with fedlocal {saved.identity.version} and"

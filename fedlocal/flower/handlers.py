@@ -1,6 +1,7 @@
 """Replies of a node. Runs in the short-lived ClientApp process or in the node's worker."""
 
 from copy import deepcopy
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from fedlocal.flower.records import (
     LOST,
     STALE,
     TrainRequest,
+    read_restart_seed,
     read_run_spec,
     read_state,
     read_train_request,
@@ -48,6 +50,7 @@ def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
         # A run begins with the data as they are, whatever an earlier one has read.
         _job.cache_clear()
         _node.cache_clear()
+        _restarted.cache_clear()
     try:
         overrides = read_run_spec(node_request.content).overrides
         node, digest, deterministic = _node(
@@ -95,6 +98,8 @@ def answer_as(node: Node, digest: str, node_request: NodeRequest) -> tuple[Recor
         return _introduction(node, node_request), kept
     try:
         train_request = read_train_request(node_request.content)
+        if (seed := read_restart_seed(node_request.content)) is not None:
+            node = _restarted(node, seed)
         file = Path(node_request.state) / f"{train_request.run}.npz" if node_request.state else None
         state = _stored_state(node, load_records(file) if file else kept, train_request.run)
         if train_request.delivery.plan.scores:
@@ -163,6 +168,12 @@ def _node(
     tested = None if held_out is None else len(held_out.rows[partition])
     node = Node(sim, clients, outline(job.preparation, tested) if data else "")
     return node, shared_digest(sim), job.deterministic
+
+
+@lru_cache(maxsize=64)
+def _restarted(node: Node, seed: int) -> Node:
+    """Return the node with the mini-batches and the noise of a restarted private run."""
+    return replace(node, sim=replace(node.sim, restart_seed=seed).with_runner_of(node.sim))
 
 
 def _mismatch(own: str, other: str) -> RecordDict | None:

@@ -24,6 +24,7 @@ STYPE = "fedlocal.payload"
 # costs more than training a small model.
 PAYLOADS = "payloads"
 CHECKSUM = "checksum"
+RESTART_SEED = "restart-seed"
 CHANGED = "it was changed on its way"
 # Characters of a refusal that are shown.
 LONGEST_REASON = 500
@@ -73,8 +74,8 @@ def read_run_spec(content: RecordDict) -> RunSpec:
     return RunSpec(str(record["overrides"]), str(record["digest"]))
 
 
-def write_train_request(train_request: TrainRequest) -> RecordDict:
-    """Return the content of a message to a node."""
+def write_train_request(train_request: TrainRequest, restart_seed: int | None = None) -> RecordDict:
+    """Return the content of a message to a node, with `Simulation.restart_seed` if there is one."""
     plan, delivery = train_request.delivery.plan, train_request.delivery
     head = ConfigRecord(
         {
@@ -93,6 +94,8 @@ def write_train_request(train_request: TrainRequest) -> RecordDict:
             "sizes": [len(payload) for payload in delivery.payloads],
         }
     )
+    if restart_seed is not None:
+        head[RESTART_SEED] = restart_seed
     head[CHECKSUM] = checksum(head)
     return RecordDict({"pact": head, "broadcast": _joined(delivery.payloads)})
 
@@ -125,6 +128,18 @@ def read_train_request(content: RecordDict) -> TrainRequest:
     counted, rows = (np.array(head[key], dtype=np.int64) for key in ("counted", "rows"))
     delivery = Delivery(plan, counted, rows, bool(head["whole"]), payloads)
     return TrainRequest(run, read_run_spec(content), delivery)
+
+
+def read_restart_seed(content: RecordDict) -> int | None:
+    """Return the `restart_seed` of `write_train_request`.
+
+    Raises:
+        ValueError: It is no seed.
+    """
+    seed = content.config_records["pact"].get(RESTART_SEED)
+    if seed is None or (isinstance(seed, int) and seed >= 0):
+        return seed
+    raise ValueError(f"{str(seed)[:80]!r} is no seed")
 
 
 def checksum(*records: Mapping[str, Any]) -> str:

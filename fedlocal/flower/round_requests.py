@@ -110,7 +110,8 @@ def request_contents(
             whole=request.whole,
             payloads=tuple(pack(int(row), request.whole, plan.gradients_only) for row in rows),
         )
-        contents[partition] = write_train_request(TrainRequest(remote.run, run_spec, delivery))
+        train_request = TrainRequest(remote.run, run_spec, delivery)
+        contents[partition] = write_train_request(train_request, sim.restart_seed)
     return contents
 
 

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from fedlocal.utils.version import __version__
+
 try:
     import fcntl
 except ImportError:
@@ -16,6 +18,8 @@ except ImportError:
 log = logging.getLogger(__name__)
 
 FILE = ".running"
+# End of the text in the file; versions before 0.5 did not write it.
+_VERSION = f" (fedlocal {__version__})"
 
 
 @contextmanager
@@ -40,11 +44,20 @@ def lock_folder(folder: Path) -> Iterator[None]:
         return
     try:
         os.truncate(file, 0)
-        os.write(file, f"process {os.getpid()} on {socket.gethostname()}".encode())
+        os.write(file, f"process {os.getpid()} on {socket.gethostname()}{_VERSION}".encode())
         yield
     finally:
         path.unlink(missing_ok=True)
         os.close(file)
+
+
+def has_lock_of_other_version(folder: Path) -> bool:
+    """Return whether another version of fedlocal holds the lock, or was killed while it did."""
+    try:
+        owner = (folder / FILE).read_bytes()
+    except FileNotFoundError:
+        return False
+    return owner != b"" and not owner.endswith(_VERSION.encode())
 
 
 def is_in_use(folder: Path) -> bool:

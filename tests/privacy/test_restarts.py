@@ -241,10 +241,10 @@ def test_a_second_upgrade_is_charged_too(resume, monkeypatch):
     assert read_rows(Path("early"))[8]["train_loss"] != pytest.approx(lost, rel=1e-4)
 
 
-def test_a_run_from_python_resumes_within_its_budget(simulate, monkeypatch, capsys):
+def test_a_run_from_python_resumes_within_its_budget(simulate, monkeypatch, caplog):
     shutil.copytree("python", "twice")
     result = simulate("python")
-    assert "epsilon counts 4 rounds after round 4 as computed twice" in capsys.readouterr().err
+    assert "epsilon counts 4 rounds after round 4 as computed twice" in caplog.text
     report = result.privacy
     assert (len(result.history), report["rounds_charged_twice"], result.is_finished) == (
         12,

@@ -125,6 +125,24 @@ import os
 from fedlocal.rounds.callbacks import StopAtSignal
 StopAtSignal.on_round = lambda self, run: run.round == {} and os._exit(0)
 """
+# The ServerApp with two nodes in one process, which keep their states in the run's folder.
+SERVE = """
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.server_app import app as server_app
+
+def serve(overrides, folder, **options):
+    config = {"overrides": overrides, "folder": folder, "nodes": f"{folder}/checkpoint/nodes"}
+    run_in_process(server_app, client_app, 2, config, **options)
+"""
+# A run of `SERVE` that is killed when its nodes have computed round 7 and stored their states.
+PRIVATE_ON_NODES = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['example']} uplink=topk runtime=flower"
+KILL_SERVER = """
+import os
+from fedlocal.rounds.callbacks import MetricsFile
+log = MetricsFile.on_round
+MetricsFile.on_round = lambda self, run: os._exit(0) if run.round == 7 else log(self, run)
+"""
 SIMULATE_PRIVATE = """
 import torch
 from torch import nn
@@ -223,11 +241,14 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
 
 
 def store_private_runs(tree: Path, here: Path) -> None:
-    """Store `PRIVATE_RUNS` and a run of `SIMULATE_PRIVATE`, all killed between checkpoints."""
+    """Store `PRIVATE_RUNS`, `SIMULATE_PRIVATE` and `PRIVATE_ON_NODES`, all killed in their runs."""
     for name, settings in PRIVATE_RUNS.items():
         run = *f"{PRIVATE_LENGTH} {settings}".split(), f"hydra.run.dir=private/{name}"
         _finish(_start(tree, here, *run, before=KILL.format(2 if name == "early" else 6)))
     _finish(_python(tree, here, f"{KILL.format(6)}{SIMULATE_PRIVATE}simulate('private/python')"))
+    _finish(
+        _python(tree, here, f"{KILL_SERVER}{SERVE}serve({PRIVATE_ON_NODES!r}, 'private/nodes')")
+    )
 
 
 def end_of(run: Path, keys: Sequence[str] = ENDS) -> dict[str, Any]:

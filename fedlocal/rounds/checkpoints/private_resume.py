@@ -1,9 +1,9 @@
-"""Records in the checkpoint that another version has resumed a private run.
+"""Records in the checkpoint that a private run was restarted with new noise.
 
 `fedlocal.rounds.privacy.restarts` has the new draws and the account that follow from the record.
 """
 
-import sys
+import logging
 from pathlib import Path
 
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, save_checkpoint
@@ -14,6 +14,8 @@ from fedlocal.rounds.run_loop import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.version import __version__
+
+log = logging.getLogger(__name__)
 
 # Key in `RunState.extensions`; no class of an extension can have this name.
 KEY = "privacy restarts"
@@ -34,17 +36,8 @@ def as_resumed(sim: Simulation, progress: Progress) -> Simulation:
     return sim if resumed is sim else resumed.with_runner_of(sim)
 
 
-def next_checkpoint(done: int, every: int, last: int) -> int:
-    """Return the round at which the checkpoint after round `done` is due, or the `last` round.
-
-    >>> next_checkpoint(4, 4, 16), next_checkpoint(13, 4, 15), next_checkpoint(3, 0, 16)
-    (8, 15, 16)
-    """
-    return max(done, min(last, (done // every + 1) * every if every else last))
-
-
 def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
-    """Charge the rounds that another version may have computed, and save that before any new one.
+    """Charge the rounds that may have been computed, and save the charge before any new round.
 
     Args:
         sim: The private run as it was built, without restarts.
@@ -72,7 +65,7 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
         state=state._replace(extensions=extensions), history=progress.history[:-1] + last
     )
     save_checkpoint(folder, Checkpoint(identity_of(sim), progress))
-    print(f"fedlocal: {_notice(resumed, restarts[-1], sim.rounds)}", file=sys.stderr)
+    log.warning("%s: %s", folder.parent, _notice(resumed, restarts[-1], sim.rounds))
     return progress
 
 
@@ -104,6 +97,7 @@ def _notice(sim: Simulation, restart: Restart, planned: int) -> str:
     ending = f"; to stay within its privacy budget the run ends after round {sim.rounds}"
     return (
         "the private run resumes with new noise, cohorts and mini-batches; epsilon counts"
-        f" {count_of(until - done, 'round')} after round {done} as computed twice"
+        f" {count_of(until - done, 'round')} after round {done} as computed twice, and assumes that"
+        f" no earlier attempt that left no trace in the folder computed rounds after round {until}"
         f"{ending if sim.rounds < planned else ''}"
     )

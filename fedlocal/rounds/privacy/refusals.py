@@ -245,6 +245,11 @@ def check_repeats(strict: bool) -> None:
         )
 
 
+def is_on_nodes(sim: "Simulation") -> bool:
+    """Return whether the clients are on nodes, of which others may answer in a repeated round."""
+    return not isinstance(sim.population, InProcess)
+
+
 def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = False) -> str:
     """Return why a private run cannot go on from a checkpoint; "" if it can.
 
@@ -257,21 +262,18 @@ def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = F
         now: Version that goes on.
         restarts: Whether its mechanism can be restarted.
     """
-    if sim.account is None:
+    if sim.account is None or restarts:
         return ""
-    if before != now and not restarts:
-        why = (
-            f"fedlocal {now} may compute it otherwise than {before}, which began the run, and"
-            " cannot renew the noise of a mechanism of your own"
-        )
-    elif not isinstance(sim.population, InProcess):
+    if before != now:
+        why = f"fedlocal {now} may compute it otherwise than {before}, which began the run"
+    elif is_on_nodes(sim):
         why = "other nodes may answer"
     else:
         return ""
     return (
-        "a run with privacy repeats the round that was interrupted with the same noise, and"
-        f" {why}: the difference of both results would show the clients without any; run again in"
-        " another folder, with another seed"
+        f"a run with privacy repeats the round that was interrupted, and {why}; the noise of a"
+        " mechanism of your own cannot be renewed, so the difference of both results would show"
+        " the clients without any; run again in another folder, with another seed"
     )
 
 

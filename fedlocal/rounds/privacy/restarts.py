@@ -1,7 +1,7 @@
-"""A private run that another version resumes: new random draws, and the rounds computed twice.
+"""Restarts of a private run: new random draws, and the rounds computed twice.
 
-The interrupted process may have computed rounds after its last checkpoint. Another version may
-compute them differently, and with the same noise the difference of both results would have none.
+The interrupted process may have computed rounds after its last checkpoint. Another version, or
+other nodes, may give other results, and with the same noise their difference would have none.
 So each restart begins a new attempt with its own noise, cohorts and mini-batches, and the account
 composes the rounds of all attempts.
 """
@@ -33,7 +33,7 @@ RESTARTS = "restarts"
 
 
 class Restart(NamedTuple):
-    """A resume under another version.
+    """A resume under another version, or on nodes.
 
     after_round: Round of the checkpoint, after which the new attempt begins.
     charged_until: Last round that the interrupted attempt may have computed.

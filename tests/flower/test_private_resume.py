@@ -1,0 +1,130 @@
+"""Private runs on nodes resume with new noise, and are charged for the round that they repeat."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from flwr.app import ConfigRecord, RecordDict
+from safetensors.torch import load_file
+
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.records import RESTART_SEED, read_restart_seed
+from fedlocal.flower.server_app import app as server_app
+from fedlocal.report.runs import read_rows
+from fedlocal.rounds.callbacks import MetricsFile
+from fedlocal.rounds.ledger import load_ledger
+from fedlocal.rounds.privacy.restarts import Restart, restarted
+from fedlocal.rounds.run_loop import initial_progress, run
+from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.flower.test_own_data import COMMON, machines  # noqa: F401 - fixture
+from tests.gpu.test_named_devices import engine_in_process  # noqa: F401 - fixture
+from tests.privacy.test_restarts import STORED, is_epsilon_of
+from tests.released.stored import PRIVATE_LENGTH, PRIVATE_ON_NODES, PRIVATE_RUNS
+
+
+def serve(overrides: str, nodes: Any = None) -> dict[str, Any]:
+    """Run the ServerApp in the folder `run`, and return its summary."""
+    config: Any = {"overrides": overrides, "folder": "run", "nodes": "run/checkpoint/nodes"}
+    run_in_process(server_app, client_app, len(nodes or "12"), config, nodes)
+    return json.loads(Path("run/summary.json").read_text())
+
+
+@pytest.fixture
+def kill(here, monkeypatch):  # noqa: F811
+    """Serve a run until its nodes have computed a round, and store nothing of that round."""
+    monkeypatch.chdir(here)
+    write = MetricsFile.on_round
+
+    def kill_in(number: int, *arguments: Any) -> None:
+        def on_round(self, run) -> None:
+            if run.round == number:
+                raise SystemExit(137)
+            write(self, run)
+
+        with monkeypatch.context() as patch, pytest.raises(SystemExit):
+            patch.setattr(MetricsFile, "on_round", on_round)
+            serve(*arguments)
+
+    return kill_in
+
+
+def charges(summary: dict[str, Any]) -> list[tuple[int, int]]:
+    return [(one["after_round"], one["charged_until"]) for one in summary["privacy"]["restarts"]]
+
+
+def check_stored_run(summary: dict[str, Any]) -> None:
+    """Compare the resumed run of 0.4 with one in this process, and with dp-accounting."""
+    assert (summary["round"], charges(summary)) == (16, [(6, 7)])
+    sim = build(compose(PRIVATE_ON_NODES.replace("=flower", "=vmapped")).cfg).simulation
+    again = restarted(sim, [Restart(**one) for one in summary["privacy"]["restarts"]])
+    expected = run(again, run(replace(sim, rounds=6), initial_progress(sim)))
+    losses = [row["train_loss"] for row in read_rows(Path("run"))]
+    assert losses == pytest.approx([row["train_loss"] for row in expected.history], rel=1e-9)
+    first = run(replace(sim, rounds=7), initial_progress(sim))
+    assert losses[6] != pytest.approx(first.history[6]["train_loss"], rel=1e-4)
+    steps = [0] * 6
+    for record in [*first.records, *load_ledger(Path("run/ledger.npz")).records[6:]]:
+        for client, count in zip(record.clients, record.steps, strict=True):
+            steps[client] += int(count)
+    each = zip(steps, sim.clients.sizes, strict=True)
+    costs = [is_epsilon_of(2, count, 8 / size) for count, size in each]
+    assert summary["epsilon"] == max(costs, key=lambda cost: cost.expected)
+
+
+def test_nodes_of_an_earlier_release_draw_new_batches_and_noise(cli, engine_in_process):  # noqa: F811
+    shutil.copytree(STORED / "nodes", "run")
+    outcome = cli(*PRIVATE_ON_NODES.split(), "hydra.run.dir=run")
+    assert outcome.code == 0, outcome.err
+    check_stored_run(json.loads(Path("run/summary.json").read_text()))
+
+
+@pytest.mark.integration
+def test_a_run_of_an_earlier_release_resumes_on_the_engine(cli):  # noqa: F811
+    shutil.copytree(STORED / "nodes", "run")
+    outcome = cli(*PRIVATE_ON_NODES.split(), "hydra.run.dir=run")
+    assert outcome.code == 0, outcome.err
+    assert "epsilon counts 1 round after round 6 as computed twice" in outcome.out
+    check_stored_run(json.loads(Path("run/summary.json").read_text()))
+
+
+def test_an_earlier_release_without_a_checkpoint_is_charged_for_its_rows(kill):
+    shutil.copytree(STORED / "early", "run")
+    summary = serve(f"{PRIVATE_LENGTH} {PRIVATE_RUNS['early']}")
+    assert charges(summary) == [(0, 3)] and summary["epsilon"] == is_epsilon_of(2, 19)
+
+
+def test_every_interruption_is_charged_within_the_budget(kill):
+    overrides = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['client']}"
+    for number in (1, 3, 3):
+        kill(number, overrides)
+    summary = serve(overrides)
+    assert (summary["round"], charges(summary)) == (13, [(0, 1), (2, 3), (2, 3)])
+    assert 8 >= summary["epsilon"] == is_epsilon_of(summary["privacy"]["noise"], 16, 0.5)
+    assert serve(overrides) == summary
+
+
+def test_a_deployment_resumes_with_new_noise_on_its_nodes(kill, machines):  # noqa: F811
+    overrides = f"{COMMON} privacy=example privacy.noise=2", machines[0]
+    serve(*overrides)
+    whole = load_file("run/model.safetensors")
+    shutil.rmtree("run")
+    kill(3, *overrides)
+    summary = serve(*overrides)
+    # The smallest client has 5 examples, and takes 2 steps in each of 3 + 1 rounds.
+    assert charges(summary) == [(2, 3)]
+    assert summary["privacy"]["epsilon_of_rounds"] == is_epsilon_of(2, 8, 4 / 5)
+    resumed = load_file("run/model.safetensors")
+    assert not any(torch.allclose(whole[name], resumed[name]) for name in whole)
+
+
+@pytest.mark.parametrize("seed", [-1, "1", 0.5])
+def test_a_node_refuses_what_is_no_seed(seed):
+    with pytest.raises(ValueError, match="is no seed"):
+        read_restart_seed(RecordDict({"pact": ConfigRecord({RESTART_SEED: seed})}))
