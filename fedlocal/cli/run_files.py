@@ -16,6 +16,7 @@ from fedlocal.data.tables.preparation import PREPARATION
 from fedlocal.data.vocabulary import VOCABULARY
 from fedlocal.report.curves import draw
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.rounds.results.client_names import write_client_names
 from fedlocal.rounds.results.coefficients import COEFFICIENTS, coefficients_of
 from fedlocal.rounds.results.devices import node_devices
 from fedlocal.rounds.results.predictions import predictions_of
@@ -40,6 +41,7 @@ def write_data(job: Job, folder: Path) -> None:
     # Machines with data of their own do not tell which examples they set aside.
     if job.simulation.client_test is not None and job.simulation.clients.here is None:
         write_atomically(folder / "client_test.npz", job.simulation.client_test.save)
+    write_client_names(folder, job.simulation.clients.names)
     if job.preparation is not None:
         write_atomically(folder / PREPARATION, job.preparation.to_json())
     if job.vocabulary is not None:

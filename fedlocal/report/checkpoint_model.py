@@ -27,6 +27,7 @@ from fedlocal.report.hydra_records import read_record
 from fedlocal.report.unfinished import ORIGIN
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.rounds.results.client_names import CLIENT_NAMES
 from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import with_whole_stacks
 from fedlocal.utils.formats import (
@@ -86,7 +87,9 @@ def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
     result.save_files(into)
     (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
     log.warning("%s is unfinished: this is its model after round %d", folder, len(result.history))
-    if result.own_models and job.simulation.clients.names is None and cfg.dataset.get("client"):
+    # Runs of version 0.4 did not store the names.
+    has_names = job.simulation.clients.names is not None or (folder / CLIENT_NAMES).exists()
+    if result.own_models and cfg.dataset.get("client") and not has_names:
         log.warning(
             "the clients' names need the training data: client= is a position from 0, not a value"
             " of the column %s",

@@ -24,6 +24,7 @@ from fedlocal.data.tables.sheets import located
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.checkpoint_model import export_checkpoint
 from fedlocal.report.runs import read_runs
+from fedlocal.rounds.results.client_names import read_client_names
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.formats import with_present_targets
@@ -47,8 +48,8 @@ def predict(
         folder: Of the run.
         rows: A file, or a frame, with the columns of the table in any order; the target is not
             needed. Also one row as {column: value}, or a list of such rows.
-        client: Whose model, 0 to K - 1 or a name in `clients.csv`, where clients have models of
-            their own. None is the shared one, if there is one beside them.
+        client: Whose model, 0 to K - 1 or a client's name, where clients have models of their own.
+            None is the shared one, if there is one beside them.
 
     Returns:
         The predicted target of each row, by name; for classes also `probability of CLASS` for each.
@@ -157,13 +158,11 @@ def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:
     Raises:
         ValueError: There is no such client, or the number may be a name.
     """
-    table = files / "clients.csv"
-    names = dict[str, int]()
-    if table.exists():
-        check_unchanged(table)
-        with table.open(encoding="utf-8", newline="") as text:
-            rows = [row for row in csv.DictReader(text) if "name" in row]
-        names = {row["name"]: int(row["client"]) for row in rows}
+    names = _tested_clients(files)
+    # A finished run has always accepted a number that is the name of an untested client.
+    if isinstance(client, str) or files != folder:
+        stored = read_client_names(folder, count) or ()
+        names |= {csv_cell(name): number for number, name in enumerate(stored)}
     # A client may hold the rows of several names, and some of them with another client.
     parts = [(part, number) for name, number in names.items() for part in name.split(", ")]
     several = Counter(part for part, _ in parts)
@@ -176,10 +175,20 @@ def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:
         )
     if isinstance(number, int | np.integer) and 0 <= number < count:
         return int(number)
-    named = f", or the name of one that was tested: {listed(names)}" if names else ""
+    named = f", or one of the names {listed(names)}" if names else ""
     raise ValueError(
         f"{folder}: there is no client {client!r}; give client=0 to {count - 1}{named}"
     )
+
+
+def _tested_clients(files: Path) -> dict[str, int]:
+    """Return the numbers of the clients in `clients.csv` by their names."""
+    table = files / "clients.csv"
+    if not table.exists():
+        return {}
+    check_unchanged(table)
+    with table.open(encoding="utf-8", newline="") as text:
+        return {row["name"]: int(row["client"]) for row in csv.DictReader(text) if "name" in row}
 
 
 def _take_own(

@@ -175,12 +175,14 @@ def test_an_interrupted_run_of_a_release_predicts(cli, here, run):  # noqa: F811
     pd.testing.assert_frame_equal(answers, fedlocal.predict("ended", ROWS, client="Ost"))
 
 
-def test_without_the_training_data_a_client_is_a_position(stopped, here, capsys):  # noqa: F811
+def test_without_stored_names_and_training_data_a_client_is_a_position(stopped, here, capsys):  # noqa: F811
     write_files(here / "files")
     stopped(*PATIENTS, "strategy=ditto", "hydra.run.dir=run")
     new = pd.read_csv(ROWS)
     fedlocal.predict("run", new, 1)
     assert "position" not in capsys.readouterr().out
     Path(ROWS).unlink()
+    # As version 0.4 left the folder.
+    Path("run/client_names.json").unlink()
     fedlocal.predict("run", new, 1)
     assert "a position from 0, not a value of the column hospital" in capsys.readouterr().out

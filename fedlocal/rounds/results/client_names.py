@@ -1,0 +1,40 @@
+"""The names of a run's clients in its folder, from the start of the run."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+
+CLIENT_NAMES = "client_names.json"
+
+
+def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
+    """Write the name of each client; None removes those that an earlier run has left."""
+    path = folder / CLIENT_NAMES
+    if names is None:
+        path.unlink(missing_ok=True)
+    else:
+        write_atomically(path, json.dumps({"format": FORMAT, "names": [*names]}) + "\n")
+
+
+def read_client_names(folder: Path, count: int) -> list[str] | None:
+    """Return the names of `count` clients; None if the folder has none.
+
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
+    """
+    path = folder / CLIENT_NAMES
+    if not path.exists():
+        return None
+    check_unchanged(path)
+    with parsing(path, "the names of a run's clients"):
+        content = read_json(path)
+        check_format(path, content["format"])
+        names = content["names"]
+        if not isinstance(names, list) or [*map(type, names)] != [str] * count:
+            raise ValueError(f"it does not list {count} names")
+        return names
