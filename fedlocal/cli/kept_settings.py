@@ -53,9 +53,11 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
         ConfigError: The origin of the run in the folder cannot be read.
     """
     before = _origin(folder) if (folder / FILE).is_file() else None
-    began = former_version(folder.parent)
+    is_job = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
+    began = former_version(folder.parent) if is_job else None
     if before is None or not is_same_command(before, cfg, overrides):
-        return _keep_data(cfg, overrides, folder.parent, before, began)
+        first = before or (_first_job(folder.parent) if is_job else None)
+        return [] if first is None else _keep_data(cfg, overrides, folder, first, began)
     clients = _keep_clients(cfg, flatten(before.config))
     kept = {
         key: value
@@ -93,25 +95,26 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
 
 
 def _keep_data(
-    cfg: DictConfig, overrides: Sequence[str], sweep: Path, before: Origin | None, began: str | None
+    cfg: DictConfig, overrides: Sequence[str], folder: Path, first: Origin, began: str | None
 ) -> list[str]:
     """Keep the clients and the reading with which a folder or its sweep began, as overrides.
 
     Args:
         cfg: Configuration of the run; changed in place.
         overrides: Its overrides, whose settings stay.
-        sweep: The folder above that of the run.
-        before: Origin of the run in the folder, if there is one.
+        folder: Folder of the run.
+        first: Origin of the run in the folder, or else of the first job of its sweep.
         began: Version before 0.5 that began the sweep, if one did.
     """
-    is_former = began is not None or (before is not None and _is_former(before))
-    clients = _keep_clients(cfg, {}) if is_former else []
-    if READING in map(override_key, overrides) or (before is not None and not is_former):
+    if (version := began or first.versions["fedlocal"]) == __version__:
+        return []
+    clients = _keep_clients(cfg, {}) if began or _is_former(first) else []
+    reading = None if READING in map(override_key, overrides) else _reading(cfg, first, version)
+    if reading in (None, OmegaConf.select(cfg, READING)):
         return clients
-    if before is not None:
-        return clients + _keep_reading(cfg, before, began or before.versions["fedlocal"])
-    first = _first_job(sweep) if (sweep / SWEEP).is_file() else None
-    return clients + ([] if first is None else _keep_reading(cfg, first, began or __version__))
+    OmegaConf.update(cfg, READING, reading)
+    log.warning("%s has %s=%s, as fedlocal %s read the data", folder, READING, reading, version)
+    return [*clients, f"{READING}={reading}"]
 
 
 def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
@@ -137,13 +140,10 @@ def former_version(sweep: Path) -> str | None:
 
     A job that resumes stores the present version, so the sweep's folder keeps the former one.
     """
-    if not (sweep / SWEEP).is_file():
-        return None
-    first = _first_job(sweep)
     if (sweep / BEGAN).is_file():
         with parsing(sweep / BEGAN, "the version that began a sweep"):
             return str(read_json(sweep / BEGAN)["fedlocal"])
-    if first is None or not _is_former(first):
+    if (first := _first_job(sweep)) is None or not _is_former(first):
         return None
     version = first.versions["fedlocal"]
     write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
@@ -165,19 +165,17 @@ def _first_job(sweep: Path) -> Origin | None:
     return None
 
 
-def _keep_reading(cfg: DictConfig, first: Origin, began: str) -> list[str]:
-    """Let a run read its data as the run `first` does, which the version `began` began."""
+def _reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
+    """Return the default reading of a run's dataset in the `version` that began the run `first`."""
     now, target = OmegaConf.select(cfg, READING), OmegaConf.select(cfg, f"dataset.{TARGET}")
     if now is None:
-        return []
+        return None
     dataset = first.config.get("dataset", {})
-    if not same_part("dataset", dataset.get(TARGET, ""), target):
-        # Each dataset has its own numbers of readings.
-        dataset = with_former_settings({TARGET: target, "reading": now}, began)
-    if (reading := dataset.get("reading", now)) == now:
-        return []
-    OmegaConf.update(cfg, READING, reading)
-    return [f"{READING}={reading}"]
+    is_given = READING in map(override_key, first.overrides)
+    # Each dataset has its own numbers of readings.
+    if is_given or not same_part("dataset", dataset.get(TARGET, ""), target):
+        dataset = with_former_settings({TARGET: target, "reading": now}, version)
+    return dataset.get("reading", now)
 
 
 def _origin(folder: Path) -> Origin:

@@ -9,7 +9,7 @@ from time import strftime
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.cli.kept_settings import keep_settings
+from fedlocal.cli.kept_settings import former_version, keep_settings
 from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
@@ -35,6 +35,9 @@ def main(grid: Grid, context: Context) -> None:
     folder = _folder(str(context.run_config.get("folder", "")))
     sweep = str(context.run_config.get("sweep", "")) or None
     print(visible(f"run folder: {folder}"), flush=True)
+    if len(lines) > 1:
+        # Marks the folder of an earlier version as a sweep, whose new lines read their data alike.
+        former_version(folder)
     met: dict[str, Meeting] = {}
     for index, line in enumerate(lines):
         place = folder if len(lines) == 1 else folder / str(index)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.cli.provenance import load_origin
+from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
@@ -23,6 +23,10 @@ def serve(overrides: Sequence[str], folder: str) -> None:
     run_in_process(server_app, client_app, 2, {"overrides": " ".join(overrides), "folder": folder})
 
 
+def reading_of(folder: str) -> int:
+    return load_origin(Path(folder)).config["dataset"]["reading"]
+
+
 def test_nodes_compute_what_the_earlier_version_did(ends):  # noqa: F811
     # The nodes have no states that fit a checkpoint of one process.
     shutil.rmtree("run/checkpoint")
@@ -31,6 +35,33 @@ def test_nodes_compute_what_the_earlier_version_did(ends):  # noqa: F811
     written = Path("run/summary.json").read_bytes()
     serve(RUN, "run")
     assert Path("run/summary.json").read_bytes() == written
+
+
+def test_lines_that_had_not_begun_read_the_data_as_the_first_one(ends):  # noqa: F811
+    Path("lines").mkdir()
+    Path("run").rename("lines/0")
+    shutil.rmtree("lines/0/checkpoint")
+    lines = *RUN, "\n", *RUN, "seed=1"
+    serve(lines, "lines")
+    assert [end_of(Path(f"lines/{seed}"), KEYS) for seed in (0, 1)] == ends
+    # By now no line states the former version.
+    shutil.rmtree("lines/1")
+    serve(lines, "lines")
+    assert end_of(Path("lines/1"), KEYS) == ends[1]
+
+
+def test_a_reading_that_one_job_was_given_is_not_that_of_the_others(ends, cli):  # noqa: F811
+    short = *RUN, "rounds=1"
+    assert cli("-m", *short, "dataset.reading=1", "hydra.sweep.dir=new").code == 0
+    assert cli("-m", *short, "hydra.sweep.dir=new").code == 0
+    assert [reading_of(f"new/{job}") for job in (0, 1)] == [1, 3]
+    first = load_origin(Path("sweep/0"))
+    given = [*first.overrides, "dataset.reading=1"]
+    config = first.config | {"dataset": first.config["dataset"] | {"reading": 1}}
+    save_origin(Path("sweep/0"), first._replace(overrides=given, config=config))
+    outcome = cli("-m", *short, "seed=1", "hydra.sweep.dir=sweep")
+    assert "has dataset.reading=2, as fedlocal 0.4.0 read the data" in outcome.out
+    assert reading_of("sweep/1") == 2
 
 
 def test_a_new_job_of_an_earlier_sweep_is_found_again(ends, cli, engine_in_process):  # noqa: F811
