@@ -55,7 +55,8 @@ def tokens(
     Files with the word val, valid, validation, dev or eval in their names are the validation set,
     and those with test are the test set. Without test files the validation files are the test set.
     They are taken from the folder `path`, or from next to the file `path` if the rest of their
-    names is the same: ptb.valid.txt goes with ptb.train.txt, and val.txt with any text.
+    names is the same: ptb.valid.txt goes with ptb.train.txt, and val.txt with any text. The
+    subfolders train, val and test of the folder `path` hold the files of these splits.
 
     Args:
         path: A .bin of uint16 as nanoGPT or llm.c write it, a .npy of integers [n], or a text in
@@ -94,12 +95,16 @@ def tokens(
     for key, value in sizes.items():
         if value is not None:
             check_whole(f"dataset.{key}", value, 2)
-    files = split_files(Path(path).expanduser(), test, reading)
+    place = Path(path).expanduser()
+    files = split_files(place, test, reading)
     read = partial(read_streams, tokenizer=tokenizer, most=most)
     try:
         streams, size, known = read([*chain(*files)])
     except ValueError:
-        files = _readable(files, split_files(Path(path).expanduser(), test, 1), read)
+        if place.is_dir() and files.train[0].parent != place:
+            # Subfolders leave no doubt about which files are meant.
+            raise
+        files = _readable(files, split_files(place, test, 1), read)
         streams, size, known = read([*chain(*files)])
     spans = {
         file: Span(str(file), stream, 0, len(stream.tokens))

@@ -3,6 +3,7 @@
 import logging
 import re
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ log = logging.getLogger(__name__)
 
 _CONTENT = "a .bin or .npy of tokens, or a text,"
 _TEXTS = (".txt", ".txt.gz")
+_SUBFOLDERS = "only the files directly in the subfolders train, val and test are read"
 _SPLITS: dict[str, str] = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("val", "valid", "validation", "dev", "eval"), "validation"),
@@ -71,6 +73,8 @@ def split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles
     found = _in_folder(path, reading) if path.is_dir() else _around(path, reading, test is None)
     train, validation, tests = ([*map(_existing, files)] for files in found)
     if test is None:
+        if reading > 1 and not (validation or tests):
+            _warn_of_split_folders(path)
         return SplitFiles(train, validation, tests)
     tested = _existing(test)
     train, validation = (
@@ -94,18 +98,19 @@ def owners_of_tests(files: SplitFiles) -> list[int] | None:
 def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) -> None:
     """Name the validation and test files that belong to a training file, except the `used` ones."""
     _, validation, test = _companions(path)
-    _warn_unused([file for file in (*validation, *test) if file not in used], advice)
+    _warn_unused(path.parent, [file for file in (*validation, *test) if file not in used], advice)
 
 
 def file_names(files: Sequence[Path]) -> str:
-    """Return the names of the first few files, for a message."""
+    """Return the names of the first few files for a message, with the folder of their split."""
     more = f" and {len(files) - 4} more" * (len(files) > 4)
-    return ", ".join(file.name for file in files[:4]) + more
+    shown = (Path(*file.parts[-1 - (file.parent.name.lower() in _SPLITS) :]) for file in files[:4])
+    return ", ".join(one.as_posix() for one in shown) + more
 
 
-def _warn_unused(files: Sequence[Path], advice: str) -> None:
+def _warn_unused(folder: Path, files: Sequence[Path], advice: str) -> None:
     if files:
-        log.warning("%s: not used: %s; %s", files[0].parent, file_names(files), advice)
+        log.warning("%s: not used: %s; %s", folder, file_names(files), advice)
 
 
 def _existing(path: str | Path) -> Path:
@@ -140,12 +145,33 @@ def _by_split(files: Sequence[Path]) -> SplitFiles:
     return found
 
 
+def _subfolders(folder: Path) -> list[Path]:
+    return [one for one in sorted(folder.glob("[!.]*")) if one.is_dir()]
+
+
+def _split_folders(folder: Path, *splits: str) -> list[Path]:
+    """Return the subfolders whose whole name marks one of these splits."""
+    return [one for one in _subfolders(folder) if _SPLITS.get(one.name.lower()) in splits]
+
+
+def _with_split_folders(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
+    """Return the files of a folder and of its subfolders train, val and test, by split."""
+    train, validation, test = (
+        [file for one in _split_folders(folder, split) for file in _listed(one, endings)]
+        for split in SplitFiles._fields
+    )
+    found = _by_split([*_listed(folder, endings), *train])
+    # A folder called train holds all training files.
+    trained = [file for file in found.train if file.parent != folder] or found.train
+    return SplitFiles(trained, [*found.validation, *validation], [*found.test, *test])
+
+
 def _in_folder(folder: Path, reading: int) -> SplitFiles:
-    numbers, texts = _listed(folder, NUMBERS), _listed(folder, _TEXTS)
-    for files, others in ((numbers, texts), (texts, numbers)):
-        if reading > 1 and (found := _by_split(files)).train:
-            _warn_unused(others, "a folder is read as either token files or texts")
+    for endings in (NUMBERS, _TEXTS):
+        if reading > 1 and (found := _with_split_folders(folder, endings)).train:
+            _warn_of_other_files(folder, found)
             return found
+        files = _listed(folder, endings)
         if train := [f for f in files if f.name.partition(".")[0] not in _FORMERLY_NOT_TRAINED]:
             if reading > 1:
                 log.warning(
@@ -153,7 +179,46 @@ def _in_folder(folder: Path, reading: int) -> SplitFiles:
                     *(folder, file_names(train)),
                 )
             return SplitFiles(train, [], _val_next_to(train[0]))
-    raise FileNotFoundError(f"dataset tokens: {folder} has no .bin, .npy or .txt to train on")
+    unread = _unread_folders(folder)
+    raise FileNotFoundError(
+        f"dataset tokens: {folder} has no .bin, .npy or .txt to train on"
+        + f"; not searched: {file_names(unread)}; {_SUBFOLDERS}" * bool(unread)
+    )
+
+
+def _unread_folders(folder: Path) -> list[Path]:
+    """Return the subfolders with tokens or texts that are no splits, or lie within one."""
+    splits = _split_folders(folder, *SplitFiles._fields)
+    below = (one for parent in (folder, *splits) for one in _subfolders(parent))
+    return [one for one in below if one not in splits and _listed(one, NUMBERS + _TEXTS)]
+
+
+def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
+    """Name the tokens and texts in and around a folder that are in no split."""
+    used, places = {*chain(*found)}, (folder, *_split_folders(folder, *SplitFiles._fields))
+    unused = [file for one in places for file in _listed(one, NUMBERS + _TEXTS) if file not in used]
+    _warn_unused(
+        folder,
+        unused,
+        "a folder is read as either token files or texts, and a subfolder train holds all training"
+        " files",
+    )
+    _warn_unused(folder, _unread_folders(folder), _SUBFOLDERS)
+
+
+def _warn_of_split_folders(path: Path) -> None:
+    """Name the validation and test folders next to a training file or folder."""
+    path = path.absolute()
+    inner = next((one for one in (path, path.parent) if _is_train_folder(one)), None)
+    if inner or path.is_file():
+        root = (inner or path).parent
+        folders = _split_folders(root, "validation", "test")
+        unused = [one for one in folders if _listed(one, NUMBERS + _TEXTS) and one != path.parent]
+        _warn_unused(root, unused, f"dataset.path={root} reads the folders of all splits")
+
+
+def _is_train_folder(path: Path) -> bool:
+    return _SPLITS.get(path.name.lower()) == "train" and path.is_dir()
 
 
 def _around(path: Path, reading: int, needs_test: bool) -> SplitFiles:
@@ -165,7 +230,8 @@ def _around(path: Path, reading: int, needs_test: bool) -> SplitFiles:
     if needs_test and not (validation or val or test):
         _, *others = _by_split(_of_same_type(path))
         unused = [file for files in others for file in files if file != path]
-        _warn_unused(unused, f"the names do not match {path.name}, so only dataset.test reads one")
+        advice = f"the names do not match {path.name}, so only dataset.test reads one"
+        _warn_unused(path.parent, unused, advice)
     return SplitFiles([path], validation or val, test)
 
 

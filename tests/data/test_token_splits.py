@@ -17,6 +17,7 @@ def here(tmp_path, monkeypatch):
 def write(names):
     """Write files whose tokens are the file's position among the names."""
     for at, name in enumerate(names.split()):
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
         np.full(100, at, "<u2").tofile(name)
 
 
@@ -140,3 +141,56 @@ def test_an_unreadable_file_that_was_only_found_by_its_name_is_named(caplog):
     assert any(line.startswith("not used: ") and "test.bin" in line for line in caplog.messages)
     with pytest.raises(ValueError, match=r"test\.bin"):
         tokens("train.bin", 4, test="test.bin")
+
+
+@pytest.mark.parametrize(
+    "splits",
+    [
+        ["train/a.bin train/b.bin", "val/a.bin", "test/a.bin test/b.bin"],
+        ["Train/0.bin", "", "dev/0.bin"],
+        ["a.bin b.bin", "validation/train.bin", "test/a.bin"],
+        ["train/web_train_1.bin", "train/web_val_0.bin", "test.bin"],
+    ],
+)
+def test_subfolders_are_splits(splits, caplog):
+    assert sources(".", " ".join(splits)) == splits
+    assert all(name in caplog.text for name in " ".join(splits[1:]).split())
+    assert "not used" not in caplog.text
+
+
+def test_clients_in_subfolders_have_their_own_test_files():
+    write("train/a.bin train/b.bin test/a.bin test/b.bin")
+    data = tokens(".", 4)
+    assert data.client_names == ["a.bin", "b.bin"] and data.test_client_ids is not None
+    assert data.test_client_ids.tolist() == (data.x_test[:, 0] - 2).tolist()
+
+
+@pytest.mark.parametrize(
+    ("path", "others", "warning"),
+    [
+        (".", "all.bin", "not used: all.bin; "),
+        (".", "north/a.bin train/more/a.bin", "not used: north, train/more; only the files"),
+        ("train", "val/a.bin test/a.bin", "not used: test, val; dataset.path="),
+        ("train/a.bin", "val/a.bin", "not used: val; dataset.path="),
+    ],
+)
+def test_what_subfolders_leave_unread_is_named(path, others, warning, caplog):
+    assert sources(path, f"train/a.bin {others}") == ["train/a.bin", "", "train/a.bin"]
+    assert warning in caplog.text
+
+
+def test_a_folder_of_other_subfolders_is_refused_with_their_names():
+    write("north/a.bin south/a.bin")
+    with pytest.raises(FileNotFoundError, match="to train on; not searched: north, south; only"):
+        tokens(".", 4)
+
+
+def test_a_damaged_file_in_a_subfolder_is_refused():
+    write("train/a.bin val/a.bin")
+    Path("val/a.bin").write_bytes(b"abc")
+    with pytest.raises(ValueError, match=r"a\.bin as tokens of uint16"):
+        tokens(".", 4)
+
+
+def test_a_run_of_0_4_reads_no_subfolders():
+    assert sources(".", "a.bin train/b.bin val/a.bin", reading=1) == ["a.bin", "", "a.bin"]
