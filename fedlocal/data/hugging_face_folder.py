@@ -218,7 +218,12 @@ def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, l
 def _owners(whole: Any, client: str, name: str, unify: bool) -> tuple[list[str], NDArray[np.int64]]:
     values = column_of(whole, client, name)
     merged = _merged_labels(whole, client, values, name) if unify else None
-    return merged or numbered_names(values, f"{name}: {client}", unify)
+    labels, values = merged or (getattr(whole.features[client], "names", None), values)
+    names, owners = numbered_names(values, f"{name}: {client}", unify)
+    if unify and labels and values.min() >= 0:
+        # A ClassLabel holds indices of names.
+        names = [labels[int(index)] for index in names]
+    return names, owners
 
 
 def _merged_labels(

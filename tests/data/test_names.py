@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fedlocal.data import csv, huggingface, imagefolder, leaf, npz
+from fedlocal.data import csv, huggingface, imagefolder, leaf, npz, text_csv
 from fedlocal.data.node_data import read_local
 
 NAME = "Zürich A"
@@ -80,3 +80,39 @@ def test_columns_that_name_clients_or_splits_are_named(tmp_path, caplog):
     caplog.clear()
     csv(tmp_path / "a.csv", client="client_id", drop=["part"])
     assert "seems to name" not in caplog.text
+
+
+def test_clients_of_a_class_label_have_its_names(tmp_path):
+    datasets = pytest.importorskip("datasets")
+    table = datasets.Dataset.from_dict({"x": X.tolist(), "label": IDS, "site": [2, 0] * 3})
+    sites = datasets.ClassLabel(names=["Sion", "Chur", "Bern"])
+    table.cast_column("site", sites).save_to_disk(tmp_path)
+    found = huggingface(tmp_path, target="label", client="site", test_fraction=0)
+    assert found.client_ids is not None and found.client_ids.tolist() == [1, 0] * 3
+    assert found.client_names == ["Sion", "Bern"]
+
+
+def test_text_csv(tmp_path):
+    rows = "".join(f"some words,{name}\n" for name in SPELLINGS)
+    (tmp_path / "a.csv").write_text(f"text,label\n{rows}", encoding="utf-8")
+    assert text_csv(tmp_path / "a.csv", test_fraction=0).y_train.tolist() == IDS
+
+
+def test_a_folder_of_tables_and_the_runs_that_read_it(tmp_path, caplog):
+    folder, stored = tmp_path / "sites", tmp_path / "preparation.json"
+    folder.mkdir()
+    for at, name in enumerate(SPELLINGS):
+        (folder / f"{name}.csv").write_text(f"size,label\n{at}.5,0\n0.25,1\n")
+    found = csv(folder, test=str(folder))
+    assert found.client_names == ("Bern", NAME) and found.preparation is not None
+    assert found.client_ids is not None and found.test_client_ids is not None
+    assert found.client_ids.tolist() == found.test_client_ids.tolist() == [0] * 2 + [1] * 10
+    assert f"files with the same name are one client: {NAME}" in caplog.text
+    content = json.loads(found.preparation.to_json())
+    stored.write_text(json.dumps(content))
+    assert csv(folder, stored=str(stored)).client_names == ("Bern", NAME)
+    # As fedlocal 0.4 stored it.
+    for layout in content["layouts"].values():
+        layout.pop("owner", None)
+    stored.write_text(json.dumps(content))
+    assert len(csv(folder, stored=str(stored)).client_names or ()) == len({*folder.iterdir()})

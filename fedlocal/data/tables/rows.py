@@ -17,7 +17,13 @@ from fedlocal.data.tables.files.frames import Sheet, say_odd
 from fedlocal.data.tables.identifiers import record_names, say_groups
 from fedlocal.data.tables.missing import say_codes
 from fedlocal.data.tables.notation import Notation, with_names
-from fedlocal.data.tables.sheets import check_columns, common_units, joined, name_of, say_twins
+from fedlocal.data.tables.sheets import (
+    check_columns,
+    common_units,
+    joined,
+    owners_of_files,
+    say_twins,
+)
 from fedlocal.data.tables.target import find_target
 from fedlocal.data.tables.units import say_mixed
 from fedlocal.utils.arrays import IntArray
@@ -173,10 +179,9 @@ def _owners(
     import pandas as pd
 
     if client is None:
-        ids = np.repeat(np.arange(len(sheets)), [len(sheet.frame) for sheet in sheets])
-        return (
-            (ids, (*(name_of(each.path) for each in sheets),)) if path.is_dir() else (None, ("",))
-        )
+        owners, clients = owners_of_files(sheets)
+        ids = np.repeat(owners, [len(sheet.frame) for sheet in sheets])
+        return (ids, clients) if path.is_dir() else (None, ("",))
     ids, values = pd.factorize(frame[client], sort=True)
     names = [*texts_of(pd.Series(values))]
     if (ids < 0).any():

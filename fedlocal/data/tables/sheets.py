@@ -1,6 +1,7 @@
 """The files of a table, one or a folder with one for each client, and their rows together."""
 
 import logging
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,7 +16,7 @@ from fedlocal.data.tables.columns import (
     with_columns,
 )
 from fedlocal.data.tables.differences import span_of
-from fedlocal.data.tables.files.cells import clean
+from fedlocal.data.tables.files.cells import clean, clean_text, with_twins
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.units import common_unit
 from fedlocal.utils.checks import did_you_mean
@@ -52,6 +53,32 @@ def name_of(file: Path) -> str:
     while Path(name).suffix.lower() in SUFFIXES:
         name = Path(name).stem
     return name
+
+
+def with_shared_owners(sheets: Sequence[Sheet]) -> list[Sheet]:
+    """Record in their layouts which files of a folder have one name, and so one client."""
+    names = with_twins([clean_text(name_of(sheet.path)) for sheet in sheets])
+    counts = Counter(names)
+    if shared := [name for name, count in counts.items() if count > 1]:
+        folder = sheets[0].path.parent
+        log.warning("%s: files with the same name are one client: %s", folder, listed(shared))
+    return [
+        with_owner(sheet, name if counts[name] > 1 else None)
+        for sheet, name in zip(sheets, names, strict=True)
+    ]
+
+
+def with_owner(sheet: Sheet, owner: str | None) -> Sheet:
+    """Return a sheet of the client `owner`; None leaves the sheet a client of its own."""
+    return sheet if owner is None else sheet._replace(layout={**sheet.layout, "owner": owner})
+
+
+def owners_of_files(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
+    """Return the client of each file of a folder, and the names of the clients."""
+    keys = [sheet.layout.get("owner", sheet.path) for sheet in sheets]
+    index = {key: place for place, key in enumerate(dict.fromkeys(keys))}
+    names = (name_of(key) if isinstance(key, Path) else key for key in index)
+    return [index[key] for key in keys], tuple(names)
 
 
 def check_columns(sheets: Sequence[Sheet], needed: Collection[str], others: str = "") -> None:

@@ -19,6 +19,8 @@ from fedlocal.data.tables.sheets import (
     joined,
     located,
     say_twins,
+    with_owner,
+    with_shared_owners,
 )
 from fedlocal.data.tables.splits import check_apart, owners_of_tests
 from fedlocal.data.tables.target import Target, fit_target
@@ -68,7 +70,15 @@ class Source:
                 # A run that goes on types its cells as it did.
                 texts=() if self.public is None else self.public.texts,
             )
-        return read_rows(self.path, roles, lambda said: self._sheets(self.path, said))
+        return read_rows(self.path, roles, self._owned_sheets)
+
+    def _owned_sheets(self, roles: Roles) -> list[Sheet]:
+        """Read the training files; a run that resumes keeps the clients that it began with."""
+        sheets = self._sheets(self.path, roles)
+        if self.stored is None:
+            return with_shared_owners(sheets) if roles.client is None else sheets
+        layouts = self.stored.layouts
+        return [with_owner(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
 
     def _sheets(self, path: Path, roles: Roles, place: str = "") -> list[Sheet]:
         named: dict[str, Any] = {"target": roles.target, "client": roles.client, "keep": roles.keep}

@@ -36,6 +36,7 @@ class Sheet(NamedTuple):
         layout: Choices by which the file was read, as JSON holds them. Parquet has `decimal`;
             others also `encoding`, `separator`, lines `above` the table, whether it has a `header`
             and `units`, its rows of `totals` and of notes `below`; a workbook its `sheet`.
+            Files of a folder that are one client have its name as `owner`.
         line: Returns the line, or the sheet's row, at which a row of the frame begins; reads again.
         places: Of the frame's rows among those below the names, which count empty ones; or None.
     """
