@@ -54,6 +54,7 @@ def loss_by_peft(folder) -> float:
     "given",
     [
         ["strategy=fedavg", "model.lora.dropout=0.1"],
+        ["strategy=d_psgd", "runtime=loop"],
         ["strategy=ffa_lora"],
         ["strategy=flex_lora", "strategy.optimiser=adamw", "lr=0.01"],
         [
@@ -130,6 +131,11 @@ def test_a_model_that_is_not_causal_is_refused(cli, here, capsys, kind, why):
 
 def test_a_method_of_adapters_needs_some(cli):
     assert "the model trains none" in cli(*RUN, "model.lora=null", "strategy=flora").refused
+
+
+def test_flora_refuses_a_personal_layer(cli):
+    given = "strategy=flora", "model.lora.targets=all-linear", "model.personal=[*c_fc*]"
+    assert "which is frozen or personal" in cli(*RUN, *given).refused
 
 
 def test_the_extra_is_named(cli, monkeypatch):

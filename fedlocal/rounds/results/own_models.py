@@ -123,3 +123,14 @@ def given_parts(layout: Layout, x: Tree, parts: LocalParts) -> Iterator[tuple[Pa
     for spec, values in zip(layout, (x, *parts), strict=True):
         if values != () and spec.names != (CLASS_MEANS,):
             yield spec, values
+
+
+def with_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
+    """Return values by name, also under the other names that their tensors have in the model.
+
+    `load_state_dict` copies into a tied tensor once for each name, and the last value stays.
+    """
+    tensors = dict(model.named_parameters(remove_duplicate=False))
+    tensors |= dict(model.named_buffers(remove_duplicate=False))
+    values = {id(tensor): named[name] for name, tensor in tensors.items() if name in named}
+    return named | {name: values[id(one)] for name, one in tensors.items() if id(one) in values}

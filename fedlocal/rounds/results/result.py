@@ -21,7 +21,14 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
 from fedlocal.rounds.population import local_parts
 from fedlocal.rounds.reset_buffers import all_with_buffers
-from fedlocal.rounds.results.own_models import adapted, fill, filled, given_parts, own_models
+from fedlocal.rounds.results.own_models import (
+    adapted,
+    fill,
+    filled,
+    given_parts,
+    own_models,
+    with_tied_names,
+)
 from fedlocal.rounds.results.pretrained import (
     ADAPTER,
     CLIENTS,
@@ -32,6 +39,12 @@ from fedlocal.rounds.results.pretrained import (
 from fedlocal.rounds.results.result_files import last_defined, save_tensors
 from fedlocal.rounds.results.result_folder import clear_run_folder, save_metrics, save_tables
 from fedlocal.rounds.results.row_files import save_rows
+from fedlocal.rounds.results.save_warnings import (
+    warn_of_earlier_scores,
+    warn_of_lost_buffers,
+    warn_of_other_broadcast,
+    warn_of_replaced_parts,
+)
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
@@ -287,6 +300,11 @@ class Result:
             if result is not None:
                 result._save_models(folder, kind)
         save_tables(self.ledger, self.client_scores, folder)
+        warn_of_earlier_scores(self.history)
+        if self.companion is not None and self._keeps_parts:
+            warn_of_replaced_parts()
+        elif self.client_scores and not self.own_models:
+            warn_of_other_broadcast(self._rows[0], self.params)
 
     def _save_models(self, folder: Path, kind: str) -> None:
         """Write the shared model or its adapters, and the clients' personal tensors.
@@ -297,12 +315,15 @@ class Result:
             self.save_pretrained(folder / f"{ADAPTER}{kind}")
             (folder / f"model{kind}.safetensors").unlink(missing_ok=True)
         else:
-            save_tensors(self.model.state_dict(), folder / f"model{kind}.safetensors")
+            path, tensors = folder / f"model{kind}.safetensors", self.model.state_dict()
+            save_tensors(tensors, path)
+            warn_of_lost_buffers(self.layout.buffers.names, tensors, path)
         # Personal tensors of remote clients stay on their machines.
         if self.own_models and isinstance(self.clients, ClientTable):
             count = len(self.clients)
             blocks = map(self._personal_tensors, consecutive_blocks(count, len(self.params)))
-            save_rows(blocks, count, folder / f"personal{kind}.safetensors")
+            named = (with_tied_names(block, self.model) for block in blocks)
+            save_rows(named, count, folder / f"personal{kind}.safetensors")
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Write the adapters of `model`, for `peft.PeftModel.from_pretrained(base, folder)`.

@@ -1,0 +1,53 @@
+"""Warnings for the scores of a run that its saved models do not reproduce."""
+
+import logging
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from fedlocal.rounds.metrics import Row
+
+log = logging.getLogger(__name__)
+
+# An evaluation fills at least one of these columns.
+_LOSSES = ("train_loss", "test_loss", "client_loss_mean")
+
+
+def warn_of_earlier_scores(history: Sequence[Row]) -> None:
+    """Warn if a run has stopped after its last evaluation, whose scores the summary has."""
+    evaluated = (row for row in reversed(history) if any(row.get(k) is not None for k in _LOSSES))
+    if (last := next(evaluated, None)) is not None and last is not history[-1]:
+        log.warning(
+            "the model is that after round %d, but the last scores are those of round %d;"
+            " evaluate.every=1 evaluates every round",
+            *(history[-1]["round"], last["round"]),
+        )
+
+
+def warn_of_other_broadcast(received: Tensor, saved: Tensor) -> None:
+    """Warn if clients were evaluated with another model [P] than the saved one, as in FedACG."""
+    if saved.isfinite().all() and not torch.equal(received, saved):
+        log.warning(
+            "client_* and clients.csv are scores of the model that clients receive; the method"
+            " outputs another model, which is saved and gives train_* and test_*"
+        )
+
+
+def warn_of_replaced_parts() -> None:
+    """Warn that a companion's models are saved in place of the shared model's personal parts."""
+    log.warning(
+        "the clients' own models are saved, which give client_*; train_* and test_* are scores of"
+        " the shared model with each client's personal parts, and these parts are not saved"
+    )
+
+
+def warn_of_lost_buffers(trained: Sequence[str], saved: Collection[str], path: Path) -> None:
+    """Warn if training changes buffers that are not in the model's `state_dict`."""
+    if lost := [name for name in trained if name not in saved]:
+        log.warning(
+            "%s lacks buffers that training changes (%s), and so is not the evaluated model;"
+            " register them with persistent=True",
+            *(path.name, lost[0] + ", ..." * (len(lost) > 1)),
+        )
