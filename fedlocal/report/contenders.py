@@ -107,6 +107,27 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contes
     return Contest(contenders, [key for key in keys if key not in contenders])
 
 
+def own_keys(rows: Sequence[Settings]) -> list[str]:
+    """Return the keys that are no dimension of a sweep, since each method has its own values.
+
+    >>> own_keys([{"strategy": s, "lr": s + h, "H": h} for s in "12" for h in "15"])
+    ['lr']
+    """
+    contenders, conditions = contest_of(rows)
+    keys, own = [*contenders, *conditions], list[str]()
+    for key in reversed(contenders[1:]) if contenders[:1] in (["strategy"], [NAME]) else ():
+        others = [one for one in keys if one not in (key, *own)]
+        if follows_from(rows, key, others):
+            own.insert(0, key)
+    return own
+
+
+def follows_from(rows: Sequence[Settings], key: str, others: Sequence[str]) -> bool:
+    """Return whether rows that agree in the other keys agree in this one."""
+    counts = (len({values_of(row, keys) for row in rows}) for keys in (others, [*others, key]))
+    return len({*counts}) == 1
+
+
 def is_schedule(rows: Sequence[Settings], key: str) -> bool:
     """Return whether a key gives the rows different schedules, and not only one to some methods."""
     if _root(key) in OF_SOME_METHODS:

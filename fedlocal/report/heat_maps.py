@@ -1,10 +1,12 @@
 """Heat maps of a final metric, averaged over seeds, over two keys of a sweep; and heat.png."""
 
+from collections.abc import Sequence
 from math import ceil, isfinite, isnan
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.report.comparable import accuracy_of
+from fedlocal.report.contenders import own_keys
 from fedlocal.report.groups import varied_settings
 from fedlocal.report.lines import save_picture, wrapped
 from fedlocal.report.overrides import labels, short_names
@@ -63,7 +65,8 @@ def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
         given: "KEY,KEY" or None.
 
     Returns:
-        Two keys; None where none are given and fewer than two vary.
+        Two keys; None where none are given and fewer than two vary. A key of which each method has
+        its own value, such as a tuned learning rate, does not count.
 
     Raises:
         ValueError: The given ones are not two of those that vary.
@@ -71,6 +74,8 @@ def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
     keys = varied_settings(groups)
     if given is not None:
         return _parse_keys(given, keys)
+    own = _own(groups, ())
+    keys = [key for key in keys if key not in own]
     if len(keys) < 2:
         return None
     if all(key in keys for key in USUAL):
@@ -86,11 +91,13 @@ def heat_maps(groups: list[Group], keys: tuple[str, str], metric: str) -> list[H
     titles = labels(_others(groups, keys))
     rows, columns = (_in_order([group.settings[key] for group in groups]) for key in keys)
     name = short_names(list(keys))
+    own = ", ".join(short_names(_own(groups, keys)).values())
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
         some = [group for group, other in zip(groups, titles, strict=True) if other == title]
         cells = _cells(some, keys, rows, columns, metric)
-        shown = title if len(set(titles)) > 1 else ""
+        parts = [title] * (len(set(titles)) > 1) + [f"each with its own {own}"] * bool(own)
+        shown = "; ".join(parts)
         maps.append(HeatMap(shown, name[keys[0]], name[keys[1]], rows, columns, cells))
     return maps
 
@@ -122,8 +129,14 @@ def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> st
 
 def _others(groups: list[Group], keys: tuple[str, str]) -> list[dict[str, str]]:
     """Return each group's values of the other keys that vary, which have a map for each."""
-    varied = [key for key in varied_settings(groups) if key not in keys]
+    left_out = (*keys, *_own(groups, keys))
+    varied = [key for key in varied_settings(groups) if key not in left_out]
     return [{key: group.settings[key] for key in varied} for group in groups]
+
+
+def _own(groups: list[Group], axes: Sequence[str]) -> list[str]:
+    """Return the keys that differ between the cells of one map; see `own_keys`."""
+    return [key for key in own_keys([group.settings for group in groups]) if key not in axes]
 
 
 def default_metric(groups: list[Group]) -> str:
@@ -168,8 +181,16 @@ def _in_order(values: list[str]) -> list[str]:
         return distinct
 
 
-def draw_heat(maps: list[HeatMap], metric: str, path: Path) -> None:
-    """Draw the maps with one scale of colours; cells without a run stay empty."""
+def color_map(sign: int) -> str:
+    """Return the color map in which better values are brighter, given a metric's direction."""
+    return "viridis_r" if sign < 0 else "viridis"
+
+
+def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> None:
+    """Draw the maps with one color scale; cells without a run stay empty.
+
+    `sign` is the direction of the metric: -1 if smaller values are better.
+    """
     from matplotlib.figure import Figure
 
     columns = min(IN_A_ROW, len(maps))
@@ -187,7 +208,7 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path) -> None:
     low, high = (min(values), max(values)) if values else (0.0, 1.0)
     for plot in grid.flat[len(maps) :]:
         plot.axis("off")
-    images = [_map(plot, one, low, high) for plot, one in zip(grid.flat, maps, strict=False)]
+    images = [_map(plot, one, low, high, sign) for plot, one in zip(grid.flat, maps, strict=False)]
     for plot, title in zip(grid.flat, titles, strict=False):
         plot.set_title(title, fontsize="small")
     figure.colorbar(images[0], ax=grid, label=metric, shrink=0.8)
@@ -200,16 +221,16 @@ def _extent(texts: list[str]) -> tuple[float, float]:
     return WIDE * max(len(one) for some in lines for one in some), HIGH * max(map(len, lines))
 
 
-def _map(plot: Any, one: HeatMap, low: float, high: float) -> Any:
+def _map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
     values = [[cell.value if cell else float("nan") for cell in row] for row in one.cells]
-    image = plot.imshow(values, cmap="viridis", vmin=low, vmax=high, aspect="auto")
+    image = plot.imshow(values, cmap=color_map(sign), vmin=low, vmax=high, aspect="auto")
     plot.set_xticks(range(len(one.columns)), [wrapped(name, COLUMN) for name in one.columns])
     plot.set_yticks(range(len(one.rows)), [wrapped(name, ROW) for name in one.rows])
     plot.set(xlabel=wrapped(one.column_key), ylabel=wrapped(one.row_key))
     for i, row in enumerate(one.cells):
         for j, cell in enumerate(row):
             if cell:
-                bright = isfinite(cell.value) and cell.value > (low + high) / 2
+                bright = (cell.value > (low + high) / 2) != (sign < 0)
                 dark = bright or not isfinite(cell.value)
                 colour = "black" if dark else "white"
                 plot.text(j, i, cell.text, ha="center", va="center", color=colour, fontsize="small")

@@ -7,7 +7,8 @@ import pandas as pd
 
 from fedlocal.report.comparable import accuracy_of
 from fedlocal.report.contenders import contest_of, values_of
-from fedlocal.report.heat_maps import HeatMap, heat_maps
+from fedlocal.report.finals import direction
+from fedlocal.report.heat_maps import HeatMap, color_map, heat_maps
 from fedlocal.report.overrides import UNFINISHED, short_names, varied_keys
 from fedlocal.report.printing import column, name_of
 from fedlocal.report.report import Report
@@ -113,7 +114,7 @@ def heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     metrics = dict.fromkeys((report.metric, accuracy_of(report.groups), "train_loss", *RESULTS))
     maps = {metric: heat_maps(report.groups, report.heat, metric) for metric in metrics}
     return {
-        metric.replace("_", " "): _shaded(some, metric)
+        metric.replace("_", " "): _shaded(some, metric, direction(metric, report.groups))
         for metric, some in maps.items()
         if metric == report.metric
         or len({cell.text for one in some for row in one.cells for cell in row if cell}) > 1
@@ -177,8 +178,8 @@ def _costs(rows: list[dict[str, Any]], key: str) -> list[str]:
     return [*map(text, rows, numbers)]
 
 
-def _shaded(maps: list[HeatMap], metric: str) -> list[tuple[str, str]]:
-    """Return title and table of each map, all coloured on one scale."""
+def _shaded(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]]:
+    """Return title and table of each map, all colored on one scale; see `color_map`."""
     # For pandas' annotations this is no frame.
     values: list[Any] = [
         pd.DataFrame([[cell.value if cell else nan for cell in row] for row in one.cells])
@@ -195,7 +196,7 @@ def _shaded(maps: list[HeatMap], metric: str) -> list[tuple[str, str]]:
         # Else a cell without a number is black.
         none = shown.isna().map({True: "background: none; color: inherit", False: ""}.get)
         style = _styled(texts, heads, f"heat_{metric}_{place}")
-        style.background_gradient("viridis", axis=None, subset=list(shown), **colours)
+        style.background_gradient(color_map(sign), axis=None, subset=list(shown), **colours)
         style.apply(lambda _, css=none: css, axis=None, subset=list(shown))
         tables.append((one.title, style.to_html()))
     return tables

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedlocal.report.axes import band, is_unseen, limit_losses, mark_values, set_scale
 from fedlocal.report.by_client import CLIENT, by_client, curve_of, predicted_metrics
+from fedlocal.report.contenders import follows_from, own_keys
 from fedlocal.report.lines import LINES, USUAL, Design, add_key, styles_of, wrapped
 from fedlocal.report.overrides import labels, varied_keys
 from fedlocal.report.printing import PLAIN, Names
@@ -120,8 +121,20 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
             x in varied
         )
         raise ValueError(f"--x must be one of {', '.join([*axes, *numbers])}, got {x}{why}")
-    rows = [(group.settings, float(group.settings[x]), *last(group, metric)) for group in groups]
+    tuned = _tuned_along([group.settings for group in groups], x)
+    lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
+    each = zip(lines, groups, strict=True)
+    rows = [(settings, float(settings[x]), *last(group, metric)) for settings, group in each]
+    own = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
+    note = "; ".join(filter(None, [note, own]))
     return Plot(over_setting(rows, x), names.keys([x])[x], y_label, True, note, losses=losses)
+
+
+def _tuned_along(rows: list[dict[str, str]], x: str) -> list[str]:
+    """Return the methods' own settings that change along x, such as a tuned learning rate."""
+    own = [key for key in own_keys(rows) if key != x]
+    of_line = [key for key in varied_keys(rows) if key not in (x, *own)]
+    return [key for key in own if not follows_from(rows, key, of_line)]
 
 
 def classifier_plot(groups: list[Group], kind: str) -> Plot:

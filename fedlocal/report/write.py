@@ -6,6 +6,7 @@ from fedlocal.report.by_client import by_client, predicted_metrics
 from fedlocal.report.client_curves import draw_clients, has_clients
 from fedlocal.report.client_table import write_client_table
 from fedlocal.report.curves import draw
+from fedlocal.report.finals import direction
 from fedlocal.report.heat_maps import draw_heat, heat_maps
 from fedlocal.report.lines import save_picture
 from fedlocal.report.panels import OF_CLASSIFIER, classifier_plot, figure_of, with_clients
@@ -48,7 +49,8 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         save_picture(figure_of(plot, with_clients(plot, report.design)), into / f"{kind}.png")
     if report.heat is not None:
         maps = heat_maps(report.groups, report.heat, report.metric)
-        draw_heat(maps, report.metric.replace("_", " "), into / "heat.png")
+        sign = direction(report.metric, report.groups)
+        draw_heat(maps, report.metric.replace("_", " "), into / "heat.png", sign)
     if html:
         # Its graphs are built from their strategies, which need torch.
         from fedlocal.report.page import write_page

@@ -49,7 +49,7 @@ def cli(here, monkeypatch, capsys):
     # Drawn are those in processes of their own, and in tests/report.
     monkeypatch.setattr(run_files, "draw", lambda groups, path, *_: path.touch())
     monkeypatch.setattr(write, "draw", lambda groups, path, *_: path.touch())
-    monkeypatch.setattr(write, "draw_heat", lambda maps, name, path: path.touch())
+    monkeypatch.setattr(write, "draw_heat", lambda maps, name, path, *_: path.touch())
 
     def call(*arguments: str) -> Outcome:
         monkeypatch.setattr(sys, "argv", ["fedlocal", *arguments])
