@@ -127,7 +127,7 @@ def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd
     values = {
         metric: [tuple(row.loc[metric, MOMENTS]) for row in rows] for metric in experiment.columns
     }
-    return paper_table(settings, values).markdown()
+    return paper_table(settings, values, experiment.unmeasured).markdown()
 
 
 def label_of(x: str) -> str:

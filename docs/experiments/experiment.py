@@ -44,6 +44,7 @@ class Experiment(NamedTuple):
         arguments: Arguments of the command besides the name of the experiment.
         before: Arguments of a run that comes before it, besides those of the data.
         sweeps: Further settings of each sweep, where one command cannot have all.
+        unmeasured: Columns of the table that come from theory, and so have no best row.
     """
 
     x: str
@@ -62,3 +63,4 @@ class Experiment(NamedTuple):
     arguments: str = ""
     before: str = ""
     sweeps: tuple[str, ...] = ("",)
+    unmeasured: tuple[str, ...] = ()

@@ -142,6 +142,7 @@ EXPERIMENTS = {
         tuned_by="sim_seconds_to_target",
         derive=with_speed_up,
         arguments="dataset.path=w8a",
+        unmeasured=("speed_up_in_theory",),
     ),
     "async_speedup": Experiment(
         "clock.spread",

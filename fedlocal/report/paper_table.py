@@ -83,18 +83,22 @@ def check_file(file: Path) -> None:
 
 
 def paper_table(
-    settings: Sequence[Mapping[str, str]], results: Mapping[str, Sequence[tuple[float, ...]]]
+    settings: Sequence[Mapping[str, str]],
+    results: Mapping[str, Sequence[tuple[float, ...]]],
+    unranked: Sequence[str] = (),
 ) -> PaperTable:
     """Return a table of results that are known by their moments, in the order of its rows.
 
     Args:
         settings: Values of the settings in each row.
         results: For each metric and row the mean, the deviation, and perhaps the number of seeds.
+        unranked: Columns that are not measured, such as predictions, and so have no best row.
     """
     rows = [dict(row) for row in settings]
     blocks = contest_of(rows).blocks(rows)
     samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
-    columns = [_column(key, direction(key), some, blocks, PLAIN) for key, some in samples.items()]
+    signs = {key: 0 if key in unranked else direction(key) for key in samples}
+    columns = [_column(key, signs[key], some, blocks, PLAIN) for key, some in samples.items()]
     keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
     return table_of([*keys, *columns])
 

@@ -101,6 +101,16 @@ def test_other_results_are_noticed(build):
     assert len(others(build, again, known)) == 1
 
 
+def test_a_column_of_theory_has_no_best_row(build):
+    results = build.chosen("stich_speedup", build.read("stich_speedup"))
+    table = build.table(build.EXPERIMENTS["stich_speedup"], results)
+    *_, measured, theory, _ = zip(
+        *(row.split("|") for row in table.splitlines() if row), strict=True
+    )
+    assert "speed up in theory" in theory[0]
+    assert "**" in "".join(measured) and "**" not in "".join(theory)
+
+
 @pytest.mark.slow  # minutes each
 @pytest.mark.parametrize("name", sorted(path.stem for path in (FOLDER / "results").glob("*.csv")))
 def test_the_command_gives_the_results_again(build, name, tmp_path):
