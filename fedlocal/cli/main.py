@@ -34,19 +34,18 @@ from fedlocal.cli.failures import (
 from fedlocal.cli.lazy_help import lazy_help_allowed
 from fedlocal.cli.restarts import note_folder, with_former_folder
 from fedlocal.cli.resume_arguments import resume_arguments
-from fedlocal.cli.sweep_size import check_other_sweepers
 from fedlocal.config.arguments import (
     check_spelling,
     digits_as_text,
     keys_of_each_job,
     users_folders,
-    with_direction,
     with_limit,
     with_sweep,
 )
 from fedlocal.config.compose import Composed, about, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import refers_to_partition
+from fedlocal.config.search import use_goal_direction
 from fedlocal.config.unread import tell_unread
 from fedlocal.report.sweep import FAILED, SweepReport, show_failed
 from fedlocal.utils.escaping import visible
@@ -90,8 +89,8 @@ def main() -> None:
         _find_modules_in(os.getcwd())
         check_spelling(sys.argv[1:])
         given = [digits_as_text(argument) for argument in resume_arguments(sys.argv[1:])]
-        arguments = keys_of_each_job(with_direction(with_limit(with_sweep(given))))
-        check_other_sweepers(arguments)
+        arguments = keys_of_each_job(with_limit(with_sweep(given)))
+        use_goal_direction()
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
         if _rank():

@@ -1,19 +1,27 @@
 """Limits on the size of a sweep, which are checked before its jobs are listed."""
 
+import sys
 from collections.abc import Sequence
 from math import ceil, prod
+from typing import Any
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.core.override_parser.types import ChoiceSweep, Override, RangeSweep
+from hydra.core.override_parser.types import ChoiceSweep, IntervalSweep, Override, RangeSweep
+from hydra.experimental.callback import Callback
+from omegaconf import DictConfig, OmegaConf
 
+from fedlocal.cli.failures import refuse
 from fedlocal.config.errors import ConfigError
 
 # Jobs of a sweep. Their list takes about a gigabyte, and the shortest jobs take a day.
 MAX_JOBS = 1_000_000
 # Points of Optuna's grid sampler, which lists all of them and runs only `n_trials`.
 MAX_GRID_POINTS = 100_000_000
-# Options of Hydra that list all combinations, with their limits. The default checks for itself.
-_LIMITS = {"hydra/sweeper=basic": MAX_JOBS, "hydra/sweeper/sampler=grid": MAX_GRID_POINTS}
+# Sweepers and samplers that list all combinations, with their limits. The default checks itself.
+_LIMITS = {
+    "hydra._internal.core_plugins.basic_sweeper.BasicSweeper": MAX_JOBS,
+    "optuna.samplers.GridSampler": MAX_GRID_POINTS,
+}
 
 
 def check_sweep_size(overrides: Sequence[Override], limit: int = MAX_JOBS) -> None:
@@ -27,11 +35,22 @@ def check_sweep_size(overrides: Sequence[Override], limit: int = MAX_JOBS) -> No
         )
 
 
-def check_other_sweepers(arguments: Sequence[str]) -> None:
-    """Raise ConfigError if a command gives Hydra's or Optuna's grid too many combinations."""
-    for option in _LIMITS.keys() & {*arguments}:
-        settings = [one for one in arguments if "=" in one and not one.startswith("-")]
-        check_sweep_size(OverridesParser.create().parse_overrides(settings), _LIMITS[option])
+class SweepSize(Callback):
+    """Hydra callback that holds Hydra's and Optuna's grids to their limits, wherever chosen."""
+
+    def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
+        """End the command if the grid has too many combinations."""
+        sweeper = config.hydra.sweeper
+        limit = _LIMITS.get((sweeper.get("sampler") or sweeper).get("_target_"))
+        if limit is None:
+            return
+        given: Any = OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
+        listed = [f"{key}={value}" for key, value in (sweeper.get("params") or {}).items()]
+        try:
+            check_sweep_size(OverridesParser.create().parse_overrides([*listed, *given]), limit)
+        except ConfigError as error:
+            # Hydra turns any other exception of a callback into a warning.
+            sys.exit(refuse(error))
 
 
 def _count_values(override: Override) -> int:
@@ -42,5 +61,9 @@ def _count_values(override: Override) -> int:
         count = (value.stop - value.start) / value.step
         # Rounding keeps 0.3 / 0.1 at three values, and an infinite range is past every limit.
         return ceil(round(min(max(1, count), 1e18), 6))
+    if isinstance(value, IntervalSweep) and isinstance(value.start, int):
+        # Optuna's grid lists the whole numbers of int(interval(...)).
+        assert value.end is not None
+        return max(1, int(value.end - value.start))
     # A glob counts as one value: it has no more than a group has options.
     return len(value.list) if isinstance(value, ChoiceSweep) else 1

@@ -108,18 +108,6 @@ def with_sweep(arguments: Sequence[str]) -> list[str]:
     return [*arguments] if MULTIRUN & {*arguments} else ["-m", *arguments]
 
 
-def with_direction(arguments: Sequence[str]) -> list[str]:
-    """Let a search look for the best value of the goal's metric; Optuna's default is the smallest.
-
-    >>> with_direction(["-m", "lr=interval(0.1,1)"])
-    ['-m', 'lr=interval(0.1,1)']
-    """
-    key = "hydra.sweeper.direction="
-    if "hydra/sweeper=optuna" not in arguments or any(one.startswith(key) for one in arguments):
-        return [*arguments]
-    return [*arguments, f"{key}'${{search_direction:${{goal.metric}},${{goal.mode}}}}'"]
-
-
 def keys_of_each_job(arguments: Sequence[str]) -> list[str]:
     """Let the settings of a sweep over groups be looked for in each job's own options.
 

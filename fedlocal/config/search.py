@@ -3,6 +3,8 @@
 import re
 from collections.abc import Mapping
 
+from hydra.core.config_store import ConfigStore
+from hydra.core.plugins import Plugins
 from omegaconf import DictConfig
 
 from fedlocal.rounds.goal import Goal, larger_is_better
@@ -14,6 +16,20 @@ _COLUMNS = (
     re.compile(r"client_tuned_(.+)_(?!n$|std$)[a-z0-9]+"),
 )
 _GRID_SAMPLER = "optuna.samplers.GridSampler"
+
+
+def use_goal_direction() -> None:
+    """Make the direction of the goal's metric the default of Optuna's sweeper, which minimizes.
+
+    As a default it holds wherever the sweeper is chosen, and yields to a given direction.
+    """
+    # The search for plugins stores their defaults.
+    Plugins.instance()
+    store, group = ConfigStore.instance(), "hydra/sweeper"
+    if "optuna.yaml" in store.list(group):
+        stored = store.load(f"{group}/optuna.yaml")
+        stored.node.direction = "${search_direction:${goal.metric},${goal.mode}}"
+        store.store("optuna", stored.node, group, provider=stored.provider)
 
 
 def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:

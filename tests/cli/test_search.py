@@ -40,3 +40,34 @@ def test_a_search_takes_the_direction_that_its_metric_declares(cli, here, name, 
     values = {json.loads(file.read_text())[column] for file in here.glob("search/*/summary.json")}
     found = OmegaConf.load(here / "search/optimization_results.yaml")
     assert len(values) == 2 and found.best_value == best(values)
+
+
+EXPERIMENT = """# @package _global_
+defaults:
+  - override /hydra/sweeper: optuna
+  - override /hydra/sweeper/sampler: grid
+hydra:
+  sweeper:
+    params: {lr: "0.001,0.5"}
+"""
+
+
+@pytest.mark.parametrize(
+    ("more", "column", "best"),
+    [
+        ("", "test_accuracy", max),
+        ("goal: {metric: test_loss}", "test_loss", min),
+        ("goal: {metric: test_hits}\nmetrics: {hits: {_target_: mine.Hits}}", "test_hits", max),
+        ("    direction: minimize", "test_accuracy", min),
+    ],
+)
+def test_a_search_in_an_experiment_takes_the_direction_of_its_goal(cli, here, more, column, best):
+    (here / "mine.py").write_text(METRIC.format(larger=True))
+    (here / "experiment").mkdir()
+    (here / "experiment/search.yaml").write_text(EXPERIMENT + more)
+    given = (one for one in GRID if not one.startswith("hydra/"))
+    outcome = cli(*given, "experiment=search", "--config-dir", ".")
+    assert outcome.code == 0, outcome.err
+    values = {json.loads(file.read_text())[column] for file in here.glob("search/*/summary.json")}
+    found = OmegaConf.load(here / "search/optimization_results.yaml")
+    assert len(values) == 2 and found.best_value == best(values)

@@ -10,6 +10,7 @@ from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
 from fedlocal.config.errors import ConfigError
 
 HUGE = ("seed=range(0,1000)", "K=range(2,1002)", "H=range(1,1001)")
+OPTUNA_GRID = "override /hydra/sweeper: optuna, override /hydra/sweeper/sampler: grid"
 CAPPED = (
     "import resource; resource.setrlimit(resource.RLIMIT_DATA, (1 << 30, 1 << 30));"
     "from fedlocal.cli.main import main; main()"
@@ -31,6 +32,28 @@ def test_a_billion_jobs_are_refused_within_a_gigabyte(here, given, limit):
     (line,) = done.stderr.decode().splitlines()
     assert done.returncode == 2 and "has 1,000,000,000 combinations (" in line
     assert f"the limit is {limit:,};" in line and not [*here.iterdir()]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the cap on memory needs Linux")
+@pytest.mark.parametrize(
+    ("chosen", "seeds", "limit"),
+    [
+        ("override /hydra/sweeper: basic", "range(0,1000000)", MAX_JOBS),
+        (OPTUNA_GRID, "range(0,1000000)", MAX_GRID_POINTS),
+        (OPTUNA_GRID, "int(interval(0,1000000))", MAX_GRID_POINTS),
+    ],
+)
+def test_a_grid_that_an_experiment_chooses_has_the_same_limit(here, chosen, seeds, limit):
+    (here / "experiment").mkdir()
+    (here / "experiment/huge.yaml").write_text(
+        f"# @package _global_\ndefaults: [{chosen}]\n"
+        f"hydra:\n  sweeper:\n    params: {{seed: '{seeds}', H: '1,2'}}\n"
+    )
+    given = "-m", "experiment=huge", "H=range(1,1001)", "--config-dir", "."
+    done = subprocess.run([sys.executable, "-c", CAPPED, *given], capture_output=True)
+    (line,) = done.stderr.decode().splitlines()
+    assert done.returncode == 2 and "has 1,000,000,000 combinations (" in line
+    assert f"the limit is {limit:,};" in line and not (here / "multirun").exists()
 
 
 @pytest.mark.parametrize(
