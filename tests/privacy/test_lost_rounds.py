@@ -8,6 +8,7 @@ import pytest
 
 import fedlocal
 from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.report.tracking import TensorBoardTracker
 from fedlocal.rounds.checkpoints.lost_rounds import latest_next_checkpoint, next_checkpoint
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.utils import folder_lock
@@ -130,6 +131,20 @@ def test_the_ledger_of_an_earlier_command_is_charged(resume, cli):  # noqa: F811
     shutil.copy("finished/ledger.npz", "early")
     summary = resume("early")
     assert charged_until(summary["privacy"]) == [11] and summary["epsilon"] == is_epsilon_of(2, 27)
+
+
+def test_rounds_that_an_earlier_command_logged_are_charged(resume):  # noqa: F811
+    pytest.importorskip("tensorboard")
+    tracker = TensorBoardTracker()
+    tracker.start(Path("early"), {}, "early", None, 0)
+    for number in range(1, 11):
+        tracker.log({"round": number, "train_loss": 1.0})
+    tracker.finish(None)
+    (events,) = Path("early/tensorboard").iterdir()
+    # A kill cuts the record of round 10.
+    events.write_bytes(events.read_bytes()[:-5])
+    summary = resume("early")
+    assert charged_until(summary["privacy"]) == [10] and summary["epsilon"] == is_epsilon_of(2, 26)
 
 
 def test_a_damaged_ledger_is_refused(resume, cli):  # noqa: F811

@@ -22,7 +22,7 @@ def test_an_unfinished_run_knows_the_names_of_its_clients(stopped, cli, here, ca
     for number, name in zip(clients.client, clients.name, strict=True):
         expected = fedlocal.predict("ended", new, number)
         pd.testing.assert_frame_equal(fedlocal.predict("run", new, name), expected)
-    assert not expected.equals(fedlocal.predict("run", new, 0))
+    assert not fedlocal.predict("run", new, 1).equals(fedlocal.predict("run", new, 0))
     assert "position" not in capsys.readouterr().out
     with pytest.raises(ValueError, match=r"no client 'Bern'; .* one of the names .*Ost"):
         fedlocal.predict("run", new, "Bern")
