@@ -5,6 +5,7 @@ sweep each job takes the place of the run that has its settings, and a new one a
 """
 
 import json
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from functools import partial
@@ -17,8 +18,10 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.cli.kept_settings import former_version
 from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin
 from fedlocal.config.baselines import override_key
+from fedlocal.config.known_keys import top_level
 from fedlocal.config.named_clients import NATURAL, OPEN, take_open_settings, use_natural
 from fedlocal.config.unread import TOP, unread
+from fedlocal.utils.escaping import is_number
 
 # Settings that decide which keys a method reads.
 OF_METHOD = ("strategy", "period", "rate", "rounds", "experiment")
@@ -150,22 +153,32 @@ def _copies(
     jobs: Sequence[Job], places: dict[int, int], compose: Composer
 ) -> tuple[set[int], list[str]]:
     """Return the jobs without a folder that another one stands for, and a line for each method."""
-    swept = [key for key in TOP if len({*_given(jobs, key)}) > 1]
-    of_method: dict[tuple[str, ...], list[str]] = {}
+    key_of = {one: override_key(one) for one in {one for job in jobs for one in job}}
+    counts = Counter(key_of.values())
+    swept = [key for key in TOP if counts[key] > 1]
+    of_method = {one for one, key in key_of.items() if key.split(".")[0] in OF_METHOD}
+    forms = {one: _without_number(one) for one in key_of}
+    unread_in: dict[tuple[str, ...], list[str]] = {}
+    reads_all: dict[tuple[str, ...], bool] = {}
     first: dict[frozenset[str], Job] = {}
     copies, lines = set[int](), dict[str, None]()
 
     def unread_by(job: Job) -> list[str]:
-        return [] if (cfg := compose(job)) is None else [k for k in unread(cfg) if k in swept]
+        if (form := tuple(forms[one] for one in job)) not in unread_in:
+            cfg = compose(job)
+            unread_in[form] = [] if cfg is None else [k for k in unread(cfg) if k in swept]
+        return unread_in[form]
 
     for at in sorted(range(len(jobs)), key=lambda at: at not in places) if swept else ():
         job = jobs[at]
-        method = tuple(one for one in job if override_key(one).split(".")[0] in OF_METHOD)
-        if method not in of_method:
-            of_method[method] = unread_by(job)
+        method = tuple(one for one in job if one in of_method)
+        if method not in reads_all:
+            reads_all[method] = not unread_by(job)
+        if reads_all[method]:
+            continue
         # Any other setting may refer to the key.
-        keys = unread_by(job) if of_method[method] else []
-        rest = frozenset(one for one in job if override_key(one) not in keys)
+        keys = unread_by(job)
+        rest = frozenset(one for one in job if key_of[one] not in keys)
         if first.setdefault(rest, job) != job and at not in places:
             copies.add(at)
             who, what = " ".join(method) or "the method", " and ".join(keys)
@@ -173,5 +186,8 @@ def _copies(
     return copies, [*lines]
 
 
-def _given(jobs: Sequence[Job], key: str) -> Iterator[str]:
-    return (one for job in jobs for one in job if override_key(one) == key)
+def _without_number(override: str) -> str:
+    """Return an override without its value if that is a number, which refers to no setting."""
+    key, _, value = override.partition("=")
+    is_option = override_key(key) in top_level()[1]
+    return key if is_number(value) and not is_option else override

@@ -157,17 +157,21 @@ def targets_of_own(jobs: Sequence[list[str]]) -> list[list[str]]:
     >>> targets_of_own([["loss=mse", target], ["loss=own", target]])
     [['loss=mse'], ['loss=own', 'loss._target_=mine.f']]
     """
-    chosen = {group: {_choice(job, group) for job in jobs} for group in top_level()[1]}
+    given = dict.fromkeys(one for job in jobs for one in job)
+    targets = {one: group for one in given if (group := group_of_target(one)) in top_level()[1]}
+    chosen = {group: {_choice(job, group) for job in jobs} for group in {*targets.values()}}
     varied = {group for group, options in chosen.items() if len(options) > 1}
-    kept: list[list[str]] = []
+    if not varied:
+        return [*jobs]
+    kept, seen = list[list[str]](), set[tuple[str, ...]]()
     for job in jobs:
         others = {group for group in varied if not _is_own(_choice(job, group))}
-        left = [one for one in job if group_of_target(one) not in others]
+        left = [one for one in job if targets.get(one) not in others]
         # Several targets of `own` would repeat the other options.
-        if left == job or left not in kept:
+        if left == job or (*left,) not in seen:
             kept.append(left)
-    for target in dict.fromkeys(one for job in jobs for one in job):
-        group = group_of_target(target)
+            seen.add((*left,))
+    for target, group in targets.items():
         if group in varied and not any(map(_is_own, chosen[group])):
             options = ",".join(sorted(chosen[group]))
             has_own = files("fedlocal.conf").joinpath(group, "own.yaml").is_file()
