@@ -18,6 +18,7 @@ from fedlocal.rounds.checkpoints.private_resume import ADVICE, restart, restarts
 from fedlocal.rounds.privacy.restarts import can_restart, restarted
 from fedlocal.rounds.run_loop import Progress, initial_progress
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.plurals import count_of
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,16 @@ def from_checkpoint(sim: Simulation, saved: Checkpoint, place: Path, every: int)
         )
     done = len(progress.history)
     last = _longest(restarted(sim, restarts_of(progress)), 2 * done)
-    due = max(latest_next_checkpoint(done, last), next_checkpoint(done, every, last))
+    due = next_checkpoint(done, every, last)
+    if not every or done % every:
+        # The schedule of this call cannot have written the checkpoint.
+        due = max(due, latest_next_checkpoint(done, last))
+    elif due < latest_next_checkpoint(done, last):
+        log.warning(
+            "%s stores no checkpoint schedule, so epsilon assumes that the interrupted call also"
+            " saved every %s; with a longer interval it may have computed more rounds",
+            *(place.parent, count_of(every, "round")),
+        )
     return restart(sim, progress, max(due, rounds_in_files(place.parent)), place)
 
 

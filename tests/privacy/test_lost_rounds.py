@@ -61,12 +61,19 @@ def test_no_schedule_that_saves_a_round_passes_the_bound():
         assert latest_next_checkpoint(done, 40) == max(due)
 
 
-@pytest.mark.parametrize(("every", "until"), [(1, 8), (2, 8), (5, 8), (10, 10)])
+@pytest.mark.parametrize(("every", "until"), [(3, 8), (5, 8), (10, 10)])
 def test_python_with_another_schedule_is_charged_for_the_longest_one(call, caplog, every, until):
     report = call("python", checkpoint=fedlocal.Checkpointing(every))
     assert (charged_until(report), report["rounds"]) == ([until], 20 - until)
     assert report["epsilon"] == is_epsilon_of(report["noise"], 16)
     assert "assumes that no earlier attempt that left no trace" in caplog.text
+
+
+def test_a_schedule_that_explains_the_checkpoint_is_assumed_and_named(call, caplog):
+    report = call("python", checkpoint=fedlocal.Checkpointing(2))
+    assert (charged_until(report), report["rounds"]) == ([6], 14)
+    assert report["epsilon"] == is_epsilon_of(report["noise"], 16)
+    assert "assumes that the interrupted call also saved every 2 rounds" in caplog.text
 
 
 def test_a_shorter_python_call_is_charged_for_the_rounds_of_its_budget(call):
