@@ -207,13 +207,13 @@ def read_word_vectors(
 
 @contextmanager
 def _lines(path: Path, packed: bool) -> Iterator[Iterator[str]]:
-    """Open a text line by line, since only the start of several gigabytes may be needed."""
+    """Stream the lines that are not blank; only the start of several gigabytes may be needed."""
     with gzip.GzipFile(path) if packed else path.open("rb") as file:
         mark, encoding = find_encoding(file.read(SAMPLE_BYTES))
         # Former readings of `text_csv` have the mark of UTF-8 in their first word.
         file.seek(0 if encoding == "utf-8" else mark)
         with io.TextIOWrapper(file, encoding, newline="\n") as text:
-            yield text
+            yield (line for line in text if not line.isspace())
 
 
 def _read_text(path: Path, limit: int, packed: bool) -> tuple[list[str], NDArray[np.float32]]:

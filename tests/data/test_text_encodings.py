@@ -15,7 +15,7 @@ from fedlocal.utils.reading import read_json, read_numbers, read_text, read_toml
 # The byte order mark, and the codec.
 MARKED = [("\ufeff", name) for name in ("utf-8", "utf-16-le", "utf-16-be")]
 WITH_ZEROS = [("", "utf-16-le"), ("", "utf-16-be"), ("\ufeff", "utf-32-le")]
-VECTORS = "the 0.5 1\ncafé 2 3\n"
+VECTORS = "the 0.5 1\n \ncafé 2 3\n\n"
 NEWS = "1,the café\n2,café the the\n" * 5
 ARFF = "@relation r\n@attribute größe numeric\n@attribute y {é,v}\n@data\n1,é\n3,v\n"
 TRACE = json.dumps({"a": {"active": [1], "inactive": [3], "finish_time": 9}})
