@@ -8,8 +8,9 @@ from fedlocal.data.tables.files.layout import MAX_COLUMNS
 from fedlocal.utils.reading import read_numbers
 
 
-def test_a_table_beyond_the_limit_of_columns_is_refused(tmp_path):
-    (tmp_path / "a.csv").write_text("1," * MAX_COLUMNS + "1")
+@pytest.mark.parametrize("separator", ", ")
+def test_a_table_beyond_the_limit_of_columns_is_refused(tmp_path, separator):
+    (tmp_path / "a.csv").write_text(f"1{separator}" * MAX_COLUMNS + "1")
     with pytest.raises(ValueError, match="line 1: more than 10,000,000 columns"):
         csv(tmp_path / "a.csv")
 

@@ -3,6 +3,7 @@
 import codecs
 import io
 import re
+from itertools import islice
 from typing import Any, BinaryIO, NamedTuple
 
 from fedlocal.data.tables.files.cells import decimal_sign, is_missing, is_numeric, is_truth
@@ -97,7 +98,10 @@ def _check_width(source: Source, lines: list[str]) -> None:
     """Refuse a line with more than `MAX_COLUMNS` cells, before any of them becomes a column."""
     for number, line in enumerate(lines, start=1):
         bare = re.sub(r'"[^"]*"', "", line) if len(line) >= MAX_COLUMNS else ""
-        if max(map(bare.count, ",;\t|")) >= MAX_COLUMNS:
+        separators = max(map(bare.count, ",;\t|"))
+        # Next to another separator, spaces may lie within the cells.
+        words = () if separators else re.finditer(r"\S+", bare)
+        if separators >= MAX_COLUMNS or any(islice(words, MAX_COLUMNS, None)):
             raise FileRefused(
                 f"{source.path}, line {number}: more than {MAX_COLUMNS:,} columns, which is the"
                 " limit; check that each row ends with a line break"
