@@ -52,6 +52,7 @@ HYDRA = (
     "fedlocal/config/model.py",
     "fedlocal/config/own_clients.py",
     "fedlocal/config/partition.py",
+    "fedlocal/config/search.py",
     "fedlocal/config/users_names.py",
     "fedlocal/config/yaml_files.py",
     "fedlocal/report/sweep.py",
