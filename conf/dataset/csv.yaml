@@ -24,3 +24,4 @@ dataset:
   encoding: null        # of text that is not UTF-8; null: cp1252 where its letters are western
   decimal: null         # decimal sign; null: the numbers decide
   preparation: null     # file with ranges, categories and classes that are public knowledge; null: fitted
+  reading: 2            # 1: as earlier versions read files, which their runs keep

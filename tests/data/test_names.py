@@ -111,6 +111,7 @@ def test_a_folder_of_tables_and_the_runs_that_read_it(tmp_path, caplog):
     content = json.loads(found.preparation.to_json())
     stored.write_text(json.dumps(content))
     assert csv(folder, stored=str(stored)).client_names == ("Bern", NAME)
+    assert len(csv(folder, reading=1).client_names or ()) == len({*folder.iterdir()})
     # As fedlocal 0.4 stored it.
     for layout in content["layouts"].values():
         layout.pop("owner", None)

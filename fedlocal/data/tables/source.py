@@ -41,6 +41,7 @@ class Source:
         reading: `header`, `encoding` and `decimal`.
         public: Knowledge in place of what the rows tell.
         stored: The preparation of a run that goes on, in place of all guesses.
+        joins_files: Whether files of a folder that have the same name are one client.
     """
 
     path: Path
@@ -51,6 +52,7 @@ class Source:
     indicators: bool = False
     public: Public | None = None
     stored: Preparation | None = None
+    joins_files: bool = True
 
     def rows(self) -> Rows:
         """Read the examples."""
@@ -74,9 +76,9 @@ class Source:
 
     def _owned_sheets(self, roles: Roles) -> list[Sheet]:
         """Read the training files; a run that resumes keeps the clients that it began with."""
-        sheets = self._sheets(self.path, roles)
+        sheets, has_column = self._sheets(self.path, roles), roles.client is not None
         if self.stored is None:
-            return with_shared_owners(sheets) if roles.client is None else sheets
+            return with_shared_owners(sheets) if self.joins_files and not has_column else sheets
         layouts = self.stored.layouts
         return [with_owner(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
 

@@ -143,6 +143,7 @@ def csv(
     positive: Any = None,
     indicators: bool = False,
     stored: str | None = None,
+    reading: int = 2,
 ) -> Dataset:
     """Read a table for a simulation.
 
@@ -183,6 +184,7 @@ def csv(
         positive: Of two classes the one with the index 1; by default the later in the alphabet.
         indicators: Whether each column with missing numbers has a further input that marks them.
         stored: `preparation.json` of a run that goes on; files are read as it says.
+        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
 
     Raises:
         FileNotFoundError: Nothing at `path` or `test`.
@@ -199,6 +201,7 @@ def csv(
         *(task, positive, indicators),
         None if preparation is None else read_public(preparation, task),
         None if stored is None else read_preparation(Path(stored)),
+        joins_files=reading > 1,
     )
     draft, tests = source.draft(source.rows()), None
     if test is not None:

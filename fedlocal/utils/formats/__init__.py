@@ -51,6 +51,7 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         "fedlocal.data.imagefolder": {"reading": 2},
         "fedlocal.data.huggingface": {"reading": 3},
         "fedlocal.data.leaf": {"reading": 1},
+        "fedlocal.data.csv": {"reading": 1},
     },
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
