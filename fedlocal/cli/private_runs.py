@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Collection, Iterator
 from dataclasses import replace
-from importlib.util import find_spec
 from math import ceil
 from pathlib import Path
 
@@ -21,7 +20,7 @@ from fedlocal.cli.provenance import (
 from fedlocal.config.baselines import override_key
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
-from fedlocal.report.tracking.tensorboard import FOLDER as TENSORBOARD
+from fedlocal.report.tracking.tensorboard import last_logged_round
 from fedlocal.rounds.checkpoints.lost_rounds import (
     latest_next_checkpoint,
     next_checkpoint,
@@ -125,20 +124,9 @@ def _bounds(
     if rows > done > 0 and (every == 0 or done % every):
         # The last command did not save this round, so one with an unknown schedule did.
         yield latest_next_checkpoint(done, longest)
-    if (logged := _rounds_in_tensorboard(folder)) > rows:
+    if (logged := last_logged_round(folder)) > rows:
         # An earlier command logged them, and may have been in the next round.
         yield next_checkpoint(logged, 1, longest)
-
-
-def _rounds_in_tensorboard(folder: Path) -> int:
-    """Return the last round in the event files, of which each command adds one."""
-    files = [*(folder / TENSORBOARD).glob("events.out.tfevents.*")]
-    if not files or find_spec("tensorboard") is None:
-        return 0
-    from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
-
-    events = (event for file in files for event in LegacyEventFileLoader(str(file)).Load())
-    return max((event.step for event in events), default=0)
 
 
 def _first_length(origin: Origin) -> int:

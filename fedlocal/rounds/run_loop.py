@@ -15,7 +15,7 @@ from fedlocal.rounds.asynchronous import exchanges_round
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import KeepBest
 from fedlocal.rounds.ledger import RoundRecord, append_record
-from fedlocal.rounds.metrics import Row, columns_of
+from fedlocal.rounds.metrics import Row, columns_of, is_evaluated, model_metrics
 from fedlocal.rounds.region_rows import with_shared_rows
 from fedlocal.rounds.retained import single_update_readers, stores_rows_once, trains_in_groups
 from fedlocal.rounds.run_state import RunState
@@ -108,6 +108,9 @@ def run(
         with memory_errors_explained(sim), _expendable(progress) if release else nullcontext():
             state, row, record = advance(sim, progress.state)
         progress.history.append(row)
+        if sim.goal.met(progress.history) and not is_evaluated(sim, state):
+            # A goal on `local_loss` can end the run between two evaluations.
+            row |= {k: v for k, v in model_metrics(sim, state).items() if row.get(k) is None}
         append_record(progress.records, record)
         best = best_of(sim.keep_best, progress.best, state, row)
         progress = progress._replace(state=state, best=best, executor=sim.cohort.about)

@@ -10,6 +10,8 @@ import torch
 from safetensors.torch import load_file
 from torch.nn import functional as F
 
+from fedlocal.rounds.results.save_warnings import warn_of_earlier_scores
+
 MODEL = """
 from torch import nn
 
@@ -126,7 +128,12 @@ def test_a_trained_buffer_that_is_not_saved_is_named(cli):
     assert "model.safetensors lacks buffers that training changes (norm.running_mean)" in said
 
 
-def test_a_stop_between_evaluations_is_named(cli):
+def test_a_run_that_its_goal_ends_between_evaluations_is_evaluated(summary, here):
     goal = "goal.metric=local_loss", "goal.patience=2", "goal.min_change=9"
-    said = cli(*RUN, *goal, "rounds=9", "evaluate.every=2").out
-    assert "the model is that after round 3, but the last scores are those of round 2" in said
+    found = summary(*RUN, *goal, "rounds=9", "evaluate.every=2")
+    assert found["round"] == 3 and loss(here / "run") == pytest.approx(found["test_loss"], abs=1e-6)
+
+
+def test_an_interruption_between_evaluations_is_named(caplog):
+    warn_of_earlier_scores([{"round": 2, "test_loss": 0.5}, {"round": 3, "test_loss": None}])
+    assert "that after round 3, but the last scores are those of round 2" in caplog.text

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -71,3 +72,14 @@ def _plain(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
         key: value if isinstance(value, bool | int | float | str) else str(value)
         for key, value in flatten(config).items()
     }
+
+
+def last_logged_round(folder: Path) -> int:
+    """Return the last round in a run's event files, of which each command adds one."""
+    files = [*(folder / FOLDER).glob("events.out.tfevents.*")]
+    if not files or find_spec("tensorboard") is None:
+        return 0
+    from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+
+    events = (event for file in files for event in LegacyEventFileLoader(str(file)).Load())
+    return max((event.step for event in events), default=0)
