@@ -22,12 +22,11 @@ from torch import Tensor
 from fedlocal.slots import Field, Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike
+from fedlocal.slots.mixing.graph import GraphLike, sparse_matrix_of
 from fedlocal.slots.mixing.on_graph import EncodedOnGraph, check_gossip_step, uniforms
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number, check_whole
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import Tree
 
 Rounding = Literal["stochastic", "nearest"]
@@ -73,7 +72,7 @@ class ModuloGossip(EncodedOnGraph):
         levels, span = 2**self.bits, self.span
         up = 0.5 if self.rounding == "nearest" else uniforms(models.shape[1:], info, models)
         sent = torch.floor(models * (levels / span) + up).remainder(levels) * (span / levels)
-        matrix = ours(self.graph).sparse_matrix(info.round_index, len(models))
+        matrix = sparse_matrix_of(self.graph, info.round_index, len(models))
         nodes = torch.from_numpy(matrix.indices).to(models.device, torch.int64)
         weights, move = torch.from_numpy(matrix.data).to(models), changes.clone()
         for i, own in enumerate(models):

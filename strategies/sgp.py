@@ -22,10 +22,9 @@ from torch import Tensor
 from fedlocal.slots import Guarantee, Period, Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, OwnModels, as_graph, check_graph, describe
-from fedlocal.slots.mixing.graph import GraphLike, links_of, product
+from fedlocal.slots.mixing.graph import GraphLike, links_of, product, sparse_matrix_of
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.later_members import ours
 
 if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
@@ -66,7 +65,7 @@ class PushSum(OwnModels):
         check_graph(self.graph, num_clients, rows=False, nonnegative=True)
         turns = range(self.graph.rounds(num_clients))
         if not all(
-            (ours(self.graph).sparse_matrix(t, num_clients).diagonal() > 0).all() for t in turns
+            (sparse_matrix_of(self.graph, t, num_clients).diagonal() > 0).all() for t in turns
         ):
             raise ValueError(
                 f"graph={self.graph}: a node that keeps no share of its own may lose all its"
@@ -77,7 +76,7 @@ class PushSum(OwnModels):
     def mix(
         self, state: PushSumState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, PushSumState]:
-        shares = ours(self.graph).sparse_matrix(info.round_index, len(anchor))
+        shares = sparse_matrix_of(self.graph, info.round_index, len(anchor))
         numerators = product(shares, state.numerators.index_add(0, clients, received))
         weights = product(shares, state.weights[:, None])[:, 0]
         return numerators / weights.unsqueeze(1) - anchor, PushSumState(numerators, weights)

@@ -36,7 +36,6 @@ from fedlocal.utils.formats import (
     with_present_targets,
     writing_version,
 )
-from fedlocal.utils.later_members import ours
 from fedlocal.utils.reading import parsing, read_json
 
 log = logging.getLogger(__name__)
@@ -163,8 +162,8 @@ def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
         job = build(DictConfig(plain | changes))
     except ConfigError:
         return None
-    mixing, companion = job.simulation.strategy.mixing, job.simulation.strategy.companion
-    if ours(mixing).clients_choose or (companion is not None and companion.tuning_steps):
+    hooks, companion = job.simulation.hooks, job.simulation.strategy.companion
+    if hooks.clients_choose or (companion is not None and companion.tuning_steps):
         return None
     return replace(job, preparation=preparation)
 

@@ -10,7 +10,6 @@ from fedlocal.rounds.server import round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import stack_readers
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.running_sums import (
     Rows,
@@ -50,7 +49,7 @@ def exchange_gradients(
     if isinstance(gradients, Tensor) and _sums_gradients(sim, len(members)):
         stack, blocks = gradients, consecutive_blocks(len(members), len(sim.start))
         gradients = summed(((rows, stack[rows]) for rows in blocks), info.weights)
-    gradients = ours(sim.strategy.mixing).screen_reports(gradients, info)
+    gradients = sim.hooks.screen_reports(gradients, info)
     control = correction.combine_gradients(state.server.correction, gradients, info.weights)
     return state._replace(server=state.server._replace(correction=control)), plan
 

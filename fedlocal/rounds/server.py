@@ -17,10 +17,10 @@ from fedlocal.slots import Round, Timing, Updates
 from fedlocal.slots.adapters.stacks import Stacks
 from fedlocal.slots.compress.shifted import ShiftedBroadcast
 from fedlocal.slots.compress.whole_first import has_no_message
+from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.shared_rows import SharedRows, distinct_rows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
@@ -208,9 +208,9 @@ def _step(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
-    size = state.anchor.shape[1]
-    updates, mixing = ours(strategy.mixing).screen(state.mixing, updates, info)
-    info = ours(strategy.mixing).screen_info(info)
+    size, hooks = state.anchor.shape[1], Hooks(strategy)
+    updates, mixing = hooks.screen(state.mixing, updates, info)
+    info = hooks.screen_info(info)
     received = updates.changes
     move, mixing = mix(mixing, state.anchor, received, clients, info)
     if move is None:

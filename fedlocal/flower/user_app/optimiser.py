@@ -11,13 +11,13 @@ from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradi
 from fedlocal.slots import Guarantee, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
+from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.mixing.own_controls import has_own
 from fedlocal.slots.mixing.partial import delay_of
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import leaves
 
 # Stands for the optimiser of the user's loop before its first step.
@@ -31,13 +31,13 @@ def check_method(method: Strategy) -> None:
             f"the method must be what a function of `strategies` returns, got {method!r}; write"
             " strategies.vrl_sgd() after import strategies"
         )
-    correction = method.correction
+    correction, hooks = method.correction, Hooks(method)
     if method.companion is not None:
         raise ValueError(
             f"{method.companion} trains or evaluates a model of each client's own, which your loop"
             " does not know; use fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
-    if ours(method.mixing).reads_losses or ours(method.mixing).clients_choose:
+    if hooks.reads_losses or hooks.clients_choose:
         raise ValueError(
             f"{method.mixing} needs the loss over all examples of a client; use fedlocal's"
             " ClientApp (fedlocal.flower.client_app)"
@@ -57,12 +57,12 @@ def check_method(method: Strategy) -> None:
             f"with {method.mixing} clients send gradients, and your loop takes steps; use"
             " fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
-    if ours(method.mixing).exchanges is not None:
+    if hooks.exchanges is not None:
         raise ValueError(
             f"with {method.mixing} clients exchange features in place of their models, which your"
             " loop does not collect; use fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
-    if ours(method.mixing).learns_from is not None:
+    if hooks.learns_from is not None:
         raise ValueError(
             f"with {method.mixing} the server trains on examples of its own, which your app does"
             " not give it; use fedlocal's ServerApp (fedlocal.flower.server_app)"
@@ -77,9 +77,9 @@ def check_method(method: Strategy) -> None:
             f"{correction} sends each client a control of its own, and your app sends one to all;"
             " use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app, .client_app)"
         )
-    learns = next(leaves(ours(method.sampling).init(1)), None) is not None
+    learns = next(leaves(hooks.init_sampling(1)), None) is not None
     for part, has_state in (
-        (correction, ours(correction).updates_state),
+        (correction, hooks.updates_state),
         (method.sampling, learns),
     ):
         if has_state:

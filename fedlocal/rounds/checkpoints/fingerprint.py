@@ -19,7 +19,6 @@ from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import PowerOfChoice
-from fedlocal.utils.later_members import ours
 from fedlocal.utils.version import __version__
 from fedlocal.vectors.trees import leaves
 
@@ -78,7 +77,7 @@ def other_draws(saved: Identity, sim: Simulation) -> str:
         if (batches % 2 == 1).any():
             who.append("whose two mini-batches of a step had common examples")
     told = f"; clients {' and those '.join(who)} draw other mini-batches from here on" * bool(who)
-    if began < (0, 4) and isinstance(sampling, PowerOfChoice) and not ours(sampling).polls:
+    if began < (0, 4) and isinstance(sampling, PowerOfChoice) and not sim.hooks.polls_losses:
         told += "; of clients that have no loss yet, others come first from here on"
     return told
 

@@ -10,9 +10,9 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from fedlocal.slots import Mixing, Timing
+from fedlocal.slots import Timing
+from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.later_members import ours
 from fedlocal.utils.own_packages import HOME
 
 log = logging.getLogger(__name__)
@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 def timed(strategy: Strategy) -> Strategy:
     """Return a strategy with a barrier, if each round waits for the messages of the one before."""
-    if strategy.timing is not Timing.OVERLAPPED or not _applies_at_once(strategy.mixing):
+    if strategy.timing is not Timing.OVERLAPPED or not _applies_at_once(strategy):
         return strategy
     log.warning(
         "timing=overlapped is timed as a barrier: mixing=%s applies the updates of a round at its"
@@ -30,8 +30,8 @@ def timed(strategy: Strategy) -> Strategy:
     return replace(strategy, timing=Timing.BARRIER)
 
 
-def _applies_at_once(mixing: Mixing) -> bool:
-    if (waits := ours(mixing).switches.waits) is not None:
+def _applies_at_once(strategy: Strategy) -> bool:
+    if (waits := Hooks(strategy).waits) is not None:
         return waits
-    file = Path(getattr(sys.modules[type(mixing).__module__], "__file__", None) or "")
+    file = Path(getattr(sys.modules[type(strategy.mixing).__module__], "__file__", None) or "")
     return any(HOME / package in file.parents for package in ("fedlocal", "strategies"))

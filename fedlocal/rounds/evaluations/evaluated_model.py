@@ -13,7 +13,6 @@ from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, broadcas
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import consecutive_blocks, is_large
 from fedlocal.vectors.shared_rows import SharedRows
@@ -74,7 +73,7 @@ def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
 def _anchor_rows(sim: Simulation, state: RunState) -> Tensor:
     """Return the row of the anchor that each client would receive or choose, [K]."""
     everyone = np.arange(len(sim.clients))
-    if not ours(sim.strategy.mixing).clients_choose:
+    if not sim.hooks.clients_choose:
         return torch.from_numpy(everyone).to(sim.start.device)
     parts = sim.population.own(sim, state)
 
@@ -134,4 +133,4 @@ def have_own_rows(sim: Simulation, state: RunState) -> bool:
 def has_own_models(sim: Simulation) -> bool:
     """Return whether clients evaluate models of their own, and not the broadcast."""
     mixing, inner = sim.strategy.mixing, sim.strategy.inner
-    return ours(mixing).clients_choose or mixing.memory(sim.start) != () or inner.averages
+    return sim.hooks.clients_choose or mixing.memory(sim.start) != () or inner.averages

@@ -13,7 +13,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Mixing
 from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.later_members import meant, ours
+from fedlocal.utils.later_members import meant
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import leaves
 
@@ -25,7 +25,7 @@ class Polls(Extension):
     """Counts the model to, and the loss from, each client that was asked before the round."""
 
     def is_in(self, sim: Simulation) -> bool:
-        return ours(sim.strategy.sampling).polls and has_cohorts(sim)
+        return sim.hooks.polls_losses and has_cohorts(sim)
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         record, server = now.record, now.before.server
@@ -55,7 +55,7 @@ class Observes(Extension):
     """Tells a sampling with a state what became of the clients of the round."""
 
     def is_in(self, sim: Simulation) -> bool:
-        first = ours(sim.strategy.sampling).init(len(sim.clients))
+        first = sim.hooks.init_sampling(len(sim.clients))
         return next(leaves(first), None) is not None and has_cohorts(sim)
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
@@ -77,7 +77,7 @@ class Observes(Extension):
             examples=np.rint(sizes * np.minimum(passes, 1)).astype(np.int64),
             norms=norms,
         )
-        sampling = ours(sim.strategy.sampling).observe(now.before.sampling, attendance)
+        sampling = sim.hooks.observe_sampling(now.before.sampling, attendance)
         return now._replace(after=now.after._replace(sampling=sampling))
 
 
@@ -90,7 +90,7 @@ class EnoughUpdates(Extension):
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         mixing, received = sim.strategy.mixing, now.received
-        if received is None or ours(mixing).combines(len(received.members)):
+        if received is None or sim.hooks.combines(len(received.members)):
             return now
         log.warning(
             "round %d changes nothing: the updates of %d clients are too few for mixing=%s",

@@ -12,7 +12,6 @@ from fedlocal.rounds.messages.packing import Header, pack, unpack
 from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.shifted import held_after, held_of
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import Tree, take, tree_map
 
@@ -28,7 +27,7 @@ def check_messages(sim: Simulation) -> None:
             f"{strategy.mixing} requests models in the middle of a round, which is not supported on"
             " Flower; use runtime=vmapped or runtime=loop"
         )
-    if ours(strategy.sampling).polls:
+    if sim.hooks.polls_losses:
         raise ValueError(
             f"{strategy.sampling} asks clients for a loss before the round, which is not supported"
             " on Flower; use sampling.losses=last, or runtime=vmapped"

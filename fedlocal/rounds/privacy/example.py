@@ -31,7 +31,6 @@ from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformS
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.device import has_float64
-from fedlocal.utils.later_members import ours
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
@@ -164,7 +163,7 @@ class ExamplePrivacy(GaussianNoise):
 
     def applied(self, sim: "Simulation") -> "Simulation":
         mixing = sim.strategy.mixing
-        public = isinstance(mixing, FLTrust) and ours(mixing).public
+        public = isinstance(mixing, FLTrust) and mixing.public
         server = None if public else sim.find(ServerTrains)
         sim = sim if server is None else sim.having(replace(server, is_private=True))
         largest = int(sizes_of(sim).max())

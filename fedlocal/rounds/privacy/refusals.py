@@ -24,10 +24,10 @@ from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.privacy.secrecy import draws_as
 from fedlocal.rounds.run_state import init_server
 from fedlocal.slots import Timing
+from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing import Screening, WeightedMean
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import Tree, leaves
 
 if TYPE_CHECKING:
@@ -63,7 +63,8 @@ def check_reports(strategy: Strategy) -> None:
         _refuse(f"correction={correction}", "the clients' gradients", "strategy=local_sgd")
     if period.column is not None:
         _refuse(f"period={period}", f"the clients' {period.column}", "a period without a loss")
-    if ours(sampling).polls or _any(ours(sampling).init(1)):
+    hooks = Hooks(strategy)
+    if hooks.polls_losses or _any(hooks.init_sampling(1)):
         _refuse(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
@@ -113,7 +114,7 @@ def check_columns(sim: "Simulation") -> None:
 def check_gradients(sim: "Simulation") -> None:
     """Raise ValueError if clients read more of their examples than one private gradient a step."""
     strategy = sim.strategy
-    if strategy.reads_all_data or ours(strategy.mixing).clients_choose:
+    if strategy.reads_all_data or sim.hooks.clients_choose:
         parts = "correction", "companion"
         reads = (part for part in parts if getattr(getattr(strategy, part), "reads_all_data", 0))
         part = next(reads, "mixing")

@@ -15,7 +15,6 @@ from fedlocal.rounds.results.predictions_file import MOST_CLIENTS, NO_CLASS, Pre
 from fedlocal.rounds.results.result import Result, averaged_buffers
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.trees import expand, take
@@ -54,7 +53,7 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
     else:
         return None
     models = {"": used}
-    alone = result.separate == "instead" and not ours(sim.strategy.mixing).clients_choose
+    alone = result.separate == "instead" and not sim.hooks.clients_choose
     for client in range(len(names)) if alone and len(names) <= MOST_CLIENTS else ():
         one = take(result.evaluated_models(np.array([client])), 0)
         models[names[client]] = expand(one, len(sets))

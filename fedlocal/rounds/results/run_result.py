@@ -16,7 +16,6 @@ from fedlocal.rounds.results.result import Result, Separate
 from fedlocal.rounds.run_loop import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import assign
 
@@ -67,7 +66,7 @@ def _ledger(sim: Simulation, progress: Progress) -> Ledger:
 def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     """Return the evaluated model as a module in eval mode."""
     model = deepcopy(sim.objective.evaluated)
-    if ours(sim.strategy.mixing).exchanges is None:
+    if sim.hooks.exchanges is None:
         assign(model, consensus(sim, state), sim.objective.spec)
     else:
         model = without_class_means(model)
@@ -82,7 +81,7 @@ def _separate(sim: Simulation, state: RunState) -> Separate:
     """See `Result.separate`."""
     if not have_own_rows(sim, state):
         return ""
-    return "instead" if ours(sim.strategy.mixing).suits_clients else "beside"
+    return "instead" if sim.hooks.suits_clients else "beside"
 
 
 def _at(sim: Simulation, progress: Progress, state: RunState) -> Result:
@@ -103,7 +102,7 @@ def _client_scores(
         return ()
     if scores is None:
         scores = sim.population.scores(sim, state, sim.client_ids)
-    names, chosen = sim.clients.names, ours(sim.strategy.mixing).clients_choose
+    names, chosen = sim.clients.names, sim.hooks.clients_choose
     return tuple(
         {
             "client": client,

@@ -46,6 +46,10 @@ class Chain(Correction):
         object.__setattr__(self, "parts", tuple(p for p in flat if not _corrects_nothing(p)))
         self._check()
 
+    @property
+    def _resolved(self) -> list[Correction]:
+        return [ours(part) for part in self.parts]
+
     def _check(self) -> None:
         learning = [part for part in self.parts if ours(part).learns]
         if len(learning) > 1:
@@ -82,12 +86,12 @@ class Chain(Correction):
     @property
     def updates_state(self) -> bool:  # type: ignore[override]
         """Whether a part does."""
-        return any(ours(part).updates_state for part in self.parts)
+        return any(each.updates_state for each in self._resolved)
 
     @property
     def learns(self) -> bool:
         """Whether a part does."""
-        return any(ours(part).learns for part in self.parts)
+        return any(each.learns for each in self._resolved)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -102,7 +106,7 @@ class Chain(Correction):
     @property
     def unstated(self) -> frozenset[Guarantee]:
         """What any part leaves open."""
-        return frozenset().union(*(ours(part).unstated for part in self.parts))
+        return frozenset().union(*(each.unstated for each in self._resolved))
 
     def bind(self, spec: ParamSpec) -> "Chain":
         return Chain(*(part.bind(spec) for part in self.parts))
@@ -132,8 +136,8 @@ class Chain(Correction):
         return (grad, _joined(after)) if self.updates_state else grad
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
-        for part in self.parts:
-            grad = ours(part).personal_direction(grad, x)
+        for each in self._resolved:
+            grad = each.personal_direction(grad, x)
         return grad
 
     def end(
@@ -188,11 +192,11 @@ def _corrected(
     part: Correction, grad: Tensor, x: Tensor, state: Tree, view: View
 ) -> tuple[Tensor, Tree]:
     """Return the direction of a part, [P], and its next state."""
-    corrected = part.correct(grad, x, state, view)
-    if isinstance(corrected, tuple) != ours(part).updates_state:
+    corrected, updates_state = part.correct(grad, x, state, view), ours(part).updates_state
+    if isinstance(corrected, tuple) != updates_state:
         raise ValueError(
             f"{type(part).__name__}.correct returned {type(corrected).__name__}, and its"
-            f" updates_state is {ours(part).updates_state}; change one of the two"
+            f" updates_state is {updates_state}; change one of the two"
         )
     return corrected if isinstance(corrected, tuple) else (corrected, state)
 

@@ -16,10 +16,16 @@ from torch import Tensor
 
 from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.mixing.base import OwnModels
-from fedlocal.slots.mixing.graph import ROUNDING, check_graph, describe, links_of, pull
+from fedlocal.slots.mixing.graph import (
+    ROUNDING,
+    check_graph,
+    describe,
+    links_of,
+    pull,
+    sparse_matrix_of,
+)
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.utils.checks import check_whole
-from fedlocal.utils.later_members import ours
 
 if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
@@ -118,7 +124,7 @@ def _check_equal_influence(graph: Graph, nodes: int, num_clients: int) -> None:
     all nodes the same; only other matrices take a time of n^3.
     """
     turns = range(graph.rounds(nodes))
-    if all(np.allclose(ours(graph).sparse_matrix(t, nodes).sum(0), 1, 0, ROUNDING) for t in turns):
+    if all(np.allclose(sparse_matrix_of(graph, t, nodes).sum(0), 1, 0, ROUNDING) for t in turns):
         return
     matrices = graph.cycle(nodes)
     system = np.vstack([matrices.mean(0).T - np.eye(nodes), np.ones(nodes)])

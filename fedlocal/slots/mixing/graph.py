@@ -116,6 +116,15 @@ def _weighed(matrix: Any) -> Given:
     return Given.of(weigh(linked(len(links), senders, receivers)).toarray())
 
 
+def sparse_matrix_of(graph: Graph, round_index: int, num_clients: int) -> "csr_array":
+    """Return `Graph.sparse_matrix`, also if a user's graph has another member of that name."""
+    return ours(graph).sparse_matrix(round_index, num_clients)
+
+
+def _grid_of(graph: Graph, num_clients: int) -> tuple[int, ...] | None:
+    return ours(graph).grid(num_clients)
+
+
 def pull(graph: Graph, round_index: int, models: Tensor, step: float = 1.0) -> Tensor:
     """Return the move of models X [n, P] by a round of mixing, step (W - I) X.
 
@@ -123,7 +132,7 @@ def pull(graph: Graph, round_index: int, models: Tensor, step: float = 1.0) -> T
     """
     from scipy.sparse import eye_array
 
-    matrix = ours(graph).sparse_matrix(round_index, len(models))
+    matrix = sparse_matrix_of(graph, round_index, len(models))
     return product(step * (matrix - eye_array(len(models))), models)
 
 
@@ -145,7 +154,7 @@ def links_of(graph: Graph, round_index: int, num_clients: int) -> "Links":
     """Return `graph.links`; of a large graph as a sparse array, which sums and multiplies alike."""
     if num_clients <= LARGE:
         return graph.links(round_index, num_clients)
-    receivers, senders = ours(graph).sparse_matrix(round_index, num_clients).nonzero()
+    receivers, senders = sparse_matrix_of(graph, round_index, num_clients).nonzero()
     return linked(num_clients, senders, receivers)
 
 
@@ -191,11 +200,11 @@ def _eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | Non
     Matrices that a shift along a grid does not change share their eigenvectors, the waves on it. So
     the eigenvalues are the Fourier transform of any row, and their sizes the singular values.
     """
-    grid = ours(graph).grid(num_clients)
+    grid = _grid_of(graph, num_clients)
     if grid is None:
         return None
     rows = [
-        ours(graph).sparse_matrix(t, num_clients)[[0]].toarray().reshape(grid)
+        sparse_matrix_of(graph, t, num_clients)[[0]].toarray().reshape(grid)
         for t in range(graph.rounds(num_clients))
     ]
     return np.stack([np.fft.fftn(row).ravel() for row in rows])
@@ -214,7 +223,7 @@ def describe(graph: Graph, num_clients: int) -> str:
     over = "" if turns == 1 else f" in a round, the same again after {turns} rounds"
     if isinstance(graph, RandomPairs):
         over = " in a round, drawn anew"
-    known = num_clients <= LARGE or ours(graph).grid(num_clients) is not None
+    known = num_clients <= LARGE or _grid_of(graph, num_clients) is not None
     gap = f"spectral gap {spectral_gap(graph, num_clients):.3g}, " if known else ""
     return f"{graph} of {num_clients}: {gap}each client talks to {others}{over}"
 
@@ -240,7 +249,7 @@ def check_graph(
     Raises:
         ValueError: It fails one of these, or some node never hears of another.
     """
-    matrices = [ours(graph).sparse_matrix(t, num_clients) for t in range(graph.rounds(num_clients))]
+    matrices = [sparse_matrix_of(graph, t, num_clients) for t in range(graph.rounds(num_clients))]
     _check_sums(graph, matrices, rows, columns)
     if symmetric and max(abs(matrix - matrix.T).max() for matrix in matrices) > ROUNDING:
         raise ValueError(f"graph={graph}: W must be symmetric here; in a link both must send")

@@ -1,0 +1,56 @@
+"""The optional hooks of a strategy's components, resolved once for a run.
+
+These members were added to the base classes after the first release, so a user's subclass may have
+a field or helper of the same name. Read them from `Hooks`, and never from the component.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.later_members import ours
+
+
+class Hooks:
+    """Each attribute is the member of that name in `Mixing`, `Sampling` or `Correction`.
+
+    >>> from strategies import fedavg
+    >>> hooks = Hooks(fedavg())
+    >>> hooks.clients_choose, hooks.combines(1)
+    (False, True)
+    """
+
+    def __init__(self, strategy: Strategy) -> None:
+        self._strategy = strategy
+        mixing, sampling = ours(strategy.mixing), ours(strategy.sampling)
+        correction, inner = ours(strategy.correction), ours(strategy.inner)
+
+        self.check_cohort = mixing.check_cohort
+        self.clients_choose = mixing.clients_choose
+        self.combines = mixing.combines
+        self.exchanges = mixing.exchanges
+        self.keeps_buffers = mixing.keeps_buffers
+        self.learns_from = mixing.learns_from
+        self.moves_alone = mixing.moves_alone
+        self.reads_losses = mixing.reads_losses
+        self.screen = mixing.screen
+        self.screen_info = mixing.screen_info
+        self.screen_reports = mixing.screen_reports
+        self.suits_clients = mixing.suits_clients
+        self.waits = mixing.switches.waits
+
+        self.ask = sampling.ask
+        self.chances = sampling.chances
+        self.choose = sampling.choose
+        self.check_sampling = sampling.check
+        self.init_sampling = sampling.init
+        self.observe_sampling = sampling.observe
+        self.polls_losses = sampling.polls
+
+        self.personal_direction = correction.personal_direction
+        self.updates_state = correction.updates_state
+        self.decay_of_loss = inner.decay_of_loss
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Strategy]]:
+        """Resolve the hooks again, since pickle would look the methods up by their names."""
+        return Hooks, (self._strategy,)
