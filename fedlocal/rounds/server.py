@@ -13,10 +13,8 @@ from fedlocal.rounds.region_rows import shared
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import start_models
-from fedlocal.slots import Round, Timing, Updates
-from fedlocal.slots.adapters.stacks import Stacks
-from fedlocal.slots.compress.shifted import ShiftedBroadcast
-from fedlocal.slots.compress.whole_first import has_no_message
+from fedlocal.slots import Compressor, Round, Timing, Updates
+from fedlocal.slots.capabilities import ForwardsUpdates, TracksDirection
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
@@ -208,7 +206,7 @@ def _step(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
-    size, hooks = state.anchor.shape[1], Hooks(strategy)
+    hooks = Hooks(strategy)
     updates, mixing = hooks.screen(state.mixing, updates, info)
     info = hooks.screen_info(info)
     received = updates.changes
@@ -217,16 +215,9 @@ def _step(
         return state._replace(mixing=mixing), ()
     move = move if info.scale == 1 else info.scale * move
     move, outer = strategy.outer.step(-move, state.outer, info)
-    sender, shifted = state.downlink, isinstance(strategy.downlink, ShiftedBroadcast)
-    if shifted:
-        sender = sender._replace(step_sum=(info.lr * info.steps.mean()).expand(len(move)))
-    message, downlink = map_rows(strategy.downlink.encode)(move, sender, downlink_noise)
-    if isinstance(strategy.downlink, Stacks):
-        message = strategy.downlink.filled(message, received, clients, info)
-    if shifted:
-        change = downlink.step_sum.unsqueeze(1) * downlink.shift
-    else:
-        change = strategy.downlink.decode_rows(message, downlink_noise, size)
+    message, downlink, change = _broadcast(
+        strategy.downlink, state.downlink, move, downlink_noise, (received, clients, info)
+    )
     correction = strategy.correction.combine(state.correction, updates.correction, received, info)
     return (
         ServerState(
@@ -239,5 +230,24 @@ def _step(
             downlink=downlink,
             buffers=weighted_mean(updates.buffers, info.weights),
         ),
-        () if has_no_message(strategy.downlink, sender) else message,
+        message,
     )
+
+
+def _broadcast(
+    link: Compressor, state: Tree, move: Tensor, noise: Tensor, cohort: tuple[Tensor, Tensor, Round]
+) -> tuple[Tree, Tree, Tensor]:
+    """Return the message of a move [A, P], the sender's next state, and the decoded change.
+
+    `cohort` has the updates, the ids of their clients, and the round. The message is () if clients
+    must receive the whole model.
+    """
+    if isinstance(link, TracksDirection):
+        info = cohort[2]
+        state = link.with_step_sum(state, (info.lr * info.steps.mean()).expand(len(move)))
+        message, after = map_rows(link.encode)(move, state, noise)
+        return () if link.sends_model(state) else message, after, link.model_change(after)
+    message, after = map_rows(link.encode)(move, state, noise)
+    if isinstance(link, ForwardsUpdates):
+        message = link.filled(message, *cohort)
+    return message, after, link.decode_rows(message, noise, move.shape[1])

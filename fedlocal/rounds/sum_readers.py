@@ -7,13 +7,11 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.run_state import ServerState
-from fedlocal.slots import Correction, InnerOptimiser, Mixing, Round, Strategy
-from fedlocal.slots.adapters.stacks import Stacks
+from fedlocal.slots import Correction, InnerOptimiser, Round, Strategy
+from fedlocal.slots.capabilities import Delegates, ForwardsUpdates
 from fedlocal.slots.component import Component
-from fedlocal.slots.correction.chain import Chain
-from fedlocal.slots.inner.around import Around
+from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.reads_sums import ReadsClippedSum, ReadsSums
-from fedlocal.utils.later_members import meant
 from fedlocal.utils.opt_in import opted_in
 from fedlocal.vectors.trees import Tree
 
@@ -21,8 +19,7 @@ from fedlocal.vectors.trees import Tree
 def stack_readers(strategy: Strategy) -> list[str]:
     """Return the components that read single updates, each as `slot=Class`."""
     screens = any(
-        meant(type(strategy.mixing), name) is not getattr(Mixing, name)
-        for name in ("screen", "screen_info", "screen_reports")
+        map(Hooks(strategy).mixing_overrides, ("screen", "screen_info", "screen_reports"))
     )
     readers = [
         (slot, part)
@@ -35,8 +32,8 @@ def stack_readers(strategy: Strategy) -> list[str]:
         for part in exchanging
         if opted_in(part, "combine_gradients", ReadsSums) is None
     ]
-    # Its broadcast is made of the clients' factors.
-    readers += [("downlink", strategy.downlink)] if isinstance(strategy.downlink, Stacks) else []
+    if isinstance(strategy.downlink, ForwardsUpdates):
+        readers.append(("downlink", strategy.downlink))
     return [*dict.fromkeys(f"{slot}={type(part).__name__}" for slot, part in readers)]
 
 
@@ -78,10 +75,8 @@ def _readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[ReadsSums] | 
 def _parts_with(component: Component, method: str) -> Iterator[Component]:
     """Yield the corrections or optimizers in a component that define a method of the server."""
     defined = getattr(type(component), method)
-    if isinstance(component, Chain) and defined is getattr(Chain, method):
-        for part in component.parts:
+    if (wrapper := opted_in(component, method, Delegates)) is not None:
+        for part in wrapper.delegates(cast(Delegates, component)):
             yield from _parts_with(part, method)
-    elif isinstance(component, Around) and defined is getattr(Around, method):
-        yield from _parts_with(component.inner, method)
     elif defined not in (getattr(base, method, None) for base in (Correction, InnerOptimiser)):
         yield component

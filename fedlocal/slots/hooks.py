@@ -7,12 +7,17 @@ a field or helper of the same name. Read them from `Hooks`, and never from the c
 from collections.abc import Callable
 from typing import Any
 
+from fedlocal.slots.capabilities import IgnoresSeconds, KeepsLocalModel
+from fedlocal.slots.mixing.base import Mixing
+from fedlocal.slots.sampling import Sampling
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.later_members import ours
+from fedlocal.utils.later_members import meant, ours
 
 
 class Hooks:
     """Each attribute is the member of that name in `Mixing`, `Sampling` or `Correction`.
+
+    `delay` is that of `KeepsLocalModel`, or 0.
 
     >>> from strategies import fedavg
     >>> hooks = Hooks(fedavg())
@@ -38,6 +43,7 @@ class Hooks:
         self.screen_reports = mixing.screen_reports
         self.suits_clients = mixing.suits_clients
         self.waits = mixing.switches.waits
+        self.delay = strategy.mixing.delay if isinstance(strategy.mixing, KeepsLocalModel) else 0
 
         self.ask = sampling.ask
         self.chances = sampling.chances
@@ -50,6 +56,17 @@ class Hooks:
         self.personal_direction = correction.personal_direction
         self.updates_state = correction.updates_state
         self.decay_of_loss = inner.decay_of_loss
+
+    def mixing_overrides(self, name: str) -> bool:
+        """Return whether the mixing has its own version of this hook of `Mixing`."""
+        return meant(type(self._strategy.mixing), name) is not getattr(Mixing, name)
+
+    @property
+    def sampling_reads_seconds(self) -> bool:
+        """Whether the sampling may learn from the simulated seconds of a round."""
+        kind = type(self._strategy.sampling)
+        blind = [Sampling, *(base for base in kind.__mro__ if IgnoresSeconds in base.__bases__)]
+        return meant(kind, "observe") not in [vars(base).get("observe") for base in blind]
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Strategy]]:
         """Resolve the hooks again, since pickle would look the methods up by their names."""

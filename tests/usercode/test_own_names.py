@@ -295,16 +295,3 @@ def test_runs_read_later_members_as_ours(variable):
             text = "" if path.name == "hooks.py" else path.read_text()
             found = re.findall(rf"\b{variable}\.(?:{names})\b", text)
             assert not found, f"{path}: read {found} from Hooks, or through ours({variable})"
-
-
-def test_the_core_reads_later_members_from_its_hooks():
-    """Only components that wrap others, and parts that are in no strategy, resolve their own."""
-    root = Path(fedlocal.__file__).parents[1]
-    paths = [path for name in ("fedlocal", "strategies") for path in (root / name).rglob("*.py")]
-    calls = {path: len(re.findall(r"\bours\(", path.read_text())) for path in paths}
-    outside = {path.name: n for path, n in calls.items() if n and "slots" not in path.parts}
-    assert {name: n for name, n in outside.items() if name != "later_members.py"} == {
-        "components.py": 1,
-        "preparation.py": 1,
-    }
-    assert sum(n for path, n in calls.items() if "slots" in path.parts) <= 19

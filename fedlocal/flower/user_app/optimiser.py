@@ -15,7 +15,6 @@ from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.mixing.own_controls import has_own
-from fedlocal.slots.mixing.partial import delay_of
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import leaves
@@ -42,9 +41,9 @@ def check_method(method: Strategy) -> None:
             f"{method.mixing} needs the loss over all examples of a client; use fedlocal's"
             " ClientApp (fedlocal.flower.client_app)"
         )
-    if delay_of(method):
+    if hooks.delay:
         raise ValueError(
-            f"with delay={delay_of(method)} clients send before their last step, which is unknown"
+            f"with delay={hooks.delay} clients send before their last step, which is unknown"
             " in your loop; use delay=0, or fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
     if isinstance(method.uplink, Shifted) or isinstance(method.downlink, Shifted):

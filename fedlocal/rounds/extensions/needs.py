@@ -10,10 +10,8 @@ from fedlocal.rounds.messages.packing import dense_layout, nbytes
 from fedlocal.rounds.messages.summed import decoded
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots import Mixing
 from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.later_members import meant
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import leaves
 
@@ -86,7 +84,7 @@ class EnoughUpdates(Extension):
     """Drops updates that are too few for the mixing; their senders return to their state before."""
 
     def is_in(self, sim: Simulation) -> bool:
-        return meant(type(sim.strategy.mixing), "combines") is not Mixing.combines
+        return sim.hooks.mixing_overrides("combines")
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         mixing, received = sim.strategy.mixing, now.received

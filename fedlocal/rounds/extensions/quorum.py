@@ -13,8 +13,8 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
-from fedlocal.slots.mixing.partial import delay_of
-from fedlocal.slots.period.around import Quorum, layer_of
+from fedlocal.slots.capabilities import EndsAtQuorum
+from fedlocal.slots.period.around import layer_of
 
 
 @dataclass(frozen=True)
@@ -22,10 +22,10 @@ class AtQuorum(Extension):
     """Applies a period's `Quorum`: stops the members that are still at work when it says."""
 
     def is_in(self, sim: Simulation) -> bool:
-        return layer_of(sim.strategy.period, Quorum) is not None
+        return layer_of(sim.strategy.period, EndsAtQuorum) is not None
 
     def check(self, sim: Simulation) -> None:
-        quorum = layer_of(sim.strategy.period, Quorum)
+        quorum = layer_of(sim.strategy.period, EndsAtQuorum)
         if quorum is None:
             return
         if (quorum.clients or 0) > len(sim.clients):
@@ -39,12 +39,12 @@ class AtQuorum(Extension):
             )
 
     def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
-        quorum, who = layer_of(sim.strategy.period, Quorum), plan.members
+        quorum, who = layer_of(sim.strategy.period, EndsAtQuorum), plan.members
         if quorum is None or len(who) == 0:
             return plan
         clock, t, overlapped = sim.timer, plan.round_index, sim.strategy.timing is Timing.OVERLAPPED
         up, down = longest_messages(sim, plan)
-        work = RoundRecord(t, who, plan.steps, up, down, overlapped, delay=delay_of(sim.strategy))
+        work = RoundRecord(t, who, plan.steps, up, down, overlapped, delay=sim.hooks.delay)
         # Messages that travel during the steps come neither before nor after them.
         waits = not (work.overlapped or work.delay)
         begins, upload = (waits * clock.travel_seconds(who, each) for each in (down, up))

@@ -15,8 +15,9 @@ from fedlocal.rounds.extensions.deadline import deadline_of
 from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord
 from fedlocal.rounds.run_state import RunState, ServerState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.capabilities import EndsAtQuorum, GroupsArrivals
 from fedlocal.slots.mixing.regions import AsynchronousRegions, InRegions
-from fedlocal.slots.period.around import Grace, Quorum, layer_of
+from fedlocal.slots.period.around import layer_of
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 log = logging.getLogger(__name__)
@@ -140,7 +141,11 @@ def _on_one_clock(sim: Simulation) -> str:
     period, availability = sim.strategy.period, availability_of(sim)
     if (seconds := deadline_of(sim).seconds) is not None:
         return f"deadline.seconds={seconds}"
-    if period.seconds_limit < inf or layer_of(period, Quorum) or layer_of(period, Grace):
+    if (
+        period.seconds_limit < inf
+        or layer_of(period, EndsAtQuorum)
+        or layer_of(period, GroupsArrivals)
+    ):
         return f"period={period}"
     by_rounds = type(availability) in (Availability, Markov)
     return "" if by_rounds else f"availability={type(availability).__name__}"

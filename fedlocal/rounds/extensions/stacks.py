@@ -5,11 +5,10 @@ from dataclasses import dataclass
 import torch
 
 from fedlocal.rounds.extensions.base import Extension, Outcome
-from fedlocal.rounds.extensions.needs import Epsilon
 from fedlocal.rounds.messages.packing import each_nbytes, nbytes
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.adapters.stacks import OwnFactors, Stacks
+from fedlocal.slots.capabilities import ForwardsUpdates
 from fedlocal.vectors.trees import repeat
 
 
@@ -17,16 +16,8 @@ from fedlocal.vectors.trees import repeat
 class SentStacks(Extension):
     """Counts a stack without the parts of absent clients. The first is empty: all have the base."""
 
-    def check(self, sim: Simulation) -> None:
-        uplink = sim.strategy.uplink
-        if isinstance(uplink, OwnFactors) and sim.find(Epsilon) is not None and uplink.has_unused:
-            raise ValueError(
-                "privacy adds noise to whole adapters, also beyond the rank of a client; leave"
-                " ranks out, or use ffa_lora"
-            )
-
     def is_in(self, sim: Simulation) -> bool:
-        return isinstance(sim.strategy.downlink, Stacks) and sim.messages.has_changes
+        return isinstance(sim.strategy.downlink, ForwardsUpdates) and sim.messages.has_changes
 
     def begin(self, sim: Simulation, state: RunState) -> RunState:
         empty, _ = sim.strategy.downlink.encode(torch.zeros_like(sim.start), (), sim.start[:0])

@@ -24,6 +24,7 @@ from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.privacy.secrecy import draws_as
 from fedlocal.rounds.run_state import init_server
 from fedlocal.slots import Timing
+from fedlocal.slots.adapters.stacks import OwnFactors
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing import Screening, WeightedMean
 from fedlocal.slots.sampling import UniformSampling
@@ -109,6 +110,15 @@ def check_columns(sim: "Simulation") -> None:
     for key, column in read:
         if not column.startswith(PUBLIC):
             _refuse(f"{key}={column}", "a measurement on the clients' examples", "test_accuracy")
+
+
+def check_ranks(strategy: Strategy) -> None:
+    """Raise ValueError if some client trains only a part of its adapter."""
+    if isinstance(strategy.uplink, OwnFactors) and strategy.uplink.has_unused:
+        raise ValueError(
+            "privacy adds noise to whole adapters, also beyond the rank of a client; leave ranks"
+            " out, or use ffa_lora"
+        )
 
 
 def check_gradients(sim: "Simulation") -> None:

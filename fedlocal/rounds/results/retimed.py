@@ -16,11 +16,6 @@ from fedlocal.rounds.extensions.order import of_users
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
-from fedlocal.slots.sampling import Importance, PowerOfChoice, Sampling
-from fedlocal.utils.later_members import meant
-
-# What samplings learn from a round without its seconds.
-WITHOUT_SECONDS = Sampling.observe, Importance.observe, PowerOfChoice.observe
 
 
 def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
@@ -55,7 +50,7 @@ def clock_decided(sim: Simulation) -> str:
         return "the period followed the simulated seconds"
     if type(availability_of(sim)) not in (Availability, Markov):
         return "clients were available at simulated times"
-    if meant(type(sim.strategy.sampling), "observe") not in WITHOUT_SECONDS:
+    if sim.hooks.sampling_reads_seconds:
         return "the sampling knew the simulated seconds of each client"
     if any(defined(each, *Points._fields[:-1]) for each in of_users(sim)):
         return "an extension knew the simulated seconds"

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import ForwardsUpdates
 from fedlocal.slots.compress.base import Compressor, Field, OptionalField
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.inner.around import Around
@@ -79,7 +80,7 @@ class OwnFactors(FactorLink):
 
 
 @dataclass(frozen=True)
-class Stacks(FactorLink):
+class Stacks(FactorLink, ForwardsUpdates):
     """The downlink. Its parts are the clients' weighted factors, whose product changes W.
 
     No change of W tells its factors. So `encode` leaves the parts empty, and `filled` adds them.

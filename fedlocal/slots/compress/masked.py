@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import SharesNoise
 from fedlocal.slots.compress.base import Compressor, Identity
 from fedlocal.slots.compress.sparse import RandomK
 from fedlocal.utils.arrays import IntArray
@@ -115,7 +116,7 @@ class RandomMask(Mask):
 
 
 @dataclass(frozen=True)
-class Masked(Compressor):
+class Masked(Compressor, SharesNoise):
     """The coordinates of the round's mask through a compressor; the others arrive as 0.
 
     It is the outermost compressor of its link. The one inside takes them for a single layer.
@@ -134,6 +135,9 @@ class Masked(Compressor):
                 " coordinates in each round; take a compressor without error feedback, such as fp4"
             )
         return replace(self, compressor=compressor)
+
+    def shared_noise(self, seed: int, round_index: int, size: int) -> IntArray:
+        return self.mask.key(seed, round_index, size)
 
     def noise_size(self, size: int) -> int:
         return self.mask.key_size(size) + self.compressor.noise_size(self.mask.kept(size))

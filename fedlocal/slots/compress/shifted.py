@@ -10,6 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import TracksDirection
 from fedlocal.slots.compress.base import Compressor, Field, OptionalField
 from fedlocal.slots.compress.event_trigger import Triggered
 from fedlocal.slots.compress.quantise import TernGrad
@@ -105,7 +106,7 @@ class Tracked(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ShiftedBroadcast(Shifted):
+class ShiftedBroadcast(Shifted, TracksDirection):
     """The shifted downlink: server and clients keep h, and the anchor steps along the new one."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
@@ -117,6 +118,12 @@ class ShiftedBroadcast(Shifted):
 
     def layout(self, size: int) -> Stepped:
         return Stepped(Field(1), self.compressor.layout(size))
+
+    def with_step_sum(self, state: ShiftState, step_sum: Tensor) -> ShiftState:
+        return state._replace(step_sum=step_sum)
+
+    def model_change(self, state: ShiftState) -> Tensor:
+        return state.step_sum.unsqueeze(1) * state.shift
 
 
 def held_of(downlink: Compressor, anchor: Tensor, state: Tree) -> Tree:

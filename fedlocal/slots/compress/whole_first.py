@@ -6,7 +6,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from fedlocal.slots.compress.base import Compressor, Field, OptionalField
+from fedlocal.slots.compress.base import Field, OptionalField
 from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast, ShiftState, Stepped
 from fedlocal.vectors.trees import Tree, select, tree_map
 
@@ -37,17 +37,15 @@ class WholeFirstUplink(Shifted):
 
 @dataclass(frozen=True)
 class WholeFirstBroadcast(ShiftedBroadcast):
-    """Sets a shift of zero to v itself. No message holds that: see `has_no_message`."""
+    """Sets a shift of zero to v itself. No message holds that: see `sends_model`."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
         message, after = super().encode(v, state, noise)
         shift = torch.where((state.shift == 0).all(), state.per_step(v), after.shift)
         return message, after._replace(shift=shift)
 
-
-def has_no_message(downlink: Compressor, state: Tree) -> bool:
-    """Return whether clients receive the whole model and shift after a step from this state."""
-    return isinstance(downlink, WholeFirstBroadcast) and not bool(state.shift.any())
+    def sends_model(self, state: ShiftState) -> bool:
+        return not bool(state.shift.any())
 
 
 def is_whole(first_message: str) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Delegates
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.sharpness import SharpnessAware
 from fedlocal.slots.guarantees import Guarantee, Round, View
@@ -15,7 +16,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree, leaves
 
 
 @dataclass(frozen=True, init=False, repr=False)
-class Chain(Correction):
+class Chain(Correction, Delegates):
     """Corrections in order: each corrects the gradients that those before it leave.
 
     That holds at every point. `view.gradient` of a part is the gradient as the parts before it
@@ -107,6 +108,9 @@ class Chain(Correction):
     def unstated(self) -> frozenset[Guarantee]:
         """What any part leaves open."""
         return frozenset().union(*(each.unstated for each in self._resolved))
+
+    def delegates(self) -> tuple[Correction, ...]:
+        return self.parts
 
     def bind(self, spec: ParamSpec) -> "Chain":
         return Chain(*(part.bind(spec) for part in self.parts))

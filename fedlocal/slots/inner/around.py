@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Delegates
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.utils.later_members import ours
@@ -14,7 +15,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 
 @dataclass(frozen=True)
-class Around(InnerOptimiser):
+class Around(InnerOptimiser, Delegates):
     """An optimiser that does what another one does, but for what a subclass defines."""
 
     inner: InnerOptimiser
@@ -38,6 +39,9 @@ class Around(InnerOptimiser):
     def decay_of_loss(self) -> float:
         """The weight decay of the other optimiser."""
         return ours(self.inner).decay_of_loss
+
+    def delegates(self) -> tuple[InnerOptimiser]:
+        return (self.inner,)
 
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, inner=self.inner.bind(spec))

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import EncodesMessages
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import describe, links_of
@@ -68,12 +69,8 @@ class OnGraph(OwnModels):
 
 
 @dataclass(frozen=True)
-class EncodedOnGraph(OnGraph):
-    """A rule that encodes its messages itself; the ledger counts them in place of the uplink's."""
-
-    @abstractmethod
-    def layout(self, size: int) -> Tree:
-        """Return a `Field` for each tensor of the message to one neighbour; size is P."""
+class EncodedOnGraph(OnGraph, EncodesMessages):
+    """A rule on a graph that encodes its messages itself."""
 
 
 def check_constant(graph: Graph, num_clients: int, method: str) -> None:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import KeepsLocalModel
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.masked import Mask, Masked
 from fedlocal.slots.guarantees import Guarantee, Round
@@ -28,7 +29,7 @@ class OwnModel(NamedTuple):
 
 
 @dataclass(frozen=True)
-class PartialMean(WeightedMean):
+class PartialMean(WeightedMean, KeepsLocalModel):
     """The mean of the coordinates of a mask, which clients then merge into their own models.
 
     A client that was absent also merges what has changed in the meantime.
@@ -124,8 +125,3 @@ def in_parts(strategy: Strategy, mixing: PartialMean) -> Strategy:
         mixing=mixing,
         outer=PartialStep(mixing.mask, strategy.outer),
     )
-
-
-def delay_of(strategy: Strategy) -> int:
-    """Return the local steps that clients take after they have sent."""
-    return strategy.mixing.delay if isinstance(strategy.mixing, PartialMean) else 0

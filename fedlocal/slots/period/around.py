@@ -11,6 +11,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.slots.capabilities import EndsAtQuorum, GroupsArrivals, ScalesSteps
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.period.base import Period
 from fedlocal.slots.period.schedules import period_of
@@ -18,7 +19,7 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number, check_whole
 from fedlocal.vectors.trees import Tree
 
-Kind = TypeVar("Kind", bound=Period)
+Kind = TypeVar("Kind")
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,7 @@ class Around(Period):
 
 
 @dataclass(frozen=True)
-class BySpeed(Around):
+class BySpeed(Around, ScalesSteps):
     """Steps in proportion to a client's mean speed, so that all compute about equally long.
 
     The fastest client of the run takes those of `period`, and each takes at least one.
@@ -97,7 +98,7 @@ class BySpeed(Around):
 
 
 @dataclass(frozen=True)
-class Grace(Around):
+class Grace(Around, GroupsArrivals):
     """Asynchronous clients that arrive within `seconds` of a first one start again together.
 
     They read the model after all of their updates, at the end of that time or when none is missing.
@@ -113,7 +114,7 @@ class Grace(Around):
 
 
 @dataclass(frozen=True)
-class Quorum(Around):
+class Quorum(Around, EndsAtQuorum):
     """Clients compute until the first of them have finished their steps, and `grace` beyond.
 
     The others then send what they have done, and nothing without a whole step. Nobody waits for a

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fedlocal.slots.capabilities import IgnoresSeconds
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.sampling.base import Attendance, Candidates, Choice, uniforms
 from fedlocal.utils.arrays import FloatArray, IntArray
@@ -12,7 +13,7 @@ from fedlocal.vectors.trees import Tree
 
 
 @dataclass(frozen=True)
-class Importance(Choice):
+class Importance(Choice, IgnoresSeconds):
     """Clients that join independently, each with a chance that grows with its last update.
 
     The move is the sum of weight / chance times change over those that have joined. Its expectation

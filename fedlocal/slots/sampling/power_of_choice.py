@@ -5,6 +5,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from fedlocal.slots.capabilities import IgnoresSeconds
 from fedlocal.slots.sampling.base import (
     Attendance,
     Candidates,
@@ -22,7 +23,7 @@ Losses = Literal["fresh", "last"]
 
 
 @dataclass(frozen=True)
-class PowerOfChoice(Choice):
+class PowerOfChoice(Choice, IgnoresSeconds):
     """The clients with the largest losses among d candidates, drawn in proportion to their sizes.
 
     It prefers clients for whom the model is bad, on purpose: the loss falls faster, towards a point

@@ -1,0 +1,190 @@
+"""One local step of a client: the gradient, its correction, and the optimizer's update."""
+
+from dataclasses import dataclass
+from functools import cached_property, partial
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.gradients import Batch, Gradients, StepGradient
+from fedlocal.rounds.run_state import (
+    CompanionState,
+    LocalState,
+    MeanGradient,
+    PersonalState,
+    RoundStart,
+    SentModel,
+)
+from fedlocal.slots import Companion, InnerOptimiser, View
+from fedlocal.slots.correction.base import NoCorrection
+from fedlocal.slots.hooks import Hooks
+from fedlocal.slots.strategy import Strategy
+from fedlocal.vectors.trees import ParamSpec, Tree, select
+
+
+@dataclass(frozen=True, eq=False)
+class LocalStep:
+    """The local steps of a `Client`, whose attributes it shares."""
+
+    strategy: Strategy
+    hooks: Hooks
+    gradients: Gradients
+    personal: ParamSpec | None
+
+    def take(
+        self, local: LocalState, at_start: RoundStart, batch: Batch, control: Tree, lr: Tensor
+    ) -> LocalState:
+        """See `Client.step`."""
+        drawn = batch if at_start.known == () else batch._replace(known=at_start.known)
+        batch = drawn.half(0) if self._pairs else drawn
+        grad = self.gradients.step(local.x, local.own.parts, batch)
+
+        direction, correction, companion = grad.shared, local.correction, local.companion
+        if not self._is_plain:
+            view = self._view(local, at_start, drawn, control, lr)
+            companion, direction = self._step_companion(direction, local, view, batch)
+            view = self._of_correction(view)
+            direction, correction = self._correct(direction, local, at_start, view)
+
+        x, buffers, sent, loss = self._step_shared(local, grad, direction, batch, lr)
+        personal = self._step_own(local.own, grad, lr)
+        loss_sum, step_sum = local.loss_sum + loss, local.step_sum + lr
+        after = LocalState(x, buffers, loss_sum, step_sum, personal, correction, companion, sent)
+        if batch.shared != ():
+            after = _one_part(batch.shared, local, after)
+        # The state of a client that has finished its steps stays the same.
+        return after if batch.active == () else select(batch.active, after, local)
+
+    def _step_shared(
+        self, local: LocalState, grad: StepGradient, direction: Tensor, batch: Batch, lr: Tensor
+    ) -> tuple[Tensor, Tree, Tree, Tensor]:
+        """Return the shared parameters, the optimizer's state, `LocalState.sent` and the loss."""
+        x, buffers, sent, loss = local.x, local.inner, local.sent, grad.loss
+        if self._sends_gradients:
+            targets = self.gradients.targets(batch).to(x.dtype)
+            # The mean over no targets is NaN in torch's losses.
+            sent, loss = _with_batch(sent, direction, targets), torch.where(targets > 0, loss, 0.0)
+        else:
+            x, buffers = self.strategy.inner.step(x, direction, buffers, lr)
+        if self.hooks.delay:
+            sent = _until_sent(local.sent, x)
+        if self._adds_up:
+            # Sums of features, which neither the learning rate nor a correction may scale.
+            x = local.x - grad.shared
+        return x, buffers, sent, loss
+
+    def _step_own(self, before: PersonalState, grad: StepGradient, lr: Tensor) -> PersonalState:
+        """Take the same step for personal parameters, without a correction; keep new buffers."""
+        if self.personal is None:
+            return before if grad.buffers == () else before._replace(buffers=grad.buffers)
+        inner: InnerOptimiser = self.strategy.inner.bind(self.personal)
+        direction = self.hooks.personal_direction(grad.personal, before.personal)
+        personal, state = inner.step(before.personal, direction, before.inner, lr)
+        return PersonalState(personal, state, grad.buffers)
+
+    def _correct(
+        self, grad: Tensor, local: LocalState, at_start: RoundStart, view: View
+    ) -> tuple[Tensor, Tree]:
+        """Return the direction of a step, and the next state of a correction that updates it."""
+        correction = self.strategy.correction
+        updates = self.hooks.updates_state
+        state = local.correction if updates else at_start.correction
+        corrected = correction.correct(grad, local.x, state, view)
+        if isinstance(corrected, tuple) != updates:
+            what = "a direction alone" if updates else "a direction and a state"
+            raise ValueError(
+                f"{type(correction).__name__}.correct returned {what}, and its updates_state is"
+                f" {updates}; change one of the two"
+            )
+        return corrected if isinstance(corrected, tuple) else (corrected, ())
+
+    def _view(
+        self, local: LocalState, at_start: RoundStart, drawn: Batch, control: Tree, lr: Tensor
+    ) -> View:
+        """Return what the correction and the companion may read in a step."""
+        batch = drawn.half(0) if self._pairs else drawn
+
+        def gradient(point: Tensor, batch: Batch = batch) -> Tensor:
+            # The same augmentation and dropout masks at every point.
+            return self.gradients.step(point, local.own.parts, batch).shared
+
+        view = View(at_start.start, control, gradient, lr, self.hooks.decay_of_loss)
+        if not self._pairs:
+            return view
+        return view._replace(second_gradient=partial(gradient, batch=drawn.half(1)))
+
+    def _step_companion(
+        self, grad: Tensor, local: LocalState, view: View, batch: Batch
+    ) -> tuple[Tree, Tensor]:
+        """Return the companion after a step, and the gradient of the shared model, [P]."""
+        companion, before = self.strategy.companion, local.companion
+        if companion is None:
+            return (), grad
+        seen = [before.buffers]
+
+        def gradient(point: Tensor) -> Tensor:
+            # The buffers follow the last model that the companion looks at.
+            step = self.gradients.step(point, local.own.parts._replace(buffers=seen[0]), batch)
+            seen.append(step.buffers)
+            return step.shared
+
+        own_view = view if before.buffers == () else view._replace(gradient=gradient)
+        state = companion.step(grad, local.x, before.state, own_view)
+        shared = companion.shared_gradient(grad, local.x, state, view)
+        return CompanionState(state, seen[-1]), shared
+
+    def _of_correction(self, view: View) -> View:
+        """Return the view without other gradients if the companion replaces that of the step."""
+        companion = self.strategy.companion
+        if companion is None or type(companion).shared_gradient is Companion.shared_gradient:
+            return view
+        return view._replace(gradient=_replaced)
+
+    @cached_property
+    def _pairs(self) -> bool:
+        return self.strategy.draws_pairs
+
+    @cached_property
+    def _sends_gradients(self) -> bool:
+        return self.strategy.sends_gradients
+
+    @cached_property
+    def _adds_up(self) -> bool:
+        sums = self.hooks.exchanges
+        return sums is not None and not sums.by_steps
+
+    @cached_property
+    def _is_plain(self) -> bool:
+        """Whether a step goes along the gradient."""
+        correction = self.strategy.correction
+        return self.strategy.companion is None and type(correction) is NoCorrection
+
+
+def _replaced(point: Tensor) -> Tensor:
+    """Raise ValueError: the gradient that a correction asks for is not the one of the step."""
+    raise ValueError(
+        "the correction takes a gradient at a second point, and this method replaces the gradient"
+        " at the model alone; leave the correction out, or take another method"
+    )
+
+
+def _with_batch(before: MeanGradient, gradient: Tensor, targets: Tensor) -> MeanGradient:
+    """Return the mean gradient with that of one more batch [P], in which `targets` [] count."""
+    total = before.targets + targets
+    mean = before.gradient + targets / total * (gradient - before.gradient)
+    return MeanGradient(torch.where(targets > 0, mean, before.gradient), total)
+
+
+def _until_sent(before: SentModel, x: Tensor) -> SentModel:
+    """Return what a client sends after one more step, which has led to x [P]."""
+    return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
+
+
+def _one_part(shared: Tensor, before: LocalState, after: LocalState) -> LocalState:
+    """Return a step that moves the shared parameters if `shared` [], else the personal ones."""
+    still = before.own._replace(buffers=after.own.buffers)
+    return select(
+        shared,
+        after._replace(own=still),
+        before._replace(loss_sum=after.loss_sum, own=after.own),
+    )

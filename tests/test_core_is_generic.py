@@ -1,0 +1,56 @@
+"""The round names no concrete component, and holds no code for users' name clashes."""
+
+import ast
+import re
+from importlib import import_module
+from inspect import isabstract, isclass
+from pathlib import Path
+
+import fedlocal
+from fedlocal.slots import Component, Strategy
+from strategies import local_sgd
+
+PACKAGE = Path(fedlocal.__file__).parent
+# What a slot holds by default, which the round may skip.
+PLAIN = Strategy(local_sgd().inner, local_sgd().period)
+DEFAULTS = {type(part) for slot, part in PLAIN.components() if slot not in ("inner", "period")}
+
+
+def compared_names(path):
+    """Yield the names that a file compares types with."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        is_call = isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
+        if isinstance(node, ast.Compare | ast.MatchClass) or (
+            is_call and node.func.id in ("isinstance", "issubclass", "layer_of")
+        ):
+            yield from (each.id for each in ast.walk(node) if isinstance(each, ast.Name))
+
+
+def test_the_round_tests_for_no_concrete_component():
+    """Privacy checks exact types, and the fingerprint names what earlier releases did."""
+    found = set()
+    for path in (PACKAGE / "rounds").rglob("*.py"):
+        if path.parent.name == "privacy" or path.name == "fingerprint.py":
+            continue
+        module = import_module(".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts))
+        kinds = (getattr(module, name, None) for name in compared_names(path))
+        components = (kind for kind in kinds if isclass(kind) and issubclass(kind, Component))
+        found |= {(path.name, kind) for kind in components if is_concrete(kind)}
+    assert not found
+
+
+def is_concrete(kind):
+    return not (isabstract(kind) or kind in DEFAULTS or Component in kind.__bases__)
+
+
+def test_the_core_reads_later_members_from_its_hooks():
+    """Only components that wrap others, and parts that are in no strategy, resolve their own."""
+    root = PACKAGE.parent
+    paths = [path for name in ("fedlocal", "strategies") for path in (root / name).rglob("*.py")]
+    calls = {path: len(re.findall(r"\bours\(", path.read_text())) for path in paths}
+    outside = {path.name: n for path, n in calls.items() if n and "slots" not in path.parts}
+    assert {name: n for name, n in outside.items() if name != "later_members.py"} == {
+        "components.py": 1,
+        "preparation.py": 1,
+    }
+    assert sum(n for path, n in calls.items() if "slots" in path.parts) <= 19
