@@ -69,6 +69,7 @@ nav:
   - Home: index.md
   - Start:
       - quickstart.md
+      - coming-from.md
       - data.md
       - your-own.md
       - paper.md

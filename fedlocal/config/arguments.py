@@ -9,6 +9,7 @@ from typing import Any
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.users_names import NOT_USERS
+from fedlocal.config.usual_names import hint_for
 from fedlocal.utils.escaping import is_number
 
 # Settings that are names or places, whatever the option of their group.
@@ -57,6 +58,8 @@ def check_spelling(arguments: Sequence[str]) -> None:
         name = key.lstrip("-")
         if name != key and name.partition(".")[0] in (*keys, *groups):
             raise ValueError(f"there is no flag {key}; write {name}={value or '...'}")
+        if key.startswith("--") and (hint := hint_for(name)):
+            raise ValueError(f"there is no flag {key} ({hint})")
         if key in groups and key not in OF_SEVERAL and re.fullmatch(r"\[.+,.+]", value):
             raise ValueError(
                 f"{one} is one run with several; for a run of each: -m {key}={value[1:-1]}"

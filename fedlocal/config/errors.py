@@ -22,6 +22,7 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.users_names import OWN
+from fedlocal.config.usual_names import hint_for
 from fedlocal.utils.checks import did_you_mean, suggest
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.flat_config import flatten
@@ -110,6 +111,8 @@ def _unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
         # Groups without a choice are not in the configuration.
         known = [*dict.fromkeys([*known, *top_level()[1]])]
     near = suggestion(parent, place, str(error.key), known)
+    if not place and hint_for(str(error.key)):
+        return f"there is no key {error.full_key}{near}"
     return (
         f"there is no key {error.full_key}{near};"
         f" {place or 'the top level'} has {', '.join(known) or 'none'}"
@@ -135,7 +138,11 @@ def suggestion(group: Any, place: str, key: str, known: Sequence[str]) -> str:
     inside: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     names = [name for name in flatten(inside) if not name.startswith("hydra.")]
     same = [f"{place}.{name}".lstrip(".") for name in names if name.endswith(f".{key}")]
-    return suggest(same[:3]) or did_you_mean(key, known)
+    # Released keys have the British spelling.
+    same = same[:3] or [name for name in known if name == key.replace("iz", "is")]
+    # The keys of a user's class, or of a dataset, may mean something else.
+    hint = hint_for(key) if place in ("", "strategy") and not _is_users(group) else ""
+    return suggest(same) or (f" ({hint})" if hint else did_you_mean(key, known))
 
 
 def _lines(error: BaseException) -> list[str]:

@@ -1,5 +1,6 @@
 """`fedlocal --help`: every group and option, and examples that work."""
 
+import re
 import shlex
 
 import pytest
@@ -20,6 +21,12 @@ def test_every_group_with_every_option(told):
     for group in groups:
         options = ", ".join(sorted(path.stem for path in group.glob("*.yaml")))
         assert f"\n{group.name}: {options}\n" in told
+
+
+def test_every_group_is_explained(told):
+    explained = told.partition("What each group chooses:")[2].partition("Groups and")[0]
+    groups = {path.name for path in CONF.iterdir() if list(path.glob("*.yaml"))}
+    assert {*re.findall(r"  (\w+)  +\S", explained)} == groups
 
 
 def test_its_examples_compose(told):

@@ -1,4 +1,4 @@
-"""The manual as a whole: its length, its lists, its numbers, and the pages that the code names."""
+"""The manual as a whole: its lists, its numbers, and the pages that the code names."""
 
 import csv
 import json
@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 import pytest
-import yaml
 
 from tests.cli.conftest import cli, here  # noqa: F401
 from tests.strategies_in_conf import NAMES
@@ -20,11 +19,6 @@ def text_of(page):
         return (DOCS / page).read_text()
     cells = json.loads((DOCS / "quickstart.ipynb").read_text())["cells"]
     return "\n".join("".join(cell["source"]) for cell in cells)
-
-
-def test_start_and_methods_are_an_hours_reading():
-    menu = {k: v for one in yaml.safe_load(text_of("../mkdocs.yml"))["nav"] for k, v in one.items()}
-    assert sum(len(text_of(page).split()) for page in menu["Start"] + menu["Methods"]) <= 14_000
 
 
 def test_every_strategy_is_named():

@@ -1,0 +1,110 @@
+"""The names that Flower, PFLlib and PyTorch give to settings, and fedlocal's keys for them.
+
+The hints for unknown keys come from this table, and so does the one in docs/coming-from.md.
+"""
+
+from typing import NamedTuple
+
+
+class Term(NamedTuple):
+    """A setting.
+
+    Attributes:
+        meaning: The field's term for it.
+        example: Overrides that set it in fedlocal.
+        names: Its usual names elsewhere, separated by spaces.
+    """
+
+    meaning: str
+    example: str
+    names: str
+
+
+# fmt: off
+TERMS = (
+    Term("number of clients", "K=100",
+         "num_clients n_clients clients num_users num_workers num_partitions num_supernodes"),
+    Term("communication rounds", "rounds=200",
+         "num_rounds n_rounds global_rounds num_server_rounds comm_round"),
+    Term("local steps per round", "H=20", "local_steps num_local_steps local_iterations"),
+    Term("local epochs per round", "period=epochs period.epochs=5",
+         "local_epochs num_local_epochs local_ep num_epochs epochs"),
+    Term("fraction of the clients in each round", "participation=0.1",
+         "fraction_fit fraction_train join_ratio frac client_fraction sample_rate"),
+    Term("clients per round, as a fraction of K", "K=100 participation=0.1",
+         "clients_per_round num_sampled_clients min_fit_clients min_train_nodes"),
+    Term("client selection", "sampling=power_of_choice",
+         "client_selection client_sampling sampler selector client_manager"),
+    Term("federated algorithm", "strategy=fedavg", "algorithm algo method"),
+    Term("aggregation rule", "mixing=median", "aggregator aggregation aggregation_rule defense"),
+    Term("learning rate of the clients", "lr=0.01",
+         "learning_rate local_learning_rate client_learning_rate local_lr client_lr eta_l"),
+    Term("learning rate scheduler", "rate=cosine",
+         "scheduler lr_scheduler lr_schedule learning_rate_decay"),
+    Term("learning rate decay per round", "rate=exponential rate.factor=0.99",
+         "learning_rate_decay_gamma lr_decay gamma"),
+    Term("learning rate warmup", "rate=warmup_cosine", "warmup warmup_steps warmup_rounds"),
+    Term("client optimizer, which the method chooses", "strategy=local_adam",
+         "optimizer optimiser optim client_optimizer local_optimizer"),
+    Term("momentum of the clients", "strategy.momentum=0.9", "momentum client_momentum"),
+    Term("weight decay", "strategy.weight_decay=0.0005", "weight_decay wd"),
+    Term("server optimizer", "strategy=fedopt strategy.optimiser=adam", "server_optimizer"),
+    Term("learning rate of the server", "strategy=fedopt strategy.server_lr=0.01",
+         "server_learning_rate server_lr global_lr eta"),
+    Term("momentum of the server", "strategy=fedopt strategy.optimiser=sgd strategy.beta1=0.9",
+         "server_momentum beta_1"),
+    Term("weight of FedProx's proximal term", "strategy=fedprox strategy.mu=0.01",
+         "proximal_mu mu"),
+    Term("batch size", "batch_size=64", "local_batch_size train_batch_size local_bs bs"),
+    Term("gradient accumulation", "accumulate=4",
+         "gradient_accumulation_steps accumulate_grad_batches grad_accum"),
+    Term("gradient clipping", "clip_norm=1.0", "max_norm grad_clip gradient_clip_val"),
+    Term("mixed precision", "precision=bf16", "amp autocast mixed_precision bf16 fp16"),
+    Term("loss function", "loss=cross_entropy", "criterion loss_fn loss_function"),
+    Term("network architecture", "model=cnn", "net network arch backbone"),
+    Term("initial weights", "model.initial_weights=model.safetensors",
+         "initial_parameters initial_arrays init_weights"),
+    Term("data augmentation", "augment=crop_flip", "augmentation transform transforms"),
+    Term("folder of the data", "dataset=mnist dataset.root=data", "data_dir data_root data_path"),
+    Term("partitioner", "partition=iid", "partitioner iid niid noniid non_iid"),
+    Term("non-IID label skew", "partition=dirichlet partition.alpha=0.5",
+         "alpha dirichlet_alpha dir_alpha concentration"),
+    Term("classes per client", "partition=classes_per_client partition.classes=2",
+         "class_per_client num_classes_per_partition"),
+    Term("rounds between evaluations", "evaluate.every=5", "eval_gap eval_every eval_interval"),
+    Term("evaluation on the clients", "evaluate.clients=true evaluate.client_limit=20",
+         "fraction_evaluate min_evaluate_clients min_evaluate_nodes"),
+    Term("early stopping", "goal.patience=10", "early_stopping auto_break patience"),
+    Term("rounds between checkpoints", "checkpoint.every=10", "save_every checkpoint_interval"),
+    Term("output folder", "hydra.run.dir=runs/1", "output_dir save_dir save_folder_name log_dir"),
+    Term("random seed", "seed=1", "random_seed manual_seed random_state"),
+    Term("repeated runs", "-m seed=0,1,2", "times num_runs seeds"),
+    Term("GPU", "device=cuda:0", "device_id gpu cuda use_cuda"),
+    Term("resources of Flower's nodes", "runtime=flower runtime.cpus=2 runtime.gpus=0.5",
+         "client_resources num_cpus num_gpus"),
+    Term("client dropout", "faults=dropout faults.probability=0.1", "client_drop_rate drop_rate"),
+    Term("stragglers", "clock.spread=0.5", "train_slow_rate send_slow_rate stragglers"),
+    Term("timeout of a round, in simulated seconds", "deadline=drop deadline.seconds=0.5",
+         "round_timeout time_threthold timeout"),
+    Term("Byzantine clients that a rule tolerates", "mixing=krum mixing.f=2",
+         "num_malicious_clients num_malicious_nodes"),
+    Term("compression", "uplink=topk", "compressor compression quantization"),
+    Term("differential privacy: DP-SGD", "privacy=example privacy.epsilon=8",
+         "dp dp_sgd target_epsilon epsilon"),
+    Term("noise multiplier and clipping norm of DP-FedAvg",
+         "privacy=client privacy.noise=1.1 privacy.clip=0.5", "noise_multiplier clipping_norm"),
+    Term("gradient clipping, unless it is DP-SGD's privacy.clip", "clip_norm=1.0", "max_grad_norm"),
+    Term("experiment tracking", "tracking=wandb", "wandb use_wandb logger tensorboard"),
+)
+# fmt: on
+
+
+def hint_for(name: str) -> str:
+    """Return how to set what other projects call by this name; "" for an unknown name.
+
+    >>> hint_for("num-server-rounds")
+    'communication rounds: write for example rounds=200'
+    """
+    usual = name.lower().replace("-", "_")
+    term = next((term for term in TERMS if usual in term.names.split()), None)
+    return "" if term is None else f"{term.meaning}: write for example {term.example}"
