@@ -679,7 +679,7 @@ MISTAKES = {
         command=command("lr=0,1"),
     ),
     "partition: alpha at the top level": Mistake(
-        "there is no key alpha (did you mean partition.alpha?); the top level has name, …",
+        "there is no key alpha (did you mean partition.alpha?)",
         command=command("partition=dirichlet alpha=0.5"),
     ),
     "partition: too many shards": Mistake(
