@@ -4,9 +4,9 @@ import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from fedlocal.utils.former_paths import forward_former_names
+from fedlocal._compat.import_hooks import forward_former_names
+from fedlocal._compat.package_shadowing import find_own_packages
 from fedlocal.utils.lazy_imports import lazy
-from fedlocal.utils.own_packages import find_own_packages
 
 if TYPE_CHECKING:
     from fedlocal.api import simulate

@@ -49,7 +49,7 @@ def test_the_core_reads_later_members_from_its_hooks():
     paths = [path for name in ("fedlocal", "strategies") for path in (root / name).rglob("*.py")]
     calls = {path: len(re.findall(r"\bours\(", path.read_text())) for path in paths}
     outside = {path.name: n for path, n in calls.items() if n and "slots" not in path.parts}
-    assert {name: n for name, n in outside.items() if name != "later_members.py"} == {
+    assert {name: n for name, n in outside.items() if name != "member_clashes.py"} == {
         "components.py": 1,
         "preparation.py": 1,
     }

@@ -14,10 +14,10 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
+from fedlocal._compat.package_shadowing import HOME, PACKAGES
 from fedlocal.cli.own_citation import own_entry
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.escaping import visible
-from fedlocal.utils.own_packages import HOME, PACKAGES
 from fedlocal.utils.reading import read_text
 
 # Groups whose options have papers.

@@ -6,7 +6,7 @@ import tomllib
 from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
-from fedlocal.utils.own_packages import HOME
+from fedlocal._compat.package_shadowing import HOME
 from fedlocal.utils.version import __version__
 
 PROJECT = """\

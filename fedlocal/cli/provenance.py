@@ -12,13 +12,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from fedlocal._compat.package_shadowing import HOME, full_name, users_own
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import FORMAT, check_format, with_former_settings, writing_version
-from fedlocal.utils.own_packages import HOME, full_name, users_own
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.version import __version__
 

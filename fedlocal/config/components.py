@@ -11,6 +11,7 @@ import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 import fedlocal.config.resolvers  # noqa: F401 - what the configuration computes with
+from fedlocal._compat.member_clashes import ours
 from fedlocal.config.errors import OURS, made
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.partitions_used import Partition
@@ -33,7 +34,6 @@ from fedlocal.slots.mixing.gradient_step import GradientStep
 from fedlocal.slots.mixing.regions import InRegions
 from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.later_members import ours
 
 log = logging.getLogger(__name__)
 

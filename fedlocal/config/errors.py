@@ -20,13 +20,13 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 
+from fedlocal._compat.package_shadowing import users_own, with_full_names
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.users_names import OWN
 from fedlocal.config.usual_names import hint_for
 from fedlocal.utils.checks import did_you_mean, suggest
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.own_packages import users_own, with_full_names
 
 # Packages of the options of fedlocal.
 OURS = ("fedlocal.", "strategies.", "partitions.")

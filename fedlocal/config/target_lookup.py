@@ -6,9 +6,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from fedlocal._compat.package_shadowing import full_name
 from fedlocal.config.errors import made, own_failure
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.own_packages import full_name
 
 # Largest number of names that a refusal lists.
 SHOWN = 8

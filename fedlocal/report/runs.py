@@ -7,10 +7,10 @@ from os.path import commonpath
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedlocal._compat.import_hooks import present_name
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import encodable
 from fedlocal.utils.formats import LATER_DEFAULTS, check_format, with_lost_metrics
-from fedlocal.utils.former_paths import present_name
 from fedlocal.utils.reading import parsing, read_json, read_text
 from fedlocal.utils.used_settings import used_settings
 

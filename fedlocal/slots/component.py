@@ -4,9 +4,9 @@ from abc import ABC
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from fedlocal._compat.import_hooks import adopt_overrides
+from fedlocal._compat.member_clashes import free_names, replaceable
 from fedlocal.slots.guarantees import Guarantee, Switches
-from fedlocal.utils.former_paths import adopt_overrides
-from fedlocal.utils.later_members import free_names, replaceable
 from fedlocal.vectors.trees import ParamSpec
 
 

@@ -7,11 +7,11 @@ a field or helper of the same name. Read them from `Hooks`, and never from the c
 from collections.abc import Callable
 from typing import Any
 
+from fedlocal._compat.member_clashes import meant, ours
 from fedlocal.slots.capabilities import IgnoresSeconds, KeepsLocalModel
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.sampling import Sampling
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.later_members import meant, ours
 
 
 class Hooks:

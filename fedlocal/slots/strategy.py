@@ -8,6 +8,7 @@ from dataclasses import KW_ONLY, dataclass, fields, replace
 import torch
 from torch import Tensor
 
+from fedlocal._compat.member_clashes import doubts_on_names, ours
 from fedlocal.slots.adapters.base import Adapters
 from fedlocal.slots.companion.base import Companion
 from fedlocal.slots.component import Component
@@ -21,7 +22,6 @@ from fedlocal.slots.mixing.shifted_mean import check_shifts
 from fedlocal.slots.outer.base import OuterOptimiser, OuterSGD
 from fedlocal.slots.period.base import Period
 from fedlocal.slots.sampling import Sampling, UniformSampling
-from fedlocal.utils.later_members import doubts_on_names, ours
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import ParamSpec, Tree
 

@@ -13,8 +13,8 @@ import pytest
 from hydra.utils import instantiate
 
 import fedlocal
-from fedlocal.utils.former_names import ARGUMENTS, MEMBERS, MODULES, NAMES
-from fedlocal.utils.former_paths import PACKAGES, SAID, present_name
+from fedlocal._compat.import_hooks import PACKAGES, SAID, present_name
+from fedlocal._compat.renames import ARGUMENTS, MEMBERS, MODULES, NAMES
 from tests.undocumented import OURS
 
 ROOT = Path(__file__).parents[2]
@@ -123,7 +123,7 @@ def test_the_package_itself_uses_no_former_path():
     used = set()
     for package in OURS:
         for path in (ROOT / package).rglob("*.*"):
-            if path.suffix in (".py", ".yaml") and path.name != "former_names.py":
+            if path.suffix in (".py", ".yaml") and path.name != "renames.py":
                 used.update(
                     re.findall(rf"(?:from|import|_target_:) ((?:{OWN})\.[\w.]+)", path.read_text())
                 )

@@ -1,6 +1,6 @@
 """Everything that a released state offered is there today.
 
-If something of it has another name, a line in `fedlocal/utils/former_names.py` brings it back.
+If something of it has another name, a line in `fedlocal/_compat/renames.py` brings it back.
 """
 
 import inspect
@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.renames import ARGUMENTS, MEMBERS
 from fedlocal.slots import Component
-from fedlocal.utils.former_names import ARGUMENTS, MEMBERS
-from fedlocal.utils.former_paths import present_name
 from tests.released import surface
 
 ROOT = Path(__file__).parents[2]
@@ -108,7 +108,7 @@ def test_released_tuples_gain_no_fields(state):
 def gained_fields(then, now):
     """Yield the fields that released tuples have today and did not have in the release.
 
-    A tuple is followed through `former_names.py`, or else to a new module by its class name. An
+    A tuple is followed through `renames.py`, or else to a new module by its class name. An
     undocumented tuple may be removed; `test_names` checks that the documented ones still exist.
     """
     for name, fields in then.items():

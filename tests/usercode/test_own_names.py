@@ -18,6 +18,8 @@ import torch
 
 import fedlocal
 import strategies
+from fedlocal._compat.member_clashes import later_members, meant, ours
+from fedlocal._compat.renames import FIRST_MEMBERS
 from fedlocal.rounds.clock import Clock, Law
 from fedlocal.rounds.clock.overlap import timed
 from fedlocal.slots import Component, Sampling, Switches, Timing
@@ -29,8 +31,6 @@ from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.former_names import FIRST_MEMBERS
-from fedlocal.utils.later_members import later_members, meant, ours
 from strategies import cooperative_sgd
 from tests.problems import RUNTIMES, distance, least_squares, simulate
 

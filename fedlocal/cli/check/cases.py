@@ -8,8 +8,8 @@ gradients with ties, which the rounding of another device breaks differently in 
 from importlib.util import find_spec
 from typing import NamedTuple
 
+from fedlocal._compat.package_shadowing import HOME
 from fedlocal.cli.check.models import IDIOMS
-from fedlocal.utils.own_packages import HOME
 
 # Groups of the configuration of which every option is a case.
 GROUPS = (

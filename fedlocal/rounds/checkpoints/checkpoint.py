@@ -17,6 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal._compat.checkpoint_v1 import is_pickled, read_pickled
+from fedlocal._compat.import_hooks import present_name
 from fedlocal.rounds.checkpoints.fingerprint import Identity
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Mode, check_mode
@@ -24,8 +26,6 @@ from fedlocal.rounds.ledger import pack_records, unpack_records
 from fedlocal.rounds.run_loop import Progress
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
-from fedlocal.utils.formats.pickled_checkpoint import is_pickled, read_pickled
-from fedlocal.utils.former_paths import present_name
 from fedlocal.utils.reading import parsing
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map

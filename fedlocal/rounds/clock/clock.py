@@ -13,10 +13,10 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal._compat.member_clashes import free_names
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
-from fedlocal.utils.later_members import free_names
 from fedlocal.vectors.rng import Purpose, client_keys, generator
 
 

@@ -10,10 +10,10 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from fedlocal._compat.package_shadowing import HOME
 from fedlocal.slots import Timing
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.own_packages import HOME
 
 log = logging.getLogger(__name__)
 

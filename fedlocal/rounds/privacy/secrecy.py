@@ -1,7 +1,7 @@
 """Samplings whose cohorts an account knows: only those that draw exactly as ours do."""
 
+from fedlocal._compat.member_clashes import meant
 from fedlocal.slots.sampling import Sampling
-from fedlocal.utils.later_members import meant
 
 # What decides who takes part.
 DRAWING = "cohort", "select", "choose"

@@ -7,11 +7,11 @@ from typing import Any
 
 from torch import Tensor
 
+from fedlocal._compat.member_clashes import ours
 from fedlocal.slots.capabilities import Delegates
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.sharpness import SharpnessAware
 from fedlocal.slots.guarantees import Guarantee, Round, View
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import ParamSpec, Tree, leaves
 
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from fedlocal._compat.member_clashes import ours
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.correction.chain import Chain
 from fedlocal.slots.guarantees import Guarantee, View
 from fedlocal.slots.inner.base import check_weight_decay
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import Tree
 
 

@@ -7,10 +7,10 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedlocal._compat.member_clashes import ours
 from fedlocal.slots.capabilities import Delegates
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.base import InnerOptimiser
-from fedlocal.utils.later_members import ours
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
+from fedlocal._compat.member_clashes import ours
 from fedlocal.slots.mixing.graph_kinds import (
     SHAPES,
     ErdosRenyi,
@@ -36,7 +37,6 @@ from fedlocal.slots.mixing.topology import (
     weigh,
 )
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.later_members import ours
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, get_args
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from fedlocal._compat.member_clashes import free_names, ours
 from fedlocal.slots.mixing import topology
 from fedlocal.slots.mixing.topology import Matrix, Weighing, weigh
 from fedlocal.utils.checks import check_whole
-from fedlocal.utils.later_members import free_names, ours
 from fedlocal.vectors.rng import Purpose, generator
 
 if TYPE_CHECKING:

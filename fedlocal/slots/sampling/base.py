@@ -8,10 +8,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal._compat.member_clashes import defines, is_meant, meant, ours
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.later_members import defines, is_meant, meant, ours
 from fedlocal.vectors.rng import Purpose, client_keys, unit_interval
 from fedlocal.vectors.trees import Tree
 

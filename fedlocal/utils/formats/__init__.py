@@ -9,7 +9,7 @@ from math import isnan, nan
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.former_paths import present_name
+from fedlocal._compat.import_hooks import present_name
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.version import __version__
 

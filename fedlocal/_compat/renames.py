@@ -1,6 +1,6 @@
 """Names of released versions that are different today, and the present ones.
 
-`fedlocal.utils.former_paths` forwards them, with a warning that gives the present name. So a
+`fedlocal._compat.import_hooks` forwards them, with a warning that gives the present name. So a
 renamed module, function, class, member or argument takes a line here, and nothing else.
 """
 
@@ -25,6 +25,7 @@ MODULES = {
     "fedlocal.compress.trigger": "fedlocal.slots.compress.event_trigger",
     "fedlocal.compress.wrap": "fedlocal.slots.compress.wrappers",
     "fedlocal.config.chosen": "fedlocal.config.components",
+    "fedlocal.config.first_names": "fedlocal._compat.config_names_v1",
     "fedlocal.config.refusal": "fedlocal.config.errors",
     "fedlocal.config.settings": "fedlocal.config.type_checks",
     "fedlocal.correction": "fedlocal.slots.correction",
@@ -149,6 +150,11 @@ MODULES = {
     "fedlocal.tracking.guarded": "fedlocal.report.tracking.tracker_group",
     "fedlocal.tracking.identity": "fedlocal.report.tracking.tracker",
     "fedlocal.trees": "fedlocal.vectors.trees",
+    "fedlocal.utils.formats.pickled_checkpoint": "fedlocal._compat.checkpoint_v1",
+    "fedlocal.utils.former_names": "fedlocal._compat.renames",
+    "fedlocal.utils.former_paths": "fedlocal._compat.import_hooks",
+    "fedlocal.utils.later_members": "fedlocal._compat.member_clashes",
+    "fedlocal.utils.own_packages": "fedlocal._compat.package_shadowing",
     "fedlocal.wire": "fedlocal.rounds.messages.packing",
     "partitions.apportion": "partitions._apportion",
     "partitions.grouping": "partitions._grouping",
@@ -272,7 +278,7 @@ ARGUMENTS = {
 }
 
 # Members that base classes had when they got their present names. Users may have given the names of
-# all others to fields and helpers before, see `fedlocal.utils.later_members`.
+# all others to fields and helpers before, see `fedlocal._compat.member_clashes`.
 FIRST_MEMBERS = {
     "fedlocal.rounds.clock.clock.Law": "steps totals",
     "fedlocal.slots.component.Component": "batched_fields requires breaks bind",

@@ -1,7 +1,7 @@
 """Forwarding of former names, with a warning that gives the present one.
 
 Users' scripts, yaml files, pickles and pyproject files may hold any name that a released version
-offered. `fedlocal.utils.former_names` lists them.
+offered. `fedlocal._compat.renames` lists them.
 """
 
 import sys
@@ -16,8 +16,8 @@ from inspect import signature
 from types import ModuleType
 from typing import Any
 
-from fedlocal.utils.former_names import ARGUMENTS, MEMBERS, MODULES, NAMES
-from fedlocal.utils.later_members import defines
+from fedlocal._compat.member_clashes import defines
+from fedlocal._compat.renames import ARGUMENTS, MEMBERS, MODULES, NAMES
 
 PACKAGES = ("fedlocal", "partitions", "strategies")
 # Warnings that this process has given.

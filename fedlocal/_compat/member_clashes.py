@@ -10,7 +10,7 @@ from functools import cache
 from inspect import getattr_static, isfunction, signature
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from fedlocal.utils.former_names import FIRST_MEMBERS, MEMBERS
+from fedlocal._compat.renames import FIRST_MEMBERS, MEMBERS
 
 T = TypeVar("T")
 

@@ -1,0 +1,1 @@
+"""Code that keeps the programs and stored data of earlier releases working."""
