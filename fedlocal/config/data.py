@@ -24,9 +24,9 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset, owners_of
 from fedlocal.data.folds import Fold, Site, tested_on
 from fedlocal.data.held_out import hold_out
+from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
-from fedlocal.data.user_dataset import as_dataset
 from fedlocal.rounds.checkpoints.fingerprint import examples_digest
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from fedlocal.data.chat_forms import USUAL_FIELDS
 from fedlocal.data.chat_template import Chat, chat_of
 from fedlocal.data.conversations import Conversation, read_conversations
 from fedlocal.data.dataset import NO_TOKEN, Dataset
-from fedlocal.data.files import existing_file
-from fedlocal.data.names import unified_names
+from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.next_token import evenly_spaced
 from fedlocal.data.stratified_split import check_test_fraction, split_by_place
 from fedlocal.data.token_splits import warn_of_unused_splits

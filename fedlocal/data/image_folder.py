@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.names import unified_names
+from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.pictures import Colour, read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.stratified_split import stratified_split

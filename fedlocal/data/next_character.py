@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import existing_file
-from fedlocal.data.names import unified_names
+from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.public_text import public_characters
 from fedlocal.data.stratified_split import check_test_fraction
 from fedlocal.data.token_splits import warn_of_unused_splits

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy_windows import lazy_examples
-from fedlocal.data.names import unified_names
+from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.stratified_split import check_test_fraction
 from fedlocal.data.token_files import read_streams
 from fedlocal.data.token_splits import SplitFiles, file_names, owners_of_tests, split_files

@@ -12,12 +12,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.array_files import read_archive
 from fedlocal.data.arrays import as_numbers, as_targets, channels_first
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import check_unpacked
 from fedlocal.data.image_folder import check_case, class_names, pictures_of, shared_inside
-from fedlocal.data.names import unified_names
+from fedlocal.data.loaders.download import check_unpacked
+from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.numpy_files import read_archive
 from fedlocal.data.node_tables import prepared, read_numbers, shared_columns
 from fedlocal.data.pictures import read_rgb, say_cmyk
 from fedlocal.data.pixels import IMAGENET, standardise

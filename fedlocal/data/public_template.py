@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.heart_disease_data import COLUMNS, LEVELS
+from fedlocal.data.loaders.heart_disease import COLUMNS, LEVELS
 from fedlocal.data.tables.unprepared import Unprepared
 
 ABOUT = (

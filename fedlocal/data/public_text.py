@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedlocal.data.files import existing_file
+from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.words import Texts
 from fedlocal.utils.reading import read_text
 

@@ -7,7 +7,7 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.data.files import existing_file
+from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.token_files import NUMBERS
 
 log = logging.getLogger(__name__)

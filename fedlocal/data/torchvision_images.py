@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import download_with, read_idx
+from fedlocal.data.loaders.download import download_with, read_idx
 from fedlocal.data.pixels import standardise
 
 _EMNIST_CLASSES = {

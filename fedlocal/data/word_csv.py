@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import existing_file
+from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.public_text import public_words
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.text_classes import Row, check_shared, classes_of, labelled, tell_doubtful

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import existing_file
 from fedlocal.data.image_folder import hidden
+from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.pictures import crop, read_pictures
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary

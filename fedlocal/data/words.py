@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.files import existing_file
+from fedlocal.data.loaders.download import existing_file
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import parsing, read_npz
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding

@@ -16,7 +16,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import huggingface
 from fedlocal.data.examples import examples
-from fedlocal.data.user_dataset import as_dataset
+from fedlocal.data.loaders.custom import as_dataset
 from strategies.local_sgd import local_sgd
 
 pytestmark = [

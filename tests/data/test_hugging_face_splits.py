@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.data import huggingface
-from fedlocal.data.hugging_face_splits import files_of_splits
+from fedlocal.data.loaders.huggingface_splits import files_of_splits
 from tests.data.test_hugging_face import pytestmark, saved, table
 
 __all__ = ["pytestmark"]

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedlocal.data import npz
-from fedlocal.data.user_dataset import as_dataset
+from fedlocal.data.loaders.custom import as_dataset
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 
 X = np.random.default_rng(0).normal(size=(60, 3, 6, 5)).astype("float32")

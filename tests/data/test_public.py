@@ -9,7 +9,7 @@ import pytest
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, heart_disease, leaf, read_table, text, text_csv
-from fedlocal.data.heart_disease_data import COLUMNS, HOSPITALS
+from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.node_data import read_local
 from fedlocal.data.tables.files.frames import read_frame
 from fedlocal.data.tables.public_file import read_public

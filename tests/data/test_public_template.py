@@ -8,7 +8,7 @@ import pandas as pd
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, digits
-from fedlocal.data.heart_disease_data import COLUMNS, HOSPITALS
+from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.public_template import template_of
 from fedlocal.data.tables.public_file import read_public
 

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from fedlocal.data import Dataset, next_token, token_files, tokens
+from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.stratified_split import limited, split_validation
-from fedlocal.data.user_dataset import as_dataset
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from fedlocal.data.files import check_unpacked
+from fedlocal.data.loaders.download import check_unpacked
 from fedlocal.data.tables.files.arff import arff_as_csv
 from fedlocal.data.tables.files.excel import require, sheet_as_csv
 from fedlocal.utils.memory import free_memory

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.names import unified_names
+from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.pictures import read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.public_text import public_characters, public_words

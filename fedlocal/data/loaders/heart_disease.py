@@ -25,7 +25,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import existing_file
+from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.other_rows import losses
 from fedlocal.data.tables.preparation import Preparation

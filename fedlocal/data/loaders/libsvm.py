@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import existing_file
+from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary

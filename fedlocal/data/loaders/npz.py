@@ -9,12 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.array_files import read_archive, read_array
 from fedlocal.data.arrays import as_numbers, as_targets, channels_first
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.files import existing_file
-from fedlocal.data.masks import class_masks, without_channel
-from fedlocal.data.names import numbered_names
+from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.masks import class_masks, without_channel
+from fedlocal.data.loaders.names import numbered_names
+from fedlocal.data.loaders.numpy_files import read_archive, read_array
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes, first_label, single
 from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary

@@ -14,8 +14,8 @@ from torch import Tensor
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.hugging_face import Columns, column_of, columns_of, inputs_of
-from fedlocal.data.hugging_face_splits import USES, candidates, chosen, files_of_splits
-from fedlocal.data.names import numbered_names, unified_names
+from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen, files_of_splits
+from fedlocal.data.loaders.names import numbered_names, unified_names
 from fedlocal.data.public_text import public_words
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes

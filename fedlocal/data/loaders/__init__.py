@@ -1,0 +1,1 @@
+"""Loaders of datasets; a file is named after its value of `dataset=`."""
