@@ -10,9 +10,7 @@ inside the function that needs them.
 
 from fedlocal.data.answers import instructions
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.features import extract_features
 from fedlocal.data.held_by_nodes import on_nodes
-from fedlocal.data.image_folder import imagefolder
 from fedlocal.data.loaders.digits import digits
 from fedlocal.data.loaders.heart_disease import heart_disease
 from fedlocal.data.loaders.huggingface import huggingface
@@ -21,10 +19,10 @@ from fedlocal.data.loaders.libsvm import libsvm
 from fedlocal.data.loaders.npz import npz
 from fedlocal.data.loaders.quadratic import quadratic
 from fedlocal.data.loaders.synthetic import synthetic
-from fedlocal.data.next_character import text, tiny_shakespeare
-from fedlocal.data.next_token import tokens
-from fedlocal.data.tables.table import Table, csv, read_table
-from fedlocal.data.torchvision_images import (
+from fedlocal.data.loaders.vision.features import extract_features
+from fedlocal.data.loaders.vision.imagefolder import imagefolder
+from fedlocal.data.loaders.vision.imagenet import imagenet, tiny_imagenet
+from fedlocal.data.loaders.vision.torchvision_sets import (
     cifar10,
     cifar100,
     emnist,
@@ -33,8 +31,10 @@ from fedlocal.data.torchvision_images import (
     mnist,
     svhn,
 )
+from fedlocal.data.next_character import text, tiny_shakespeare
+from fedlocal.data.next_token import tokens
+from fedlocal.data.tables.table import Table, csv, read_table
 from fedlocal.data.word_csv import text_csv
-from fedlocal.data.wordnet_folders import imagenet, tiny_imagenet
 
 __all__ = [
     "Dataset",

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.pictures import is_deep, stretch
+from fedlocal.data.loaders.vision.image_cache import is_deep, stretch
 
 log = logging.getLogger(__name__)
 

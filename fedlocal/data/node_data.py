@@ -14,12 +14,17 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_numbers, as_targets, channels_first
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.image_folder import check_case, class_names, pictures_of, shared_inside
 from fedlocal.data.loaders.download import check_unpacked
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.numpy_files import read_archive
+from fedlocal.data.loaders.vision.image_cache import read_rgb, say_cmyk
+from fedlocal.data.loaders.vision.imagefolder import (
+    check_case,
+    class_names,
+    pictures_of,
+    shared_inside,
+)
 from fedlocal.data.node_tables import prepared, read_numbers, shared_columns
-from fedlocal.data.pictures import read_rgb, say_cmyk
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public

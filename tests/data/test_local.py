@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 
 from fedlocal.data.held_by_nodes import on_nodes
-from fedlocal.data.image_folder import imagefolder
+from fedlocal.data.loaders.vision.imagefolder import imagefolder
 from fedlocal.data.node_data import load_local
 
 

@@ -10,7 +10,7 @@ from PIL import Image
 from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import imagenet, tiny_imagenet
-from fedlocal.data.pictures import crop, read_pictures
+from fedlocal.data.loaders.vision.image_cache import crop, read_pictures
 from fedlocal.data.pixels import standardise
 from fedlocal.objective.augment import CropFlip
 from fedlocal.rounds.run_loop import initial_progress, run

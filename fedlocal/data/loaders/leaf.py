@@ -19,7 +19,7 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
-from fedlocal.data.pictures import read_pictures, stretch
+from fedlocal.data.loaders.vision.image_cache import read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.public_text import public_characters, public_words
 from fedlocal.data.tables.columns import listed

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
-from fedlocal.data.pictures import Colour, read_pictures, stretch
+from fedlocal.data.loaders.vision.image_cache import Colour, read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary

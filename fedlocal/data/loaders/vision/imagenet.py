@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.image_folder import hidden
 from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.pictures import crop, read_pictures
+from fedlocal.data.loaders.vision.image_cache import crop, read_pictures
+from fedlocal.data.loaders.vision.imagefolder import hidden
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.utils.reading import read_text
