@@ -11,9 +11,9 @@ from fedlocal.cli.provenance import Origin, code_sha256
 from fedlocal.config.build import Job
 from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.data.folds import Fold, Site
+from fedlocal.data.loaders.text.stored_vocabulary import VOCABULARY
 from fedlocal.data.tables.overview import TABLE_1
 from fedlocal.data.tables.preparation import PREPARATION
-from fedlocal.data.vocabulary import VOCABULARY
 from fedlocal.report.curves import draw
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.results.client_names import write_client_names

@@ -5,8 +5,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.text.stored_vocabulary import (
+    VOCABULARY,
+    Vocabulary,
+    read_vocabulary,
+    vocabulary_of,
+)
 from fedlocal.data.tables.preparation import PREPARATION, read_preparation
-from fedlocal.data.vocabulary import VOCABULARY, Vocabulary, read_vocabulary, vocabulary_of
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,6 @@ Importing this package costs torch and numpy only: scikit-learn and torchvision 
 inside the function that needs them.
 """
 
-from fedlocal.data.answers import instructions
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.held_by_nodes import on_nodes
 from fedlocal.data.loaders.digits import digits
@@ -19,6 +18,10 @@ from fedlocal.data.loaders.libsvm import libsvm
 from fedlocal.data.loaders.npz import npz
 from fedlocal.data.loaders.quadratic import quadratic
 from fedlocal.data.loaders.synthetic import synthetic
+from fedlocal.data.loaders.text.characters import text, tiny_shakespeare
+from fedlocal.data.loaders.text.instructions import instructions
+from fedlocal.data.loaders.text.text_csv import text_csv
+from fedlocal.data.loaders.text.tokens import tokens
 from fedlocal.data.loaders.vision.features import extract_features
 from fedlocal.data.loaders.vision.imagefolder import imagefolder
 from fedlocal.data.loaders.vision.imagenet import imagenet, tiny_imagenet
@@ -31,10 +34,7 @@ from fedlocal.data.loaders.vision.torchvision_sets import (
     mnist,
     svhn,
 )
-from fedlocal.data.next_character import text, tiny_shakespeare
-from fedlocal.data.next_token import tokens
 from fedlocal.data.tables.table import Table, csv, read_table
-from fedlocal.data.word_csv import text_csv
 
 __all__ = [
     "Dataset",

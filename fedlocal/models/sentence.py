@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.data.words import read_word_vectors
+from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.models.shapes import check_sizes, token_length
 
 

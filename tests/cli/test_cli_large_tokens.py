@@ -11,7 +11,8 @@ import torch
 from fedlocal.api import full_batch_check
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.data import lazy_windows, next_token, scan_cache, token_stream
+from fedlocal.data import lazy_windows, scan_cache, token_stream
+from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.window_source import WindowSource
 from fedlocal.data.window_table import WindowTable
 from fedlocal.objective import objective
@@ -107,7 +108,7 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
     monkeypatch.setattr("fedlocal.data.target_check._BLOCK", 1 << 15)
     mapped = cli(*RUN.split(), *more.split(), "hydra.run.dir=mapped")
     assert mapped.code == 0 and ("privacy" in more or mapped.err == "")
-    monkeypatch.setattr(next_token, "lazy_examples", in_memory)
+    monkeypatch.setattr(tokens_module, "lazy_examples", in_memory)
     assert cli(*RUN.split(), *more.split(), "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
 
@@ -192,7 +193,7 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     runtime = () if "runtime" in more else ("runtime=loop",)
     assert cli(*settings, *runtime, "hydra.run.dir=mapped").code == 0
     assert max(rows) <= 1024 + 512 * ("runtime" in more)
-    monkeypatch.setattr(next_token, "lazy_examples", in_memory)
+    monkeypatch.setattr(tokens_module, "lazy_examples", in_memory)
     assert cli(*settings, *runtime, "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
 
@@ -289,7 +290,7 @@ def test_later_runs_read_only_their_batches(cli, here, monkeypatch):
 def test_a_run_resumes_on_its_own_tokens_only(cli, here, monkeypatch, never_loaded, began):
     with monkeypatch.context() as earlier:
         # Windows in memory give a checkpoint the digest that fedlocal 0.4 gave it.
-        earlier.setattr(next_token, "lazy_examples", began)
+        earlier.setattr(tokens_module, "lazy_examples", began)
         assert cli(*RUN.split(), "hydra.run.dir=run").code == 0
     tokens = np.fromfile(here / "train.bin", "<u2")
     np.where(np.arange(len(tokens)) == 12345, (tokens + 1) % 20, tokens).tofile(here / "train.bin")

@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from fedlocal.data import huggingface, imagefolder, leaf, libsvm, npz
-from fedlocal.data.vocabulary import vocabulary_of
+from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 
 TOKENS = (
     *("dataset=tokens", "dataset.context=8", "model.layers=1", "model.width=16", "K=1"),

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from fedlocal.data import instructions
-from fedlocal.data.chat_template import Chat
+from fedlocal.data.loaders.text.chat_template import Chat
 from tests.chats import TURNS, chat, save_tokenizer, write
 
 pytest.importorskip("transformers")

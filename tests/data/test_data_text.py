@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from fedlocal.data import text, tiny_shakespeare
-from fedlocal.data.next_character import speeches
+from fedlocal.data.loaders.text.characters import speeches
 
 SHARED = Path(__file__).parents[2].parent / "shared/data"
 FILE = SHARED / "tinyshakespeare/input.txt.gz"
@@ -162,7 +162,7 @@ def test_a_million_paragraphs_of_a_speaker_take_seconds():
     """They once were copied for each further one, which took minutes."""
     call = (
         "import resource; from pathlib import Path;"
-        " from fedlocal.data.next_character import speeches;"
+        " from fedlocal.data.loaders.text.characters import speeches;"
         " resource.setrlimit(resource.RLIMIT_CPU, (30, 30));"
         " print(len(speeches('A:\\n' + 'a\\n\\n' * 10**6, Path('play'))['A']))"
     )

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.data import text_csv
-from fedlocal.data.words import words_of
+from fedlocal.data.loaders.text.vocabulary import words_of
 from fedlocal.models import text_cnn
 
 NEWS = """\

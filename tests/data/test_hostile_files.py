@@ -22,7 +22,7 @@ from PIL import Image
 
 from fedlocal import data
 from fedlocal.config.errors import ConfigError
-from fedlocal.data import next_character
+from fedlocal.data.loaders.text import characters
 from fedlocal.utils import reading
 from tests.choices import FUZZ
 from tests.data.user_files import KINDS, SLOW, finished, mix, pictures, show, text
@@ -232,7 +232,7 @@ def test_what_needs_less_memory_is_named(tmp_path, monkeypatch):
         raise MemoryError
 
     text("play", "A:\nTo be or not to be.\n")(tmp_path)
-    monkeypatch.setattr(next_character, "_windows", fail)
+    monkeypatch.setattr(characters, "_windows", fail)
     with pytest.raises(ValueError, match=r"fits into memory; a larger dataset\.stride needs less"):
         data.text(tmp_path / "play", 4)
 

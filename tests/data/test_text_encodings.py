@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from fedlocal import data
+from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.tables.files.frames import read_frame
-from fedlocal.data.words import read_word_vectors
 from fedlocal.rounds.extensions.availability_trace import read_trace
 from fedlocal.utils.reading import read_json, read_numbers, read_text, read_toml
 

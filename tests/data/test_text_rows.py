@@ -6,7 +6,7 @@ import io
 import pytest
 
 from fedlocal.data import text_csv
-from fedlocal.data.words import words_of
+from fedlocal.data.loaders.text.vocabulary import words_of
 
 PLAIN = "text,label\nböse,neg\ngut,pos\nböse gut,neg\ngut,pos\n"
 # Tokens of length 2, and labels: gut is 2 and böse 3.

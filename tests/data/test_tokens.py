@@ -12,8 +12,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.data import Dataset, next_token, token_files, tokens
+from fedlocal.data import Dataset, tokens
 from fedlocal.data.loaders.custom import as_dataset
+from fedlocal.data.loaders.text import token_files
+from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.stratified_split import limited, split_validation
 
 
@@ -124,7 +126,7 @@ def test_max_tokens_of_a_text_keeps_the_alphabet_of_the_whole(monkeypatch, tmp_p
 
 
 def test_too_many_windows_are_refused_with_a_number_that_fits(monkeypatch, tmp_path):
-    for module in (next_token, token_files):
+    for module in (tokens_module, token_files):
         monkeypatch.setattr(module, "free_memory", lambda: 1500)
     with pytest.raises(ValueError, match=r"indices of 50 windows take .* dataset.max_tokens=46$"):
         tokens("train.bin", 2)

@@ -16,11 +16,11 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.hugging_face import Columns, column_of, columns_of, inputs_of
 from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen, files_of_splits
 from fedlocal.data.loaders.names import numbered_names, unified_names
-from fedlocal.data.public_text import public_words
+from fedlocal.data.loaders.text.public_vocabulary import public_words
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
-from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.words import LEARNT, UNKNOWN, Texts
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.reading import parsing
 

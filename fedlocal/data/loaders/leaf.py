@@ -19,13 +19,13 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.text.public_vocabulary import public_characters, public_words
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts
 from fedlocal.data.loaders.vision.image_cache import read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.public_text import public_characters, public_words
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
-from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.words import LEARNT, UNKNOWN, Texts
 from fedlocal.utils.reading import parsing, read_json
 
 log = logging.getLogger(__name__)

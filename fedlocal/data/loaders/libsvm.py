@@ -17,9 +17,9 @@ import torch
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import listed
-from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.utils.reading import check_size, in_memory, read_text
 
 log = logging.getLogger(__name__)

@@ -15,9 +15,9 @@ from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.masks import class_masks, without_channel
 from fedlocal.data.loaders.names import numbered_names
 from fedlocal.data.loaders.numpy_files import read_archive, read_array
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes, first_label, single
-from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 
 log = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import Colour, read_pictures, stretch
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.stratified_split import stratified_split
-from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 
 log = logging.getLogger(__name__)
 # Usual names of the parts of a data set, in any case; the first one that is there is taken.

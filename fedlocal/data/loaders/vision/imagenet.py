@@ -12,10 +12,10 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import crop, read_pictures
 from fedlocal.data.loaders.vision.imagefolder import hidden
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.utils.reading import read_text
 
 _ENDINGS = {".jpeg", ".jpg", ".png"}

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.answer_spans import answer_spans, reasoning_of
-from fedlocal.data.conversations import Conversation
+from fedlocal.data.loaders.text.answer_spans import answer_spans, reasoning_of
+from fedlocal.data.loaders.text.conversations import Conversation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused, parsing, read_text
 

@@ -16,18 +16,18 @@ import torch
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.public_text import public_words
-from fedlocal.data.stratified_split import stratified_split
-from fedlocal.data.text_classes import Row, check_shared, classes_of, labelled, tell_doubtful
-from fedlocal.data.text_rows import read_rows
-from fedlocal.data.token_splits import warn_of_unused_splits
-from fedlocal.data.vocabulary import (
+from fedlocal.data.loaders.text.csv_rows import read_rows
+from fedlocal.data.loaders.text.labels import Row, check_shared, classes_of, labelled, tell_doubtful
+from fedlocal.data.loaders.text.public_vocabulary import public_words
+from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
     is_vocabulary,
     read_vocabulary,
 )
-from fedlocal.data.words import LEARNT, UNKNOWN, Texts, read_word_vectors
+from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
+from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts, read_word_vectors
+from fedlocal.data.stratified_split import stratified_split
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import in_memory
 
@@ -62,7 +62,7 @@ def text_csv(
             so that a recurrent model ends on the last word.
         min_count: Least number of times that a word of the vocabulary occurs.
         max_words: Most words of the vocabulary.
-        word_vectors: A file of `fedlocal.data.words`, whose words are the vocabulary in
+        word_vectors: A text file of word vectors, whose words are the vocabulary in
             their order, whatever their counts; None takes the vocabulary of the texts. Where they
             have n't and 's, as GloVe's do, doesn't is does and n't.
         first_class: Lowest class number, which becomes label 0. In a file that names its columns

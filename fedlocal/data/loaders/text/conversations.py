@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.data.chat_forms import FormReader, as_text, described
+from fedlocal.data.loaders.text.chat_forms import FormReader, as_text, described
 from fedlocal.utils.reading import FileRefused, read_text
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate
 from os.path import commonprefix
 
-from fedlocal.data.chat_forms import REASONING
+from fedlocal.data.loaders.text.chat_forms import REASONING
 
 Messages = list[dict[str, str]]
 # The first character of an answer, and the one after it.

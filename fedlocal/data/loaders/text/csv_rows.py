@@ -12,9 +12,9 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from fedlocal.data.loaders.text.labels import Row, is_missing, is_whole, tell, whole
 from fedlocal.data.tables.files.encoding import check_western, first_text
 from fedlocal.data.tables.files.excel import sheet_as_csv
-from fedlocal.data.text_classes import Row, is_missing, is_whole, tell, whole
 from fedlocal.utils.reading import parsing, read_bytes, read_text
 
 log = logging.getLogger(__name__)

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.words import Texts
+from fedlocal.data.loaders.text.vocabulary import Texts
 from fedlocal.utils.reading import read_text
 
 
@@ -16,7 +16,7 @@ def public_words(path: str | Path, name: str, max_words: int, reading: int) -> l
         path: The text, plain or gzipped.
         name: Of the data set, for messages.
         max_words: Most words.
-        reading: See `fedlocal.data.words.words_of`.
+        reading: See `fedlocal.data.loaders.text.vocabulary.words_of`.
 
     Raises:
         FileNotFoundError: No file at `path`.

@@ -27,15 +27,15 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.names import unified_names
-from fedlocal.data.public_text import public_characters
-from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.token_splits import warn_of_unused_splits
-from fedlocal.data.vocabulary import (
+from fedlocal.data.loaders.text.public_vocabulary import public_characters
+from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
     is_vocabulary,
     read_vocabulary,
 )
+from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
+from fedlocal.data.stratified_split import check_test_fraction
 from fedlocal.utils.reading import in_memory, read_text
 
 _BLOCK = 1 << 20
@@ -66,7 +66,7 @@ def text(
             characters of speakers take 8 n sequence_length / stride bytes of memory, and those of
             one stream 8 n, as its windows share them.
         test_fraction: Share of each speaker's characters, rounded up, for testing; 0 for none.
-        speakers: True reads speeches, see `fedlocal.data.next_character`, and gives every speaker a
+        speakers: True reads speeches, see this module's docstring, and gives every speaker a
             client id, in the order in which they first speak. False reads one stream.
         vocabulary: All characters in the order of their indices; None takes those of the text in
             the order of their code points.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.token_files import NUMBERS
+from fedlocal.data.loaders.text.token_files import NUMBERS
 
 log = logging.getLogger(__name__)
 

@@ -19,10 +19,15 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy_windows import lazy_examples
 from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, is_vocabulary
+from fedlocal.data.loaders.text.token_files import read_streams
+from fedlocal.data.loaders.text.token_splits import (
+    SplitFiles,
+    file_names,
+    owners_of_tests,
+    split_files,
+)
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.token_files import read_streams
-from fedlocal.data.token_splits import SplitFiles, file_names, owners_of_tests, split_files
-from fedlocal.data.vocabulary import DatasetWithVocabulary, is_vocabulary
 from fedlocal.data.window_source import Span, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole

@@ -8,16 +8,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.chat_forms import USUAL_FIELDS
-from fedlocal.data.chat_template import Chat, chat_of
-from fedlocal.data.conversations import Conversation, read_conversations
 from fedlocal.data.dataset import NO_TOKEN, Dataset
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.names import unified_names
-from fedlocal.data.next_token import evenly_spaced
+from fedlocal.data.loaders.text.chat_forms import USUAL_FIELDS
+from fedlocal.data.loaders.text.chat_template import Chat, chat_of
+from fedlocal.data.loaders.text.conversations import Conversation, read_conversations
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
+from fedlocal.data.loaders.text.tokens import evenly_spaced
 from fedlocal.data.stratified_split import check_test_fraction, split_by_place
-from fedlocal.data.token_splits import warn_of_unused_splits
-from fedlocal.data.vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.memory import free_memory
@@ -58,7 +58,7 @@ def instructions(
         test_fraction: Without such a file, the share of each client's examples; 0 for none.
         seed: Seed of this split, which depends on neither tokenizer nor context.
         template: "plain", or a file of Jinja. None takes the tokenizer's chat template, or where it
-            has none `fedlocal.data.chat_template.PLAIN`.
+            has none `fedlocal.data.loaders.text.chat_template.PLAIN`.
         test_windows: Largest number of test examples, which are evenly spaced; None for all.
         fields: The file's own keys for messages, role, content, system, instruction, input and
             output, such as {"instruction": "question"}; the others keep their usual keys.

@@ -1,0 +1,1 @@
+"""Loaders of texts, token files and chats."""
