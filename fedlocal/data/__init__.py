@@ -9,12 +9,12 @@ inside the function that needs them.
 """
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.held_by_nodes import on_nodes
 from fedlocal.data.loaders.digits import digits
 from fedlocal.data.loaders.heart_disease import heart_disease
 from fedlocal.data.loaders.huggingface import huggingface
 from fedlocal.data.loaders.leaf import leaf
 from fedlocal.data.loaders.libsvm import libsvm
+from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.loaders.npz import npz
 from fedlocal.data.loaders.quadratic import quadratic
 from fedlocal.data.loaders.synthetic import synthetic

@@ -12,7 +12,7 @@ from torch import Tensor
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.held_by_nodes import OwnTableError
+from fedlocal.data.loaders.nodes.on_nodes import OwnTableError
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.flower.node import LostError, Node, NodeState, StaleError, clients_of
 from fedlocal.flower.node_file import load_records, save_records

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.data import libsvm, npz
-from fedlocal.data.node_data import load_local
+from fedlocal.data.loaders.nodes.local_files import load_local
 
 SHARED = Path(__file__).parents[2].parent / "shared/data"
 

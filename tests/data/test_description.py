@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from fedlocal.data import read_table
-from fedlocal.data.held_by_nodes import on_nodes
-from fedlocal.data.node_data import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.tables.machines.agreement import check_alike, outline
 from fedlocal.data.tables.machines.description import describe, read_description
 from fedlocal.data.tables.machines.joining import join

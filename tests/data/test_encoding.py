@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.data.node_data import load_local
+from fedlocal.data.loaders.nodes.local_files import load_local
 
 ROOT = Path(__file__).parents[2]
 FILES = [path for package in ("fedlocal", "partitions") for path in (ROOT / package).rglob("*.py")]
@@ -50,7 +50,8 @@ def test_names_of_classes(table):
 @pytest.mark.slow  # a missing encoding is found above
 def test_names_of_classes_in_another_locale(table):
     code = (
-        "import sys; from fedlocal.data.node_data import load_local as f; print(f(sys.argv[1])[1])"
+        "import sys; from fedlocal.data.loaders.nodes.local_files import load_local as f;"
+        " print(f(sys.argv[1])[1])"
     )
     locale = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     command = [sys.executable, "-c", code, table]

@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal import data
 from fedlocal.data.clients import Clients
-from fedlocal.data.held_by_nodes import on_nodes
+from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.stratified_split import split_validation
 from fedlocal.data.tables.machines.agreement import outline, read_outline
 from fedlocal.data.tables.machines.description import describe

@@ -8,9 +8,9 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.data.held_by_nodes import on_nodes
+from fedlocal.data.loaders.nodes.local_files import load_local
+from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.loaders.vision.imagefolder import imagefolder
-from fedlocal.data.node_data import load_local
 
 
 def write(path, text):

@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from fedlocal.data import csv, huggingface, imagefolder, leaf, npz, text_csv
-from fedlocal.data.node_data import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local
 
 NAME = "Zürich A"
 SPELLINGS = [NAME, normalize("NFD", NAME), f"{NAME} ", "Zürich\xa0A", "Zürich \uff21", "Bern"]

@@ -6,8 +6,8 @@ import lzma
 import pytest
 
 from fedlocal.data import csv, libsvm, text, text_csv
+from fedlocal.data.loaders.nodes.local_files import load_local
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.data.node_data import load_local
 
 
 @pytest.mark.parametrize("read", [csv, libsvm, text, text_csv, read_word_vectors, load_local])

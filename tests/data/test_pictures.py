@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 from fedlocal.data import imagefolder, imagenet
-from fedlocal.data.node_data import load_local
+from fedlocal.data.loaders.nodes.local_files import load_local
 
 GREEN = (0, 255, 0)
 

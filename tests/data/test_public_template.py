@@ -9,8 +9,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, digits
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
-from fedlocal.data.public_template import template_of
 from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.public_template import template_of
 
 
 def test_a_table_has_its_header(tmp_path):

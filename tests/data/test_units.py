@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.data import csv, read_table
-from fedlocal.data.node_data import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.tables.machines.agreement import check_alike, outline
 from fedlocal.data.tables.machines.description import describe
 from fedlocal.data.tables.machines.joining import join

@@ -12,8 +12,8 @@ import numpy as np
 from PIL import Image
 
 from fedlocal import data
+from fedlocal.data.loaders.nodes.local_files import load_local
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.data.node_data import load_local
 from fedlocal.report.command import main
 from fedlocal.report.graphs import graphs_of
 from fedlocal.report.partition_summary import summarise_partitions

@@ -14,7 +14,7 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.node_data import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.tables.machines.description import describe
 from fedlocal.data.tables.machines.joining import join
 from fedlocal.flower import FedLocal

@@ -124,7 +124,7 @@ def data(config: Mapping[str, Value]) -> str:
     """Check that the machine's own data can be read."""
     if "data" not in config:
         return "none of its own, so dataset=on_nodes cannot run here; see `data` in node.toml"
-    from fedlocal.data.node_data import read_local
+    from fedlocal.data.loaders.nodes.local_files import read_local
     from fedlocal.data.tables.columns import listed
 
     classes, columns = (

@@ -16,6 +16,7 @@ from fedlocal.data.arrays import as_numbers, as_targets, channels_first
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import check_unpacked
 from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.nodes.local_tables import prepared, read_numbers, shared_columns
 from fedlocal.data.loaders.numpy_files import read_archive
 from fedlocal.data.loaders.vision.image_cache import read_rgb, say_cmyk
 from fedlocal.data.loaders.vision.imagefolder import (
@@ -24,7 +25,6 @@ from fedlocal.data.loaders.vision.imagefolder import (
     pictures_of,
     shared_inside,
 )
-from fedlocal.data.node_tables import prepared, read_numbers, shared_columns
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.node_data import read_local
-from fedlocal.data.node_tables import shared_columns
+from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_tables import shared_columns
 from fedlocal.data.tables.columns import BadCell
 from fedlocal.data.tables.inputs import Category
 from fedlocal.data.tables.notation import Notation

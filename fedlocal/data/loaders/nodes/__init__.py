@@ -1,0 +1,1 @@
+"""Loaders of data that stay on the nodes of a deployment."""
