@@ -4,7 +4,7 @@ from math import ceil
 from typing import Any
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.lazy_windows import LazyWindows
+from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.target_weights import is_mean_over_tokens
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
 from fedlocal.rounds.simulation import Simulation

@@ -20,9 +20,9 @@ from torch import Tensor
 from fedlocal.data.arrays import check_finite
 from fedlocal.data.examples import check_alike, examples, one_each
 from fedlocal.data.pixels import Pixels
-from fedlocal.data.row_indices import BLOCK, blocks
 from fedlocal.data.ties import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.row_indices import BLOCK, blocks
 from fedlocal.vectors.rng import Purpose, generators
 
 # Index arrays of one client; the first one is its own.

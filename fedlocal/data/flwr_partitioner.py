@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fedlocal.data.row_indices import all_rows
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.row_indices import all_rows
 
 # Partitioners that keep the examples of one owner together.
 BY_OWNER = ("NaturalIdPartitioner", "GroupedNaturalIdPartitioner")

@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy_windows import subset_of
-from fedlocal.data.row_indices import rows_where
+from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole, did_you_mean
+from fedlocal.utils.row_indices import rows_where
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.examples import check_alike, examples
 from fedlocal.data.pixels import Pixels
-from fedlocal.data.row_indices import all_rows
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.row_indices import all_rows
 from fedlocal.vectors.rng import Purpose, generator
 
 

@@ -9,9 +9,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy_windows import subset_of
-from fedlocal.data.row_indices import Rows, all_rows, blocks, encode_groups, rows_where
+from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.row_indices import Rows, all_rows, blocks, encode_groups, rows_where
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.lazy_windows import LazyWindows
+from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.dry_run import KEY, deep_copy
 from fedlocal.objective.keyed_random import Keyed
 from fedlocal.objective.precision import comparable

@@ -11,10 +11,10 @@ import torch
 from fedlocal.api import full_batch_check
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.data import lazy_windows, scan_cache, token_stream
 from fedlocal.data.loaders.text import tokens as tokens_module
-from fedlocal.data.window_source import WindowSource
-from fedlocal.data.window_table import WindowTable
+from fedlocal.data.windows import lazy_windows, scan_cache, token_stream
+from fedlocal.data.windows.window_source import WindowSource
+from fedlocal.data.windows.window_table import WindowTable
 from fedlocal.objective import objective
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, shared_digest
@@ -183,7 +183,11 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     monkeypatch.setattr(in_parts, "NUMBERS", 1 << 15)
     monkeypatch.setattr(objective, "_TOKENS_AT_ONCE", 1 << 12)
     # Scans and digests read blocks of 256 windows.
-    for module in ("data.window_source.BLOCK", "data.target_check._BLOCK", f"{DIGESTS}._BLOCK"):
+    for module in (
+        "data.windows.window_source.BLOCK",
+        "data.target_check._BLOCK",
+        f"{DIGESTS}._BLOCK",
+    ):
         monkeypatch.setattr(f"fedlocal.{module}", 1 << 11)
     monkeypatch.setattr(
         WindowSource, "read", lambda *given: rows.append(len(given[1])) or read(*given)

@@ -11,18 +11,17 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedlocal.data import (
+from fedlocal.data import target_check, tokens
+from fedlocal.data.windows import (
     lazy_windows,
     scan_cache,
-    target_check,
     token_stream,
-    tokens,
     window_source,
     window_table,
 )
-from fedlocal.data.lazy_windows import fingerprint_of, subset_of
-from fedlocal.data.token_stream import TokenStream
-from fedlocal.data.window_source import WindowSource
+from fedlocal.data.windows.lazy_windows import fingerprint_of, subset_of
+from fedlocal.data.windows.token_stream import TokenStream
+from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.padding_check import is_mean
 from fedlocal.rounds.checkpoints.fingerprint import examples_digest

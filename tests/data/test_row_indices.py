@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from fedlocal.data import row_indices
 from fedlocal.data.clients import draw_poisson
 from fedlocal.data.stratified_split import _some
+from fedlocal.utils import row_indices
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from fedlocal.data import tokens
-from fedlocal.data.lazy_windows import LazyWindows, fingerprint_of, subset_of, with_copies
+from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of, subset_of, with_copies
 
 ROWS, LABELS = np.array([7, 0, 7]), torch.arange(10) + 20
 

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedlocal.data.clients import LARGE_POOL, Clients
-from fedlocal.data.lazy_windows import LazyWindows, fingerprint_of
-from fedlocal.data.scan_cache import cached
+from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
+from fedlocal.data.windows.scan_cache import cached
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation

@@ -5,7 +5,7 @@ A language model has a score for every word at every place: 200 MB for a text of
 
 from torch import Tensor
 
-from fedlocal.data.lazy_windows import LazyWindows
+from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts

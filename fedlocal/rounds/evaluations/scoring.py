@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy_windows import LazyWindows, subset_of
+from fedlocal.data.windows.lazy_windows import LazyWindows, subset_of
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import Count, count_right, rule_of
 from fedlocal.objective.gradients import LocalParts

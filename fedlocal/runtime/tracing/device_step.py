@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.data.window_table import READ_WINDOWS
+from fedlocal.data.windows.window_table import READ_WINDOWS
 from fedlocal.runtime.tracing.constant_folding import fold
 from fedlocal.runtime.tracing.fast_functions import bind
 from fedlocal.runtime.tracing.graph_passes import (

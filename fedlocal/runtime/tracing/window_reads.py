@@ -5,7 +5,7 @@ from copy import deepcopy
 import torch
 from torch.fx import GraphModule, Node
 
-from fedlocal.data.window_table import READ_WINDOWS
+from fedlocal.data.windows.window_table import READ_WINDOWS
 
 aten = torch.ops.aten
 

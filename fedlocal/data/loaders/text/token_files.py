@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, is_vocabulary, read_vocabulary
-from fedlocal.data.token_stream import Tokens, TokenStream, mapped_stream
+from fedlocal.data.windows.token_stream import Tokens, TokenStream, mapped_stream
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_text
 

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy_windows import lazy_examples
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, is_vocabulary
 from fedlocal.data.loaders.text.token_files import read_streams
@@ -28,7 +27,8 @@ from fedlocal.data.loaders.text.token_splits import (
     split_files,
 )
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.window_source import Span, WindowSource
+from fedlocal.data.windows.lazy_windows import lazy_examples
+from fedlocal.data.windows.window_source import Span, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.memory import free_memory

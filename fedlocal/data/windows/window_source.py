@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from fedlocal.data.row_indices import Rows, blocks
-from fedlocal.data.scan_cache import cached
-from fedlocal.data.token_stream import BLOCK, Tokens, TokenStream
+from fedlocal.data.windows.scan_cache import cached
+from fedlocal.data.windows.token_stream import BLOCK, Tokens, TokenStream
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.row_indices import Rows, blocks
 
 
 class Span(NamedTuple):

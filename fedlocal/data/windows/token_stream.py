@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.scan_cache import cached
+from fedlocal.data.windows.scan_cache import cached
 from fedlocal.utils.reading import FileRefused
 
 Tokens = NDArray[np.integer[Any]]

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.window_source import WindowSource
+from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.utils.memory import free_memory
 
 log = logging.getLogger(__name__)

@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.fx.node import map_aggregate
 
-from fedlocal.data.row_indices import Rows
-from fedlocal.data.window_copies import WithCopies
-from fedlocal.data.window_source import WindowSource
-from fedlocal.data.window_table import WindowTable
+from fedlocal.data.windows.window_copies import WithCopies
+from fedlocal.data.windows.window_source import WindowSource
+from fedlocal.data.windows.window_table import WindowTable
+from fedlocal.utils.row_indices import Rows
 from fedlocal.utils.torch_private import (
     TO_COPY,
     TensorWithoutMemory,

@@ -4,9 +4,9 @@ import hashlib
 from dataclasses import dataclass
 from functools import cached_property
 
-from fedlocal.data.row_indices import Rows
-from fedlocal.data.window_source import WindowSource
+from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.row_indices import Rows
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -1,0 +1,1 @@
+"""Windows of memory-mapped token files, which are read when a batch needs them."""
