@@ -26,7 +26,7 @@ from fedlocal.flower.app_bundle import write_app
 from fedlocal.flower.deploy.processes import find_marked
 from fedlocal.flower.runtime import CLIENT_APP, SERVER_APP
 from fedlocal.report.runs import read_rows
-from fedlocal.report.tracking.stdout import ROUND
+from fedlocal.tracking.stdout import ROUND
 from tests.deploy.loopback import LocalDeployment
 
 # Words in the command lines of the processes.

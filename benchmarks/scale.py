@@ -28,7 +28,7 @@ from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about as described
 from fedlocal.config.compose import compose
-from fedlocal.report.tracking import Service
+from fedlocal.tracking import Service
 
 # Of every run, unless a row says otherwise.
 USUAL = (

@@ -24,6 +24,7 @@ ROOMS = (
     {"api"},
     {"config"},
     {"report"},
+    {"tracking"},
     {"cli"},
     {"flower"},
 )
@@ -107,7 +108,7 @@ def test_heavy_libraries_stay_in_their_rooms():
     for file, path in FILES.items():
         found = roots_of(imported(path))
         assert "flwr" not in found or file.startswith("fedlocal/flower/"), file
-        assert not found & SERVICES or file.startswith("fedlocal/report/tracking/"), file
+        assert not found & SERVICES or file.startswith("fedlocal/tracking/"), file
         # Only in functions: not everybody has them, and nobody waits for what he does not use.
         assert not roots_of(names_in(ast.parse(path.read_text()).body)) & SERVICES, file
         assert "hydra" not in found or file in HYDRA, file

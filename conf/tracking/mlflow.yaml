@@ -1,4 +1,4 @@
-_target_: fedlocal.report.tracking.MlflowTracker
+_target_: fedlocal.tracking.MlflowTracker
 experiment: fedlocal
 uri: null         # null = MLFLOW_TRACKING_URI, or else mlflow.db in the working directory
 name: null        # null = the overrides of the job, without those of tracking

@@ -1,1 +1,1 @@
-_target_: fedlocal.report.tracking.NoTracker
+_target_: fedlocal.tracking.NoTracker

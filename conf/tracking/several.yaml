@@ -5,5 +5,5 @@ defaults:
   - mlflow@mlflow
   - _self_
 
-_target_: fedlocal.report.tracking.several
+_target_: fedlocal.tracking.several
 use: [wandb, tensorboard]

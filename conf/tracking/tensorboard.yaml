@@ -1,1 +1,1 @@
-_target_: fedlocal.report.tracking.TensorBoardTracker
+_target_: fedlocal.tracking.TensorBoardTracker

@@ -1,4 +1,4 @@
-_target_: fedlocal.report.tracking.WandbTracker
+_target_: fedlocal.tracking.WandbTracker
 project: null     # null = WANDB_PROJECT, or else fedlocal
 mode: online      # online, offline or disabled
 entity: null

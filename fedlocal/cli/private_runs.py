@@ -20,7 +20,6 @@ from fedlocal.cli.provenance import (
 from fedlocal.config.baselines import override_key
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
-from fedlocal.report.tracking.tensorboard import last_logged_round
 from fedlocal.rounds.checkpoints.lost_rounds import (
     latest_next_checkpoint,
     next_checkpoint,
@@ -33,6 +32,7 @@ from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, can_restart, res
 from fedlocal.rounds.results.result_files import SUMMARY
 from fedlocal.rounds.run_loop import Progress, initial_progress
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.tracking.tensorboard import last_logged_round
 from fedlocal.utils.reading import read_json
 
 log = logging.getLogger(__name__)

@@ -26,7 +26,6 @@ from fedlocal.config.partitions_used import digest, load_npz
 from fedlocal.config.unread import with_lengths
 from fedlocal.report.listing import ERROR
 from fedlocal.report.runs import read_rows
-from fedlocal.report.tracking import Tracking
 from fedlocal.rounds.callbacks import Callbacks, Checkpoints, MetricsFile, StopAtSignal
 from fedlocal.rounds.callbacks.progress_bar import progress_display
 from fedlocal.rounds.callbacks.progress_checks import (
@@ -45,6 +44,7 @@ from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import Progress, continued, has_all_rounds, run
 from fedlocal.runtime.distributed import Distributed, from_first
 from fedlocal.runtime.thread_count import choose_threads
+from fedlocal.tracking import Tracking
 from fedlocal.utils.atomic import remove_drafts, write_atomically
 from fedlocal.utils.checksums import CHECKSUMS
 from fedlocal.utils.determinism import cudnn_mode

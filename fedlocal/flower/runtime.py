@@ -17,11 +17,11 @@ from fedlocal.flower.app_bundle import write_app
 from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_shares import placed
 from fedlocal.report.runs import read_rows
-from fedlocal.report.tracking.stdout import ROUND
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.results.devices import WITH_NODES, PlansDevices, describe_devices
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runtime import Vmapped
+from fedlocal.tracking.stdout import ROUND
 from fedlocal.utils.device import gpu_count
 from fedlocal.utils.outputs import NOTICES
 

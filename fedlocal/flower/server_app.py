@@ -17,8 +17,8 @@ from fedlocal.flower.node_counts import build_with_counts
 from fedlocal.flower.remote_population import population
 from fedlocal.flower.runtime import FlowerEngine
 from fedlocal.flower.transport import Meeting, NodesMissing
-from fedlocal.report.tracking.stdout import Echo
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.escaping import visible
 
 log = logging.getLogger(__name__)

@@ -47,7 +47,7 @@ _HERE = {
     "device": "cpu",
     "spill": None,
     "callbacks": {},
-    "tracking": {"_target_": "fedlocal.report.tracking.NoTracker"},
+    "tracking": {"_target_": "fedlocal.tracking.NoTracker"},
     "runtime": {"_target_": "fedlocal.runtime.Loop"},
 }
 

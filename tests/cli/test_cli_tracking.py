@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 import fedlocal.rounds.run_loop
-from fedlocal.report.tracking import WandbTracker
+from fedlocal.tracking import WandbTracker
 
 SMALL = ("dataset=quadratic", "K=2", "H=2", "rounds=2")
 QUICK = (*SMALL, "tracking=wandb")
@@ -156,7 +156,7 @@ def test_offline_sweep(request, here, tmp_path, where):
 def test_several_in_a_sweep_each_on_its_own(cli, here, home, monkeypatch):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    monkeypatch.setattr("fedlocal.report.tracking.mlflow._client", failing("no store"))
+    monkeypatch.setattr("fedlocal.tracking.mlflow._client", failing("no store"))
     chosen = ("tracking=several", "tracking.use=[mlflow,wandb,tensorboard]")
     with pytest.warns(UserWarning) as caught:
         settings = ("tracking.wandb.mode=offline", "tracking.wandb.artifacts=false")
@@ -292,7 +292,7 @@ def test_without_a_key_it_warns_once_and_goes_on(cli, here, home):
 def test_without_a_network_it_warns_once_and_goes_on(cli, here, home, monkeypatch):
     monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
     monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
-    monkeypatch.setattr("fedlocal.report.tracking.wandb.SECONDS_TO_CONNECT", 1)
+    monkeypatch.setattr("fedlocal.tracking.wandb.SECONDS_TO_CONNECT", 1)
     with pytest.warns(UserWarning) as caught:
         assert cli(*QUICK).code == 0
     (warning,) = warnings_for_users(caught)

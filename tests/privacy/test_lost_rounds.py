@@ -8,9 +8,9 @@ import pytest
 
 import fedlocal
 from fedlocal.cli.provenance import load_origin, save_origin
-from fedlocal.report.tracking import TensorBoardTracker
 from fedlocal.rounds.checkpoints.lost_rounds import latest_next_checkpoint, next_checkpoint
 from fedlocal.rounds.privacy import ClientPrivacy
+from fedlocal.tracking import TensorBoardTracker
 from fedlocal.utils import folder_lock
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.privacy.test_restarts import EARLY, is_epsilon_of, resume, simulate  # noqa: F401

@@ -31,7 +31,7 @@ CONFIG: dict[str, Any] = {
     },
     "uplink": {"_target_": "fedlocal.slots.compress.Identity"},
     "downlink": {"_target_": "fedlocal.slots.compress.Identity"},
-    "tracking": {"_target_": "fedlocal.report.tracking.NoTracker"},
+    "tracking": {"_target_": "fedlocal.tracking.NoTracker"},
 }
 NBYTES = 1000
 

@@ -1,5 +1,5 @@
-from fedlocal.report.tracking.stdout import Echo
 from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.tracking.stdout import Echo
 
 
 def row(index: int, loss: float | None) -> dict:

@@ -6,9 +6,9 @@ from typing import ClassVar
 
 import pytest
 
-from fedlocal.report.tracking import MlflowTracker
-from fedlocal.report.tracking.mlflow import _experiment
-from fedlocal.report.tracking.tracker import load_run_id
+from fedlocal.tracking import MlflowTracker
+from fedlocal.tracking.mlflow import _experiment
+from fedlocal.tracking.tracker import load_run_id
 from tests.tracking.rounds import write_rounds
 
 # MLflow's store uses what SQLAlchemy is about to drop.

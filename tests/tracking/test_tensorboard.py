@@ -5,7 +5,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.plugins.hparams.plugin_data_pb2 import HParamsPluginData
 
-from fedlocal.report.tracking import TensorBoardTracker
+from fedlocal.tracking import TensorBoardTracker
 from tests.tracking.rounds import write_rounds
 
 CONFIG = {"K": 2, "partition": {"alpha": 0.1, "sizes": [1, 2]}, "period": None, "dtype": "float32"}

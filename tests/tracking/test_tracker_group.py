@@ -4,8 +4,8 @@ import warnings
 
 import pytest
 
-from fedlocal.report.tracking import MlflowTracker, TensorBoardTracker, TrackerGroup
-from fedlocal.report.tracking.tracker import delete_run_ids, load_run_id, save_run_id
+from fedlocal.tracking import MlflowTracker, TensorBoardTracker, TrackerGroup
+from fedlocal.tracking.tracker import delete_run_ids, load_run_id, save_run_id
 
 
 class Service:

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedlocal.report.tracking import TrackerGroup, WandbTracker
+from fedlocal.tracking import TrackerGroup, WandbTracker
 from tests.tracking.rounds import write_rounds
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -7,8 +7,8 @@ from inspect import signature
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from fedlocal.report.tracking.earlier_rounds import earlier_rows, offline_rounds
-from fedlocal.report.tracking.tracker import load_run_id, save_run_id
+from fedlocal.tracking.earlier_rounds import earlier_rows, offline_rounds
+from fedlocal.tracking.tracker import load_run_id, save_run_id
 
 SECONDS_TO_CONNECT = 10
 # Characters that W&B does not accept in the name of a project.

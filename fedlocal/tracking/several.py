@@ -1,9 +1,9 @@
 """Selection of several trackers for one run."""
 
-from fedlocal.report.tracking.mlflow import MlflowTracker
-from fedlocal.report.tracking.tensorboard import TensorBoardTracker
-from fedlocal.report.tracking.tracker import Service
-from fedlocal.report.tracking.wandb import WandbTracker
+from fedlocal.tracking.mlflow import MlflowTracker
+from fedlocal.tracking.tensorboard import TensorBoardTracker
+from fedlocal.tracking.tracker import Service
+from fedlocal.tracking.wandb import WandbTracker
 
 
 def several(

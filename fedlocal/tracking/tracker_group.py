@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from fedlocal.report.tracking.tracker import Service, Tracker, delete_run_ids
 from fedlocal.rounds.callbacks import Callback, Snapshot
+from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
 
 
 class TrackerGroup(Tracker):

@@ -10,8 +10,8 @@ from tempfile import gettempdir
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from fedlocal.report.tracking.earlier_rounds import earlier_rows
-from fedlocal.report.tracking.tracker import load_run_id, save_run_id
+from fedlocal.tracking.earlier_rounds import earlier_rows
+from fedlocal.tracking.tracker import load_run_id, save_run_id
 from fedlocal.utils.flat_config import flatten
 
 # MLflow's limits: values in a request, characters of a value.

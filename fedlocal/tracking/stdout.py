@@ -3,10 +3,10 @@
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from fedlocal.report.tracking.tracker import Service
 from fedlocal.rounds.callbacks.progress_bar import rate, status
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_due
+from fedlocal.tracking.tracker import Service
 
 ROUND = "round "
 

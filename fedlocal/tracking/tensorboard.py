@@ -6,7 +6,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
-from fedlocal.report.tracking.earlier_rounds import earlier_rows, last_step
+from fedlocal.tracking.earlier_rounds import earlier_rows, last_step
 from fedlocal.utils.flat_config import flatten
 
 FOLDER = "tensorboard"

@@ -1,0 +1,20 @@
+"""Trackers: destinations of metrics besides metrics.csv, which is always written."""
+
+from fedlocal.tracking.mlflow import MlflowTracker
+from fedlocal.tracking.several import several
+from fedlocal.tracking.tensorboard import TensorBoardTracker
+from fedlocal.tracking.tracker import NoTracker, Service, Tracker
+from fedlocal.tracking.tracker_group import TrackerGroup, Tracking
+from fedlocal.tracking.wandb import WandbTracker
+
+__all__ = [
+    "MlflowTracker",
+    "NoTracker",
+    "Service",
+    "TensorBoardTracker",
+    "Tracker",
+    "TrackerGroup",
+    "Tracking",
+    "WandbTracker",
+    "several",
+]
