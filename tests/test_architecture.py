@@ -131,6 +131,10 @@ def test_every_room_has_its_line_and_they_are_few():
     assert entries == {room for rooms in ROOMS for room in rooms} and len(entries) + 1 <= 16
 
 
+def test_data_has_few_files_at_its_own_level():
+    assert len([*(ROOT / "fedlocal/data").glob("*.py")]) <= 15
+
+
 def test_no_two_files_import_each_other_around_a_circle():
     modules = {
         file.removesuffix(".py").replace("/", ".").removesuffix(".__init__"): path

@@ -1,5 +1,5 @@
 # Clients can always be invited. The settings are those of the others, for sweeps.
-_target_: fedlocal.config.nothing.nothing
+_target_: fedlocal.config.components.nothing
 wait_seconds: 1.0
 day_seconds: null
 zones: null

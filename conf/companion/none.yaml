@@ -1,5 +1,5 @@
 # No models beside the shared one. The settings are those of the others, for sweeps.
-_target_: fedlocal.config.nothing.nothing
+_target_: fedlocal.config.components.nothing
 pull: 1.0
 own_lr: null
 momentum: 0.0

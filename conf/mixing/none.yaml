@@ -1,5 +1,5 @@
 # The mean of the method. The settings are those of the rules, for sweeps.
-_target_: fedlocal.config.nothing.nothing
+_target_: fedlocal.config.components.nothing
 f: null
 before: []
 weights: uniform

@@ -1,5 +1,5 @@
 # No privacy. The settings are those of the others, for sweeps.
-_target_: fedlocal.config.nothing.nothing
+_target_: fedlocal.config.components.nothing
 clip: 1.0
 noise: null
 epsilon: null

@@ -38,7 +38,7 @@ class Problem:
 
     Attributes:
         learnt: What else than their preparation was learnt from the clients' examples before.
-        set_aside: See `fedlocal.rounds.privacy.learnt.learnt_by_choice`.
+        set_aside: See `fedlocal.rounds.privacy.leakage.learnt_by_choice`.
     """
 
     model: nn.Module

@@ -15,7 +15,7 @@ from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoin
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
 from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
-from fedlocal.rounds.privacy.refusals import why_not_resumed
+from fedlocal.rounds.privacy.checks import why_not_resumed
 from fedlocal.rounds.privacy.restarts import can_restart
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.results.result_files import check_python_folder

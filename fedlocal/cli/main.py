@@ -46,7 +46,7 @@ from fedlocal.config.compose import Composed, about, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import refers_to_partition
 from fedlocal.config.search import use_goal_direction
-from fedlocal.config.unread import tell_unread
+from fedlocal.config.unused_settings import tell_unread
 from fedlocal.report.sweep import FAILED, SweepReport, show_failed
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.interrupt import Interrupted, defer_signals

@@ -27,7 +27,7 @@ from fedlocal.rounds.checkpoints.lost_rounds import (
     rounds_in_table,
 )
 from fedlocal.rounds.checkpoints.private_resume import restart, restarts_of
-from fedlocal.rounds.privacy.refusals import is_on_nodes, why_not_resumed
+from fedlocal.rounds.privacy.checks import is_on_nodes, why_not_resumed
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, can_restart, restarted
 from fedlocal.rounds.results.result_files import SUMMARY
 from fedlocal.rounds.run_loop import Progress, initial_progress
@@ -38,7 +38,7 @@ from fedlocal.utils.reading import read_json
 log = logging.getLogger(__name__)
 
 # The target of privacy=none.
-NOTHING = "fedlocal.config.nothing.nothing"
+NOTHING = "fedlocal.config.components.nothing"
 
 
 def first_progress(folder: Path, job: Job, origin: Origin, unread: Collection[str]) -> Progress:

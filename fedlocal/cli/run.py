@@ -23,7 +23,7 @@ from fedlocal.config.compose import name_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.first_line import print_first_lines, print_sweep_lines
 from fedlocal.config.partitions_used import digest, load_npz
-from fedlocal.config.unread import with_lengths
+from fedlocal.config.unused_settings import with_lengths
 from fedlocal.report.listing import ERROR
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.callbacks import Callbacks, Checkpoints, MetricsFile, StopAtSignal

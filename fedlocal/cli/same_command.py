@@ -8,7 +8,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.cli.provenance import TARGET, Origin, given, same_part
 from fedlocal.config.baselines import override_key
 from fedlocal.config.named_clients import OPEN
-from fedlocal.config.unread import unread
+from fedlocal.config.unused_settings import unread
 from fedlocal.utils.flat_config import flatten
 
 

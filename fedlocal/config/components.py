@@ -356,3 +356,10 @@ def _parts(cfg: DictConfig, group: str) -> list[tuple[Any, DictConfig]]:
                 f"{group}.{name}={part} has no _target_; give +{group}.{name}._target_=FILE.NAME"
             )
     return parts
+
+
+def nothing(**settings: object) -> None:
+    """Return None, whatever is set: the option `none` of a group.
+
+    A sweep can then give all options of a group the same settings, and compare them with none.
+    """

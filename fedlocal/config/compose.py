@@ -18,7 +18,7 @@ from fedlocal.config.arguments import digits_as_text, with_limit
 from fedlocal.config.errors import ConfigError, one_line
 from fedlocal.config.named_clients import OPEN, is_natural
 from fedlocal.config.own_clients import overrides_of
-from fedlocal.config.unread import tell_unread, used
+from fedlocal.config.unused_settings import tell_unread, used
 from fedlocal.config.users_names import OWN
 from fedlocal.utils.used_settings import used_settings, with_used
 

@@ -16,7 +16,7 @@ from fedlocal.config.named_clients import warn_of_other_clients
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset, are_masks
 from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
-from fedlocal.data.ties import Ties
+from fedlocal.data.split_constraints import Ties
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.data import VALIDATION
 from fedlocal.data.dataset import Dataset
 from fedlocal.rounds.privacy.accounting import Learnt
-from fedlocal.rounds.privacy.learnt import taken_exactly
+from fedlocal.rounds.privacy.leakage import taken_exactly
 from fedlocal.rounds.results.result_files import SUMMARY
 from fedlocal.utils.reading import read_json
 

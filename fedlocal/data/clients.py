@@ -20,7 +20,7 @@ from torch import Tensor
 from fedlocal.data.arrays import check_finite
 from fedlocal.data.examples import check_alike, examples, one_each
 from fedlocal.data.pixels import Pixels
-from fedlocal.data.ties import Ties
+from fedlocal.data.split_constraints import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.row_indices import BLOCK, blocks
 from fedlocal.vectors.rng import Purpose, generators

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_tensor, check_finite, short
 from fedlocal.data.pixels import Pixels
+from fedlocal.data.split_constraints import Ties
 from fedlocal.data.terms import Term
-from fedlocal.data.ties import Ties
 
 if TYPE_CHECKING:
     from fedlocal.data.tables.overview import Overview

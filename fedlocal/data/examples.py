@@ -21,7 +21,7 @@ from fedlocal.data.arrays import (
     place_like,
     short,
 )
-from fedlocal.data.hugging_face import (
+from fedlocal.data.hf_columns import (
     columns_of,
     is_hugging_face,
     read_columns,
@@ -43,7 +43,7 @@ def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tenso
     Args:
         given: A pair (x [n, ...], y [n, ...]) of tensors or numpy arrays, a TensorDataset of two
             tensors, any map-style Dataset of items (x, y), a list of such items, or a `Dataset` of
-            Hugging Face, see `fedlocal.data.hugging_face`.
+            Hugging Face, see `fedlocal.data.hf_columns`.
         name: Owner of the examples, for messages: "client 3".
         pixels: Meaning of uint8 inputs; None where inputs are numbers.
 

@@ -7,7 +7,7 @@ import pandas as pd
 
 from fedlocal.report.by_client import scores_of
 from fedlocal.report.classifier import SCORES
-from fedlocal.report.contenders import contest_of
+from fedlocal.report.comparison_keys import contest_of
 from fedlocal.report.paper_table import Column, setting_columns, table_of
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group

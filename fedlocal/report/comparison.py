@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.contenders import Contest, Settings, served_notes, values_of
+from fedlocal.report.comparison_keys import Contest, Settings, served_notes, values_of
 from fedlocal.report.finals import Finals, direction
 from fedlocal.report.paper_table import (
     Column,

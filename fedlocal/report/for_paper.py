@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from fedlocal.report.by_client import CLIENT, by_client, predicted_metrics
 from fedlocal.report.comparison import Comparison, compare, comparison_table, write_comparison
-from fedlocal.report.contenders import Contest, contest_of
+from fedlocal.report.comparison_keys import Contest, contest_of
 from fedlocal.report.finals import Finals
 from fedlocal.report.groups import finished
 from fedlocal.report.overrides import SCHEDULED_FOR

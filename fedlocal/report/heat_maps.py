@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.report.comparable import accuracy_of
-from fedlocal.report.contenders import own_keys
+from fedlocal.report.comparison_keys import own_keys
 from fedlocal.report.groups import varied_settings
 from fedlocal.report.lines import save_picture, wrapped
 from fedlocal.report.overrides import labels, short_names

@@ -6,7 +6,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any, NamedTuple
 
-from fedlocal.report.contenders import Contest, Settings, contest_of, is_of_data, values_of
+from fedlocal.report.comparison_keys import Contest, Settings, contest_of, is_of_data, values_of
 from fedlocal.report.overrides import unless_named
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.utils import escaping

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pandas as pd
 
 from fedlocal.report.comparable import accuracy_of
-from fedlocal.report.contenders import contest_of, values_of
+from fedlocal.report.comparison_keys import contest_of, values_of
 from fedlocal.report.finals import direction
 from fedlocal.report.heat_maps import HeatMap, color_map, heat_maps
 from fedlocal.report.overrides import UNFINISHED, short_names, varied_keys

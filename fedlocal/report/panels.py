@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedlocal.report.axes import band, is_unseen, limit_losses, mark_values, set_scale
 from fedlocal.report.by_client import CLIENT, by_client, curve_of, predicted_metrics
-from fedlocal.report.contenders import follows_from, own_keys
+from fedlocal.report.comparison_keys import follows_from, own_keys
 from fedlocal.report.lines import LINES, USUAL, Design, add_key, styles_of, wrapped
 from fedlocal.report.overrides import labels, varied_keys
 from fedlocal.report.printing import PLAIN, Names

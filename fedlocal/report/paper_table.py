@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.contenders import Contest, Settings, contest_of, served_notes, values_of
+from fedlocal.report.comparison_keys import Contest, Settings, contest_of, served_notes, values_of
 from fedlocal.report.finals import Finals, direction
 from fedlocal.report.printing import PLAIN, Names, column
 from fedlocal.report.series import repeats_of

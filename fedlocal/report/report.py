@@ -9,7 +9,7 @@ import pandas as pd
 
 from fedlocal.report.by_client import by_client
 from fedlocal.report.comparable import comparable
-from fedlocal.report.contenders import contest_of, in_all_rows, schedule_notes
+from fedlocal.report.comparison_keys import contest_of, in_all_rows, schedule_notes
 from fedlocal.report.finals import Finals
 from fedlocal.report.groups import (
     choice_notes,

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedlocal.report.comparable import LEFT_OUT
-from fedlocal.report.contenders import Settings, values_of
+from fedlocal.report.comparison_keys import Settings, values_of
 from fedlocal.report.finals import direction
 from fedlocal.report.groups import finished
 from fedlocal.report.overrides import labels

@@ -69,16 +69,17 @@ def test_a_sweep_compares_the_same_clients(cli, here):  # noqa: F811
 
 
 def test_a_run_that_began_with_all_clients_goes_on_so(cli, here):  # noqa: F811
-    former = "attack._target_=fedlocal.config.nothing.nothing"
+    former = "attack._target_=fedlocal.config.components.nothing"
     run = (*RUN, "attack=none", "checkpoint.keep=true")
     assert cli(*run, "rounds=2", former, "hydra.run.dir=run").code == 0
     # As 0.3 has stored it, where this was the function of the option.
     origin = load_origin(here / "run")
     overrides = [one for one in origin.overrides if one != former]
     versions = origin.versions | {"fedlocal": "0.3.0"}
+    stored = origin.config["attack"]["_target_"] = "fedlocal.config.nothing.nothing"
     save_origin(here / "run", origin._replace(overrides=overrides, versions=versions))
     outcome = cli("resume=run", "rounds=3")
-    assert outcome.code == 0 and f"run keeps {former}, as it began" in outcome.out
+    assert outcome.code == 0 and f"keeps attack._target_={stored}, as it began" in outcome.out
     assert cli(*RUN, "rounds=3", "hydra.run.dir=whole").code == 0
     ends = [json.loads((here / name / "summary.json").read_text()) for name in ("run", "whole")]
     assert ends[0]["train_loss"] == ends[1]["train_loss"] and ends[0]["client_accuracy_n"] == 5

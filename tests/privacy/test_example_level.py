@@ -20,8 +20,8 @@ from fedlocal.objective.random_stream import Stream
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.privacy import ExamplePrivacy
+from fedlocal.rounds.privacy.checks import why_not_resumed
 from fedlocal.rounds.privacy.example import LocalBatches
-from fedlocal.rounds.privacy.refusals import why_not_resumed
 from fedlocal.rounds.privacy.tally import Tally
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction

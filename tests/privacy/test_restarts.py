@@ -21,7 +21,7 @@ from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint, save_checkpo
 from fedlocal.rounds.cohort import work_of
 from fedlocal.rounds.extensions.server_training import of_server
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.privacy.refusals import why_not_resumed
+from fedlocal.rounds.privacy.checks import why_not_resumed
 from fedlocal.rounds.privacy.restarts import Restart, can_restart, restarted
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.rounds.simulation import initial_state

@@ -8,7 +8,7 @@ import pytest
 from scipy import stats
 
 from fedlocal.report.command import main as report
-from fedlocal.report.contenders import contest_of
+from fedlocal.report.comparison_keys import contest_of
 from fedlocal.report.runs import Repeat
 from fedlocal.report.uncertainty import Sample, differences, may_be_equal, paired, sign_flips
 from tests.report.folders import amended, method_folder

@@ -12,7 +12,7 @@ from torch.utils.data import Dataset as Map
 from fedlocal.data.arrays import as_tensor, short
 from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets, of_fields
 from fedlocal.data.examples import pair
-from fedlocal.data.hugging_face import is_hugging_face
+from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.target_check import count_classes
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.hugging_face import Columns, column_of, columns_of, inputs_of
+from fedlocal.data.hf_columns import Columns, column_of, columns_of, inputs_of
 from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen, files_of_splits
 from fedlocal.data.loaders.names import numbered_names, unified_names
 from fedlocal.data.loaders.text.public_vocabulary import public_words
@@ -51,7 +51,7 @@ def huggingface(
     One with the splits train and test (or validation, where test is missing or has no labels) is
     used as it is; of any other a part is the test set. Where several splits may have one use, as
     train_r1 and train_r2, a setting must choose. The types of the columns tell the target and the
-    inputs, see `fedlocal.data.hugging_face`. One line names them, and the splits with their uses.
+    inputs, see `fedlocal.data.hf_columns`. One line names them, and the splits with their uses.
 
     Args:
         path: The folder. Parquet files form splits as in `datasets.load_dataset`.

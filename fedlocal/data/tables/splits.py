@@ -6,13 +6,13 @@ from pathlib import Path
 
 import numpy as np
 
+from fedlocal.data.split_constraints import Ties
 from fedlocal.data.stratified_split import check_test_fraction, split_by_place, stratified_split
 from fedlocal.data.tables.columns import Column, Frame, codes_of, in_one_case, listed, texts_of
 from fedlocal.data.tables.dates import time_given, times_of
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.rows import Rows
 from fedlocal.data.tables.sheets import name_of
-from fedlocal.data.ties import Ties
 from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedlocal.data.clients import PreparedClients
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.other_rows import say_losses
@@ -23,7 +24,6 @@ from fedlocal.data.tables.source import Source
 from fedlocal.data.tables.splits import at_random, by_date, ties_of
 from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.unprepared import Unprepared, row_numbers
-from fedlocal.data.ties import Ties
 from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)

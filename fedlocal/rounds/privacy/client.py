@@ -13,7 +13,7 @@ from fedlocal.rounds.privacy.accounting import (
     check_installed,
 )
 from fedlocal.rounds.privacy.base import RELEASED, GaussianNoise, PrivateMethod
-from fedlocal.rounds.privacy.refusals import check_other_releases, check_strategy
+from fedlocal.rounds.privacy.checks import check_other_releases, check_strategy
 from fedlocal.rounds.privacy.secrecy import draws_as
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean
 from fedlocal.slots.sampling import PoissonSampling, Sampling, UniformSampling, cohort_size

@@ -18,7 +18,7 @@ from fedlocal.rounds.privacy.accounting import (
     check_installed,
 )
 from fedlocal.rounds.privacy.base import RELEASED, GaussianNoise, PrivateMethod
-from fedlocal.rounds.privacy.refusals import (
+from fedlocal.rounds.privacy.checks import (
     check_columns,
     check_examples,
     check_gradients,

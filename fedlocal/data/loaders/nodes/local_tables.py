@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import Column, Frame, listed, texts_of
 from fedlocal.data.tables.files.cells import MISSING, is_number
 from fedlocal.data.tables.files.frames import say_odd
@@ -25,7 +26,6 @@ from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.sheets import check_columns, located
 from fedlocal.data.tables.splits import groups_of
 from fedlocal.data.tables.target import Target
-from fedlocal.data.ties import Ties
 
 log = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.loaders.nodes.local_tables import shared_columns
+from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import BadCell
 from fedlocal.data.tables.inputs import Category
 from fedlocal.data.tables.notation import Notation
@@ -19,7 +20,6 @@ from fedlocal.data.tables.preparation import COLUMNS, Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.sheets import SUFFIXES
-from fedlocal.data.ties import Ties
 
 
 class OwnTableError(ValueError):

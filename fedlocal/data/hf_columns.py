@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import as_numbers
-from fedlocal.data.hugging_face_pictures import pictures_in
+from fedlocal.data.hf_images import pictures_in
 
 _TARGETS = ("label", "labels", "target", "y")
 _ID = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)

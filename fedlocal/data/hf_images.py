@@ -22,7 +22,7 @@ _DEEP = "have 16 bits a channel, of which the high 8 are read (dataset=npz takes
 
 
 def pictures_in(given: Any, column: str, label: str, size: int | None) -> Tensor:
-    """Return float32 [n, C, H, W]; see `fedlocal.data.hugging_face.inputs_of`."""
+    """Return float32 [n, C, H, W]; see `fedlocal.data.hf_columns.inputs_of`."""
     rows = given.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
