@@ -1,4 +1,4 @@
-"""`python -m fedlocal`: the command `fedlocal`."""
+"""Run the `fedlocal` command as `python -m fedlocal`."""
 
 from fedlocal.cli.main import main
 

@@ -1,4 +1,4 @@
-"""Hydra's side of stacked sweeps: `hydra/launcher=stacked`. Hydra looks for launchers here only."""
+"""The Hydra plugin `hydra/launcher=stacked`; Hydra looks for launchers only in this package."""
 
 import os
 from collections.abc import Iterator, Sequence

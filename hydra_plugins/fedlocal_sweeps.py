@@ -1,4 +1,4 @@
-"""Hydra's side of sweeps: `hydra/sweeper=grid` and `hydra/launcher=local`, which are the defaults.
+"""The Hydra plugins `hydra/sweeper=grid` and `hydra/launcher=local`, which are the defaults.
 
 Hydra looks for sweepers and launchers here only.
 """

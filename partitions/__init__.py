@@ -1,4 +1,4 @@
-"""Splits of a dataset over clients: one file per scheme, named like the function in it.
+"""Partitions of a dataset over clients: one file per scheme, named after its function.
 
 Every scheme is called as `scheme(labels, num_clients, seed, ...)` and returns a `Partition`. The
 package binds the function of each module under the module's name, so `partitions.dirichlet` is the

@@ -1,4 +1,4 @@
-"""Assignment of the examples of a class, or of a client, in random order and without a loop."""
+"""Shuffle and assign the examples of each class or client, without a Python loop."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Data only at the honest clients: dishonest ones hold copies.
+"""Partition the data over the honest clients only; Byzantine clients hold copies.
 
 So an attack takes no examples away from the training, and runs with and without dishonest clients
 learn from the same data.

@@ -1,4 +1,4 @@
-"""RI-SGD's redundancy: every client also stores a part of its neighbours' data.
+"""RI-SGD's redundancy: every client also stores a part of its neighbors' data.
 
 Sharing a fraction mu of the dataset reduces the drift of local models between synchronisations, and
 keeps the data of a client that drops out available at others. The costs are storage and, since a

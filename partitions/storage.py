@@ -1,4 +1,4 @@
-"""Partitions as bytes: a digest to compare runs, and a file to repeat them.
+"""Save and load a partition, and compute its digest to compare runs.
 
 Both include the chunks and not only the indices, since mini-batches depend on them.
 """

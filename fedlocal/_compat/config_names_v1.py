@@ -1,4 +1,4 @@
-"""Names in conf/ that fedlocal had first, in commit 623e7e8; later ones give way to the user's.
+"""Configuration names of release 623e7e8; names added later yield to a user's own names.
 
 This list stays as it is. `fedlocal/config/users_names.py` reads it.
 """

@@ -1,4 +1,4 @@
-"""Forwarding of former names, with a warning that gives the present one.
+"""Forward imports of renamed modules and objects, with a warning that gives the new name.
 
 Users' scripts, yaml files, pickles and pyproject files may hold any name that a released version
 offered. `fedlocal._compat.renames` lists them.

@@ -1,4 +1,4 @@
-"""Members that base classes gained when users had components with such names of their own already.
+"""Resolve name clashes between a user's subclass and members added to its base class later.
 
 A field or a helper of a user's class stays the user's: their code finds it by its name, and a run
 takes what the base classes mean. So runs read members that came later through `ours`.

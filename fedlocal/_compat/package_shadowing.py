@@ -1,4 +1,4 @@
-"""fedlocal's packages `strategies`, `partitions` and `conf`, beside a user's own of such a name.
+"""Find our `strategies`, `partitions` and `conf` when a user's package has the same name.
 
 `import strategies` gives the user's file or package, if there is one, with what ours has besides.
 Ours is always reached as `fedlocal.strategies`, which is the same module as `strategies` where

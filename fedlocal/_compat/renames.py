@@ -1,4 +1,4 @@
-"""Names of released versions that are different today, and the present ones.
+"""The table of names that changed since a release, with their current names.
 
 `fedlocal._compat.import_hooks` forwards them, with a warning that gives the present name. So a
 renamed module, function, class, member or argument takes a line here, and nothing else.

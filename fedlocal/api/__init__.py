@@ -1,4 +1,4 @@
-"""A run in this process, from Python."""
+"""The Python API, which runs a simulation in this process."""
 
 from fedlocal.api.preparation import prepare
 from fedlocal.api.run import simulate

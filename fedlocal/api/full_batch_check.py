@@ -1,4 +1,4 @@
-"""Refusal of full batches and full gradients of token windows that cannot fit into memory."""
+"""Refuse full batches and full gradients of token windows that cannot fit into memory."""
 
 from math import ceil
 from typing import Any

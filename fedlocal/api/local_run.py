@@ -1,4 +1,4 @@
-"""Execution of a prepared run with callbacks, checkpoints and Ctrl-C."""
+"""Execute a prepared run with callbacks, checkpoints and handling of Ctrl-C."""
 
 import signal
 import sys

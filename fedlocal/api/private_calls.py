@@ -1,4 +1,4 @@
-"""Charges a private call of `simulate` for the rounds that another version may have computed.
+"""Account for the rounds that another version may have computed in a private `simulate` call.
 
 The folder of a call stores neither its number of rounds nor its checkpoint schedule.
 """

@@ -1,4 +1,4 @@
-"""Detection of targets that copy the input tokens, where they should be the next tokens.
+"""Detect language-model targets that copy the input tokens instead of being shifted.
 
 Transformers shifts such labels inside its models. A loss in fedlocal compares position t with
 target t, so the model would learn to repeat its input, at a perplexity near 1.

@@ -1,4 +1,4 @@
-"""Errors that end a command or a job of a sweep: a line each, and an exit code."""
+"""Report errors that end a command or a sweep job, with one line and an exit code each."""
 
 import logging
 import shutil

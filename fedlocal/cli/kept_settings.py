@@ -1,4 +1,4 @@
-"""Settings that a run keeps when it goes on, although their defaults are others by then."""
+"""Keep the settings of a resumed run whose defaults have changed since the run began."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""The BibTeX entry of fedlocal itself, with the commit and the address where they are known."""
+"""The BibTeX entry of fedlocal itself, with the commit and the URL if they are known."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Resumes the folder of a private run that cannot repeat its interrupted rounds exactly."""
+"""Resume a private run that cannot repeat its interrupted rounds exactly."""
 
 import logging
 from collections.abc import Collection, Iterator

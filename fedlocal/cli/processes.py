@@ -1,4 +1,4 @@
-"""Jobs of a sweep in processes of their own, several at once."""
+"""Run the jobs of a sweep in parallel, each in a separate process."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Origin of a run: configuration, code and package versions; differences between two origins."""
+"""Record and compare the configuration, code and package versions that a run began with."""
 
 import hashlib
 import json

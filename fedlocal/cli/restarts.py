@@ -1,4 +1,4 @@
-"""`torchrun --max-restarts`: a command that is started again takes the folder that it had."""
+"""Reuse the run folder when `torchrun --max-restarts` restarts a command."""
 
 import os
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""One run in its folder, from the first round or from its checkpoint."""
+"""Execute one run in its folder, from the first round or from its checkpoint."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""Files of a run: those on its data when it begins, and its result, curves and summary."""
+"""Write a run's files: the description of its data, and its result, curves and summary."""
 
 import logging
 from functools import partial

@@ -1,4 +1,4 @@
-"""Comparison of a command with a stored run, however its overrides are written."""
+"""Decide whether a command matches a stored run, however its overrides are written."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,4 +1,4 @@
-"""Jobs on Slurm that run out of time go into the queue again."""
+"""Requeue Slurm jobs that run out of time."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Jobs of a sweep that train their clients together."""
+"""Train the clients of several sweep jobs together, as one batch."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""The jobs that a sweep runs, and their folders.
+"""Decide which jobs a sweep runs, and assign their folders.
 
 Jobs that differ in a setting alone that they do not read are one. In the folder of an earlier
 sweep each job takes the place of the run that has its settings, and a new one a free number.

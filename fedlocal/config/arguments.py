@@ -1,4 +1,4 @@
-"""Arguments of the command and of a sweep's jobs, spelled so that Hydra reads them as meant."""
+"""Check and normalize the overrides of a command or sweep job before Hydra parses them."""
 
 import re
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""`baselines=true`: further jobs of a sweep, which train on all data at once and on each part."""
+"""`baselines=true`: add sweep jobs for centralized training and for local-only training."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""Composition of a configuration from a line of overrides, outside of the command."""
+"""Compose a configuration from a list of overrides, without running the command."""
 
 import shlex
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Construction of the data of a configuration: the data set and its clients."""
+"""Build the dataset and the clients that a configuration describes."""
 
 import logging
 from collections.abc import Callable, Iterator

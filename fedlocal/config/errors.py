@@ -1,4 +1,4 @@
-"""One-line errors for a configuration: what was given, what is allowed, the likely fix.
+"""One-line configuration errors that say what was given, what is allowed, and the likely fix.
 
 An error of the user's own code is told with its place there.
 """

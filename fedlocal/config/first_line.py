@@ -1,4 +1,4 @@
-"""The first lines that a run prints."""
+"""Print the description of a run or sweep at its start."""
 
 from collections.abc import Iterator, Mapping
 from math import ceil

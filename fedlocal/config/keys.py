@@ -1,4 +1,4 @@
-"""Check of the top level for keys that nothing reads."""
+"""Warn about top-level configuration keys that nothing reads."""
 
 import logging
 

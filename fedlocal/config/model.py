@@ -1,4 +1,4 @@
-"""The model of a run, from the group `model`."""
+"""Build the model that the configuration group `model` describes."""
 
 import inspect
 import logging

@@ -1,4 +1,4 @@
-"""Data that name their clients decide the partition and `K`, unless the user gives these.
+"""Take the partition and `K` from data with client ids, unless the user sets them.
 
 Only the loaded data show whether they name clients. So composition lists the settings that nobody
 gave under the key `OPEN`, and the build of a run fills them in and removes the key.

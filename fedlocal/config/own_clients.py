@@ -1,4 +1,4 @@
-"""The partition of a table that names its clients, by a column or as a folder of files."""
+"""Choose the natural partition for a table with a client column or with one file per client."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Partition of a configuration: a scheme and its seed."""
+"""Build the partition that a configuration describes, from its scheme and seed."""
 
 import inspect
 import logging

@@ -1,4 +1,4 @@
-"""What fedlocal itself uses of `partitions`, also where a user's module has that name."""
+"""Import what fedlocal needs from `partitions`, even if a user's module has that name."""
 
 from typing import TYPE_CHECKING
 

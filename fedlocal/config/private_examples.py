@@ -1,4 +1,4 @@
-"""Private examples that a configuration names outside of the run, for its account of privacy."""
+"""Find private examples that preprocessing or initial weights use, for the privacy accounting."""
 
 from collections.abc import Iterator, Mapping
 from math import inf

@@ -1,4 +1,4 @@
-"""Resolvers of the configuration, registered at import: arithmetic, and defaults.
+"""OmegaConf resolvers for arithmetic and computed defaults, registered at import.
 
 For example `${div:2,${add:${K},2}}`.
 """

@@ -1,4 +1,4 @@
-"""Searches with Optuna: their direction, and the end of a grid search."""
+"""Set the direction of an Optuna search, and let a grid search end after failed trials."""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Lookup of a `_target_`: in a package, or in a user's file where the command is given."""
+"""Look up a `_target_` in a package, or in a user's file in the working directory."""
 
 from importlib import import_module
 from importlib.util import find_spec

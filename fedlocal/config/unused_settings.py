@@ -1,4 +1,4 @@
-"""Settings that a run does not read, as its method or another setting has its own in their place.
+"""Find settings that have no effect because the method or another setting overrides them.
 
 For example `lr` beside `strategy=diloco`, whose step size is `strategy.lr`.
 """

@@ -1,4 +1,4 @@
-"""Hydra's sources of configurations, registered at import.
+"""Hydra configuration sources that decode and cache YAML files, registered at import.
 
 They decode a file as all other files of users are decoded. Those in packages are read once, since a
 sweep composes the configuration of each job twice, of thirty files.

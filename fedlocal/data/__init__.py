@@ -1,4 +1,4 @@
-"""Datasets: function name = conf name, and every one returns a `Dataset`.
+"""Dataset loaders; each is named after its value of `dataset=` and returns a `Dataset`.
 
 A new one is a function in a file of `loaders/`, its import below, and `conf/dataset/NAME.yaml`.
 

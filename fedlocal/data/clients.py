@@ -1,4 +1,4 @@
-"""Assignment of examples to clients, and the draws of their mini-batches.
+"""Assign examples to clients, and draw the clients' mini-batches.
 
 A client that holds at most `batch_size` examples uses all of them in every step; any other client
 has batches of `batch_size`, and more where it holds redundant chunks. `runtime/padded.py` pads

@@ -1,4 +1,4 @@
-"""Type that every loader returns: a whole dataset in memory, checked when it is built."""
+"""The `Dataset` type that every loader returns, which is validated when it is built."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Conversion of users' examples to tensors (x, y), with the checks that all of them pass.
+"""Convert users' examples to tensors (x, y), and validate them.
 
 Examples come from Python or from a dataset of the configuration. Both are checked here, and refused
 in one line that begins with whose examples they are.

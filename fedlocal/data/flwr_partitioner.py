@@ -1,4 +1,4 @@
-"""Partitions by the partitioners of flwr-datasets."""
+"""Partition a dataset with a partitioner of flwr-datasets."""
 
 from inspect import signature
 from typing import Any

@@ -1,4 +1,4 @@
-"""Test sets in place of a data set's own: a fold of all examples, or all those of one client."""
+"""Cross-validation: test on one fold of the examples, or on one held-out client."""
 
 import logging
 from dataclasses import dataclass, replace

@@ -1,4 +1,4 @@
-"""Examples of the clients that are kept out of training, to evaluate each client on its own."""
+"""Hold out some examples of each client, to evaluate the client on its local data."""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Inputs and targets among the columns of a Hugging Face `Dataset`, by the types of its features.
+"""Choose the input and target columns of a Hugging Face `Dataset` by their feature types.
 
 A partition of flwr-datasets is one. The package `datasets` is not imported here: who has such an
 object has imported it.

@@ -1,4 +1,4 @@
-"""A column of pictures of a Hugging Face `Dataset` as numbers."""
+"""Convert an image column of a Hugging Face `Dataset` to a tensor."""
 
 import logging
 from collections.abc import Iterable

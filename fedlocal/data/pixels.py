@@ -1,4 +1,4 @@
-"""Conversion of the bytes of an image to the numbers that a model sees."""
+"""Convert and normalize images that are stored as bytes."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Examples that a split must keep together, or in the order of their time."""
+"""Constraints on a split: groups of examples that stay together, and their order in time."""
 
 from dataclasses import dataclass
 from math import ceil

@@ -1,4 +1,4 @@
-"""Parts of a data set, by class: a test set, a validation set, or a few for a quick try."""
+"""Stratified splits of a dataset into a test set, a validation set or a small subset."""
 
 import logging
 import math

@@ -1,4 +1,4 @@
-"""Number of classes of a data set, and checks that its targets suit a loss of classes."""
+"""Count the classes of a dataset, and check that its targets suit a classification loss."""
 
 import logging
 from collections.abc import Iterator, Sequence

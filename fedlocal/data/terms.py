@@ -1,4 +1,4 @@
-"""Meaning of the inputs of a table, by which coefficients are told in its own units."""
+"""Describe a table's input features, so that coefficients can be reported in original units."""
 
 from typing import NamedTuple
 

@@ -1,4 +1,4 @@
-"""Flower app folder with a ServerApp and a ClientApp of installed packages.
+"""Write a Flower app folder that refers to an installed ServerApp and ClientApp.
 
 `flwr run` copies the folder, and nothing else, to where the app runs. It therefore holds only a
 pyproject.toml and two modules of a few lines; the code is that of the environment.

@@ -1,4 +1,4 @@
-"""ClientApp. It imports nothing heavy, since Flower starts a new process for every message."""
+"""The ClientApp, with only light imports, since Flower starts a process for every message."""
 
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp

@@ -1,4 +1,4 @@
-"""Replies of a node. Runs in the short-lived ClientApp process or in the node's worker."""
+"""Compute a node's replies, in the short-lived ClientApp process or in the node's worker."""
 
 from copy import deepcopy
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Run of any Flower app in one process: no Ray, no SuperLink, no SuperNode.
+"""Run any Flower app in one process, without Ray, a SuperLink or SuperNodes.
 
 `run_in_process(server_app, client_app, num_supernodes=8)` runs an unmodified ServerApp, its
 strategy and a ClientApp. Nodes answer one after another while messages are pushed, each with random

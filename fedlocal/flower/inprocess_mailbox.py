@@ -1,4 +1,4 @@
-"""Messages in transit of an in-process run and their replies, by the rules of a SuperLink."""
+"""Hold the messages and replies of an in-process run, following a SuperLink's rules."""
 
 import time
 from copy import copy

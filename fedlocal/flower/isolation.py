@@ -1,4 +1,4 @@
-"""Isolation of a run of Flower's programs: folder, port and environment."""
+"""Give each run of Flower's programs a separate folder, port and environment."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""Runs whose examples are on the nodes, which tell their number and how they read them."""
+"""Ask nodes with local data for their numbers of examples and their preprocessing."""
 
 from math import ceil
 

@@ -1,4 +1,4 @@
-"""Records of a node in a file, so that they outlive the SuperNode."""
+"""Store a node's records in a file, so that they survive a restart of the SuperNode."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Overrides of a run as its nodes get them."""
+"""Build the overrides that the server sends to its nodes."""
 
 import json
 import shlex

@@ -1,4 +1,4 @@
-"""Conversion between Flower records and messages. Content that does not fit is refused unread."""
+"""Convert between Flower records and fedlocal's messages, and reject malformed content."""
 
 import json
 import operator

@@ -1,4 +1,4 @@
-"""Requests to the nodes for one round, their replies, and which nodes are asked again."""
+"""Send one round's requests to the nodes, collect the replies, and decide on retries."""
 
 import logging
 from collections.abc import Callable

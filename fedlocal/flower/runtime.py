@@ -1,4 +1,4 @@
-"""`runtime=flower`: the job on Flower's simulation engine, a few SuperNodes for all clients."""
+"""`runtime=flower`: run a job on Flower's simulation engine, with many clients per SuperNode."""
 
 import shlex
 from dataclasses import dataclass, field

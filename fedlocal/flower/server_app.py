@@ -1,4 +1,4 @@
-"""ServerApp: the same job, with its clients on Flower's nodes."""
+"""The ServerApp, which runs a job whose clients are on Flower's nodes."""
 
 import logging
 import shlex

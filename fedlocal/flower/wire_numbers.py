@@ -1,4 +1,4 @@
-"""Numbers in Flower's messages, for which `flwr.app` has no names."""
+"""Numeric codes in Flower's messages for which `flwr.app` has no names."""
 
 # Sender of instructions, and receiver of replies.
 SUPERLINK_NODE_ID = 1

@@ -1,4 +1,4 @@
-"""Long-lived process behind the short-lived ClientApp processes, one per SuperNode.
+"""A long-lived worker per SuperNode, which serves the short-lived ClientApp processes.
 
 Flower starts a new ClientApp process for every message, which would import torch, set up CUDA and
 load its data again. `call` runs a function in a worker that has done so before. The worker is only

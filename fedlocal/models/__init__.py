@@ -1,4 +1,4 @@
-"""Models: functions named as in conf/model, with arguments (input_shape, num_outputs, ...).
+"""Model factories, named as in conf/model, with the arguments (input_shape, num_outputs, ...).
 
 A model of token indices (characters, words) has `num_tokens`, the size of the vocabulary, as third
 argument; a run recognises such models by that name.

@@ -1,4 +1,4 @@
-"""Pretrained language models of Hugging Face's Transformers, with low-rank adapters of peft."""
+"""Pretrained causal language models from Transformers, with LoRA adapters from peft."""
 
 import logging
 import warnings

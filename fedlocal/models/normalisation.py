@@ -1,4 +1,4 @@
-"""Replacement of batch normalisation by group normalisation.
+"""Replace batch normalization with group normalization.
 
 The average of running means and variances of clients with different data fits no client, and
 strategies whose clients keep their own models cannot average them. A model with GroupNorm has no

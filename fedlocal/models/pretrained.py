@@ -1,4 +1,4 @@
-"""Models of Hugging Face's Transformers, as functions of one tensor."""
+"""Wrap Transformers models so that they take and return a single tensor."""
 
 from typing import Any
 

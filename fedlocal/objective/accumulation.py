@@ -1,4 +1,4 @@
-"""Gradient of a batch from those of its parts, of which one at a time is in memory."""
+"""Gradient accumulation: compute a batch's gradient from micro-batches, one at a time."""
 
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

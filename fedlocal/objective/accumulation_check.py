@@ -1,4 +1,4 @@
-"""Check that a step from parts of a batch is the step on the whole batch."""
+"""Check that gradient accumulation gives the same step as the whole batch."""
 
 import logging
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Accuracy of classifications, counted in elements: examples, tokens, pixels or labels."""
+"""Classification accuracy over examples, tokens, pixels or labels."""
 
 from collections.abc import Callable
 from math import nan

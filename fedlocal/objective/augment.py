@@ -1,4 +1,4 @@
-"""Augmentation of the pictures of a mini-batch, drawn anew for every local step.
+"""Data augmentation of a mini-batch of images, drawn anew for every local step.
 
 Draws are a function of (seed, purpose, client, round), like the mini-batches, and are made before
 the round: `torch.vmap` takes no random calls inside the step, where they are applied. Only local

@@ -1,4 +1,4 @@
-"""Losses of class indices, with settings; see `fedlocal.objective.criteria`."""
+"""Configurable classification losses; see `fedlocal.objective.criteria`."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Mean features of each class as the only shared parameters of a model.
+"""Class prototypes: the mean features of each class as a model's only shared parameters.
 
 The model gets a parameter `class_means`, [C, D + 1], that its `forward` does not read: the mean
 features [D] of each class, and whether anybody has the class. All other parameters are personal.

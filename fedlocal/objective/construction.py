@@ -1,4 +1,4 @@
-"""Construction of a run's objective from a user's model and loss, or a one-line refusal."""
+"""Build a run's objective from a user's model and loss, or refuse them in one line."""
 
 import warnings
 from collections.abc import Callable

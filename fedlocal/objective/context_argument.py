@@ -1,4 +1,4 @@
-"""The argument by which a loss asks for its `LossContext`.
+"""Detect whether a loss has an argument for a `LossContext`.
 
 It is the third one: a required `context`, or any name with the annotation `LossContext`. An
 optional `context` without it is a setting of the user's own.

@@ -1,4 +1,4 @@
-"""Published losses that read what a client knows (`fedlocal.objective.loss_context`).
+"""Published losses that read a client's context (`fedlocal.objective.loss_context`).
 
 In evaluations each is cross-entropy. Symbols are those of the papers.
 """

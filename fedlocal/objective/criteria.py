@@ -1,4 +1,4 @@
-"""Losses with settings: modules (output, target) -> mean over the batch.
+"""Configurable losses: modules that map (output, target) to the mean over the batch.
 
 Values are those of `torch.nn.functional`. Branches look at shapes only, so nested `torch.vmap`
 takes them.

@@ -1,4 +1,4 @@
-"""Call of a user's model and loss on one batch, with its failures in one line."""
+"""Call a user's model and loss on one batch, and report a failure in one line."""
 
 import re
 import warnings

@@ -1,4 +1,4 @@
-"""Comparison of the objective's gradient with the one that `backward()` gives.
+"""Compare the objective's gradient with the gradient from `backward()`.
 
 The objective hands parameters to the model, and `forward` may reach them by other ways: a Python
 list of parameters, a reference past the module's attributes. Such a parameter would silently

@@ -1,4 +1,4 @@
-"""Models of Transformers, kept from replacing their layers by downloaded kernels.
+"""Keep Transformers models from replacing their layers with downloaded kernels.
 
 From version 5.27 a loaded model does so by default, for its present device, at each change between
 `train()` and `eval()`. Such kernels are made neither for `torch.vmap` nor for tracing.

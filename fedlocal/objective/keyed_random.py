@@ -1,4 +1,4 @@
-"""Random functions inside a user's model, drawn from a key.
+"""Derive the random numbers in a user's model, such as dropout masks, from a key.
 
 A mini-batch gradient has a key per client, round and step. Under `Keyed(key)` dropout, `torch.rand`
 and the others are functions of (key, number of the call, element), so that a run has the same bits

@@ -1,4 +1,4 @@
-"""Layout of a model's tensors: their places in flat vectors and modules, and their names."""
+"""Map a model's named tensors to their positions in flat vectors."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

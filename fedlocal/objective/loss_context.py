@@ -1,4 +1,4 @@
-"""Context of a loss in a local step: what it may read besides output and target.
+"""What a loss may read in a local step, in addition to the output and the target.
 
 A loss that asks for it (`context_argument.py`) receives a `LossContext` in local steps, and None in
 evaluations, which have no client.

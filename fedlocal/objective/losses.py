@@ -1,4 +1,4 @@
-"""Losses and accuracy: means over the batch, written so that nested `torch.vmap` takes them.
+"""Basic losses and accuracy as batch means, written to work under nested `torch.vmap`.
 
 Branches look at shapes only, never at values. Losses with settings are the modules of
 `fedlocal.objective.criteria`, `class_criteria` and `context_criteria`, which are imported here.

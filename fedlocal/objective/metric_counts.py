@@ -1,4 +1,4 @@
-"""Metrics that follow from counts, which are added up over the parts of a set."""
+"""Metrics that can be computed from counts, which are summed over the batches of a set."""
 
 from collections.abc import Iterable
 from math import nan

@@ -1,4 +1,4 @@
-"""Preparation of a user's model: its copy on the device, its frozen and personal parameters."""
+"""Copy a user's model to the device, and select its frozen and personalized parameters."""
 
 import warnings
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Properties of a user's model and loss, found on one batch before the first round.
+"""Detect the properties of a user's model and loss on one batch before the first round.
 
 They are the buffers that `forward` changes and the random functions that it calls. Models and
 losses that no run can compute correctly raise a ValueError of one line.

@@ -1,4 +1,4 @@
-"""Check whether mini-batches of different sizes may be padded to one.
+"""Check whether mini-batches of different sizes may be padded to a common size.
 
 A padded batch with a mask is fast: clients of different sizes are one call. It is right for a loss
 that is the mean of its values on single examples, which is known of some losses and guessed of

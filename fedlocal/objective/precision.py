@@ -1,4 +1,4 @@
-"""Precision of local steps, and of comparisons."""
+"""Mixed precision of local steps, and the full precision that comparisons use."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

@@ -1,4 +1,4 @@
-"""Gradients with differential privacy of single examples: DP-SGD.
+"""DP-SGD: gradients with example-level differential privacy.
 
 Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar, Zhang. Deep Learning with Differential Privacy.
 2016. https://arxiv.org/abs/1607.00133

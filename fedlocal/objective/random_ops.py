@@ -1,4 +1,4 @@
-"""Random functions of torch that models use, as functions of a stream.
+"""Implement torch's common random functions on a keyed random stream.
 
 A model that draws by any other function draws from torch's generators (`seeded_random.py`).
 """

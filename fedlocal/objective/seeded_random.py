@@ -1,4 +1,4 @@
-"""Random functions of torch without a function of a key: torch's own generators, seeded from it.
+"""Seed torch's generators from a key, for random functions without a keyed implementation.
 
 Generators belong to the process, so such a model trains one client at a time and without a trace.
 """

@@ -1,4 +1,4 @@
-"""Weights of the targets in a loss that is their mean."""
+"""The weight of each target in a loss that is a weighted mean over targets."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""Modules of `torch.compile`, replaced by the modules inside them.
+"""Unwrap modules that `torch.compile` has wrapped.
 
 The compiler fails on the tensors of many clients, or takes minutes; a run compiles whole steps.
 """

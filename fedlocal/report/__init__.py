@@ -1,1 +1,1 @@
-"""Reports on finished runs, and trackers of running ones."""
+"""Tables, figures and pages that report on runs."""

@@ -1,4 +1,4 @@
-"""Results in each client, from the predictions that runs store: `--across client`, by_client.*."""
+"""Per-client results from stored predictions, for `--across client` and the by_client files."""
 
 from collections.abc import Iterator, Sequence
 from functools import lru_cache

@@ -1,4 +1,4 @@
-"""The models of an unfinished run on a table, taken from its last checkpoint.
+"""Load the models of an unfinished run on tabular data from its last checkpoint.
 
 A checkpoint holds the states of a method. Which model they stand for depends on the method, and for
 some on the clients' examples, so the run is built again: on its training data if they are

@@ -1,4 +1,4 @@
-"""Picture clients.png: the distribution of accuracy over the clients."""
+"""The figure clients.png: the distribution of accuracy over the clients."""
 
 import io
 from math import ceil

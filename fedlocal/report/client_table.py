@@ -1,4 +1,4 @@
-"""Files by_client.csv, .md and .tex: the scores of each method in each client, and in all."""
+"""The files by_client.csv, .md and .tex: each method's scores per client and overall."""
 
 from math import isnan
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Metrics that runs with personal parameters have in common with others.
+"""Choose metrics by which personalized runs can be compared with other runs.
 
 Their `test_*` and `validation_*` are means over the models of all clients, each on data of all
 clients. They say little beside those of a single model. The mean of the clients' accuracies, each

@@ -1,4 +1,4 @@
-"""Files comparison.csv, .md and .tex: the differences between the contenders of each condition."""
+"""The files comparison.csv, .md and .tex: differences between methods under each condition."""
 
 from collections.abc import Sequence
 from math import isfinite, isnan, nan

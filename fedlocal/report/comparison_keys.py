@@ -1,4 +1,4 @@
-"""The settings that tell contenders apart, and those that are the conditions of a contest.
+"""Split the swept keys into those that identify a method and those that define a condition.
 
 Results are compared within one condition only: an accuracy at alpha=100 is no better than one at
 alpha=0.1.

@@ -1,4 +1,4 @@
-"""Picture curves.png: loss and accuracy against rounds, steps, bytes and simulated seconds."""
+"""The figure curves.png: loss and accuracy against rounds, steps, bytes and simulated time."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""Results of groups for tables: a metric at the end of its runs, or the cost of a target."""
+"""The values in result tables: a group's final metric, or its cost to reach a target."""
 
 from collections.abc import Sequence
 from math import isnan, nan

@@ -1,4 +1,4 @@
-"""The tables of a report for a paper: its results, and on request their differences."""
+"""Write a report's tables for a paper: the results, and optionally their differences."""
 
 from collections.abc import Sequence
 from pathlib import Path

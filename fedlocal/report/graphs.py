@@ -1,4 +1,4 @@
-"""Pictures of the graphs that runs mix on."""
+"""Draw the communication graphs of decentralized runs."""
 
 from typing import NamedTuple
 

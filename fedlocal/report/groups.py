@@ -1,4 +1,4 @@
-"""Choice of the runs that a report compares, and their groups, which differ in seed and fold."""
+"""Select the runs of a report, and group those that differ only in seed or fold."""
 
 from collections import Counter
 

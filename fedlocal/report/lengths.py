@@ -1,4 +1,4 @@
-"""When the length of a run matters for a comparison.
+"""Decide whether runs of different lengths are comparable.
 
 Some settings follow from the length, such as that of a cosine schedule. A run that is extended
 keeps them, and then differs from a fresh run of its new length. Without such settings, the cap on

@@ -1,4 +1,4 @@
-"""Lines of figures: a style for each, and a legend that names all of them."""
+"""Assign a style to each line of a figure, and build the legend."""
 
 from collections.abc import Mapping, Sequence
 from math import ceil

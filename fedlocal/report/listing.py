@@ -1,4 +1,4 @@
-"""Command `fedlocal-runs [DIR...]`: the runs in folders, the newest first."""
+"""The command `fedlocal-runs [DIR...]`, which lists runs, the newest first."""
 
 import argparse
 import csv

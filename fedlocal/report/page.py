@@ -1,4 +1,4 @@
-"""Page report.html: one file that holds everything and works offline."""
+"""The self-contained page report.html, which works offline."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Charts of the page as figures of plotly: partitions and graphs."""
+"""Plotly charts of partitions and communication graphs for report.html."""
 
 from base64 import b64encode
 from collections.abc import Sequence

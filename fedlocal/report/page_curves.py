@@ -1,4 +1,4 @@
-"""Curves of the page as figures of plotly, a line with its band for each group."""
+"""Plotly curves for report.html, with a line and a band for each group of runs."""
 
 from math import ceil, inf, isfinite
 from textwrap import wrap

@@ -1,4 +1,4 @@
-"""Tables of the page: the cost of an accuracy, heat maps, results and runs."""
+"""Tables for report.html: the cost of reaching an accuracy, heat maps, results and runs."""
 
 from math import inf, nan
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,4 +1,4 @@
-"""Figure of a sweep: a metric against one axis, drawn by the settings that vary."""
+"""Plot a sweep's metric against one axis, with lines and panels for the settings that vary."""
 
 from collections.abc import Sequence
 from math import ceil, inf, isfinite

@@ -1,4 +1,4 @@
-"""Names and numbers as a paper prints them."""
+"""Format names and numbers for a paper."""
 
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence

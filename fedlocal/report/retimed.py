@@ -1,4 +1,4 @@
-"""Finished runs under another clock: the same rounds, other seconds."""
+"""Recompute the simulated time of finished runs under another clock."""
 
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Curves of a group: a metric's mean and deviation over its seeds, along an axis.
+"""A metric's mean and standard deviation over the seeds of a group, along an axis.
 
 A plain run draws its own curves, so this module uses NumPy and does not import pandas.
 """

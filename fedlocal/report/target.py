@@ -1,4 +1,4 @@
-"""Time to accuracy: the cost until a group first reaches one.
+"""Time to accuracy: the cost at which a group of runs first reaches a target.
 
 It is the test accuracy, or that of the clients where some runs have personal parameters.
 """

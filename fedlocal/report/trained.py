@@ -1,4 +1,4 @@
-"""The trained model of a run folder, applied to new rows of its table."""
+"""`fedlocal.predict`: apply the trained model of a run folder to new table rows."""
 
 import csv
 from collections import Counter

@@ -1,4 +1,4 @@
-"""`--best KEY`: each method at the value of a setting that validates best."""
+"""`--best KEY`: report each method at its best hyperparameter value on the validation set."""
 
 from collections.abc import Sequence
 from math import isfinite

@@ -1,4 +1,4 @@
-"""Differences between two results, with their intervals and p values.
+"""Differences between two results, with confidence intervals and p-values.
 
 Nadeau, Bengio. Inference for the Generalization Error. Machine Learning 52, 2003.
 Holm. A Simple Sequentially Rejective Multiple Test Procedure. Scand. J. Statist. 6, 1979.

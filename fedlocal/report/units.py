@@ -1,4 +1,4 @@
-"""Times and bandwidths with units: 50ms, 100Mbit."""
+"""Parse times and bandwidths with units, such as 50ms and 100Mbit."""
 
 from re import fullmatch
 

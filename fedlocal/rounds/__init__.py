@@ -1,4 +1,4 @@
-"""A run's rounds.
+"""The rounds of a run: the clients' and the server's parts, and the loop around them.
 
 `run_loop` repeats `synchronous` or `asynchronous` rounds. A round goes from `cohort` (who takes
 part) to `client` (local steps), `server` (the updates that count) and `metrics`. `simulation` holds

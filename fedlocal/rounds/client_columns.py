@@ -1,4 +1,4 @@
-"""Columns of the clients' scores: statistics of each metric over the clients."""
+"""Metric columns that summarize the clients' scores, such as their mean."""
 
 from collections.abc import Callable, Sequence
 from math import nan

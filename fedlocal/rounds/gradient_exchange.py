@@ -1,4 +1,4 @@
-"""Gradients that members send before their local steps, where the correction needs them."""
+"""Collect the gradients that some corrections need from the clients before the local steps."""
 
 import torch
 from torch import Tensor

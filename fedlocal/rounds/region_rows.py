@@ -1,4 +1,4 @@
-"""Server states that are stored once for each region, where a row for each client is too large.
+"""Store the server state once per region when one row per client would be too large.
 
 The anchor, the outer optimizer's state and the last broadcast have a row for each client, but the
 clients of a region have equal rows. The loop over the rounds stores them as `SharedRows` while only

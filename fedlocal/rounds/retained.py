@@ -1,4 +1,4 @@
-"""The parts of a run for which a large cohort retains every update, or every old client state."""
+"""Find the parts of a run that need every update, or every old client state, in memory."""
 
 from fedlocal.rounds.extensions.attack import Dishonest
 from fedlocal.rounds.extensions.availability import ComeAndGo

@@ -1,4 +1,4 @@
-"""Loop over the rounds of a run, synchronous or asynchronous, which keeps the best round.
+"""The loop over a run's synchronous or asynchronous rounds, which tracks the best round.
 
 What follows a round, such as a checkpoint, is `after_round` (`cli/run.py`).
 """

@@ -1,4 +1,4 @@
-"""The server's half of a round: what it knows of the updates, their mixing, and its step."""
+"""The server's part of a round: decode the updates, aggregate them, and take the outer step."""
 
 from collections.abc import Callable
 from math import fsum

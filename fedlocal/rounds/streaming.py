@@ -1,4 +1,4 @@
-"""The training of a large cohort in this process, whose results are consumed group by group.
+"""Train a large cohort in this process, consuming its results group by group.
 
 Each group's uploads go into running sums (`upload_sums.py`) and its states into the table, so
 memory follows the state of the method and not the size of the cohort. `retained.py` tells which

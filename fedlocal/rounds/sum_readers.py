@@ -1,4 +1,4 @@
-"""Detection of the components that read single updates, and the weights of the others' sums."""
+"""Find the components that read single updates, and the weights of the other components' sums."""
 
 from collections.abc import Iterator
 from typing import cast

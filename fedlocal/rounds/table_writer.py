@@ -1,4 +1,4 @@
-"""The table of client states during a round in which groups finish one after another."""
+"""Write the client states to their table as the groups of a round finish."""
 
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.utils.arrays import IntArray

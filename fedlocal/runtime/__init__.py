@@ -1,4 +1,4 @@
-"""Runtimes: ways to run the same client round for every member of a cohort.
+"""Runtimes, which execute the client round for every client of a cohort.
 
 Members are imported on first use: Flower's processes import this package, and importing torch takes
 seconds.

@@ -1,4 +1,4 @@
-"""Steps of a group in batches of three fixed widths, so that a GPU needs at most three graphs.
+"""Run a group's steps in batches of three fixed widths, which need at most three CUDA graphs.
 
 Clients leave the group as they finish their steps. The others are covered by batches of the plan's
 width, of its square root, and of one. A batch with few free places fills them with copies of its

@@ -1,4 +1,4 @@
-"""Number of clients of a cohort that run at once, from the memory and work of their steps."""
+"""Choose how many clients run at once, from the memory and work of a local step."""
 
 from collections.abc import Callable, Sequence
 from math import ceil

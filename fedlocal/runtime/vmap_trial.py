@@ -1,4 +1,4 @@
-"""Trial whether a group of clients can run as one batch, on two clients before the first round."""
+"""Test on two clients, before the first round, whether clients can be batched with vmap."""
 
 import warnings
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The guarantees between components, and the information that they receive about a round."""
+"""The guarantees that components require or break, and the round information they receive."""
 
 from collections.abc import Callable
 from enum import Enum

@@ -1,4 +1,4 @@
-"""A strategy as the set of its filled slots, with a check that they are compatible."""
+"""A strategy, with one component per slot, and the check that the components are compatible."""
 
 import logging
 import warnings

@@ -1,4 +1,4 @@
-"""Trackers: destinations of metrics besides metrics.csv, which is always written."""
+"""Experiment trackers, which receive the metrics in addition to metrics.csv."""
 
 from fedlocal.tracking.mlflow import MlflowTracker
 from fedlocal.tracking.several import several

@@ -1,4 +1,4 @@
-"""What a resumed run has behind it, and what the files of trackers have of it.
+"""Find the earlier rounds of a resumed run, and which of them the trackers have logged.
 
 A process that is killed leaves the last rounds out of them, or half of one in.
 """

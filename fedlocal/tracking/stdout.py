@@ -1,4 +1,4 @@
-"""Log of a run on the standard output: a line for every evaluated round."""
+"""Log one line per evaluated round to standard output."""
 
 from dataclasses import dataclass
 from typing import Any, ClassVar

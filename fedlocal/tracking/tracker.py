@@ -1,4 +1,4 @@
-"""Interface of trackers, and the ids by which a resumed run continues its record at a service."""
+"""The tracker interface, and the ids by which a resumed run continues its log at a service."""
 
 import json
 from dataclasses import dataclass

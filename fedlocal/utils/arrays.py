@@ -1,4 +1,4 @@
-"""Array types of annotations."""
+"""Type aliases for NumPy arrays."""
 
 import numpy as np
 from numpy.typing import NDArray

@@ -1,4 +1,4 @@
-"""Files that are replaced in one step."""
+"""Write files atomically."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""Memory of a run that trains many large clients one after another on a CPU.
+"""Reuse memory buffers in a run that trains many large clients in turn on a CPU.
 
 torch asks for aligned memory, and glibc cannot reuse a freed block for an aligned one of the same
 size while small blocks next to it are in use. So long-lived tensors among short-lived ones take

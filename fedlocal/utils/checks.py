@@ -1,4 +1,4 @@
-"""Checks of arguments: a number, a whole number, an object of one class, or a known name."""
+"""Validate arguments: numbers, integers, instances of a class, and known names."""
 
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches

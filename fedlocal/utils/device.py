@@ -1,4 +1,4 @@
-"""A run's device: its selection, description and memory, and the time when its work is done."""
+"""Select and describe a run's device, query its memory, and wait for its work."""
 
 import os
 from functools import cache

@@ -1,4 +1,4 @@
-r"""Texts that people typed, made safe for the place where they are shown.
+r"""Escape users' text for the terminal, table or page in which it is shown.
 
 | place | function | what it changes |
 |---|---|---|

@@ -1,4 +1,4 @@
-"""Nested configurations as one level."""
+"""Flatten a nested configuration to dotted keys."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,4 @@
-"""Deferral of signals to the end of a round: SIGINT, SIGTERM, and those of a scheduler."""
+"""Defer SIGINT, SIGTERM and a scheduler's signals to the end of a round."""
 
 import signal
 import sys

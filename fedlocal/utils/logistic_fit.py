@@ -1,4 +1,4 @@
-"""Logistic regression by Newton's method, from sums over the examples alone."""
+"""Logistic regression by Newton's method, using only sums over the examples."""
 
 from collections.abc import Callable
 from typing import NamedTuple

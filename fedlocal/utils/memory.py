@@ -1,4 +1,4 @@
-"""Memory of this process: how much is left, its reuse, and the return of what has piled up."""
+"""Query the free memory, and control how the allocator reuses and releases memory."""
 
 import ctypes
 from collections.abc import Iterator

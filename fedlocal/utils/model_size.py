@@ -1,4 +1,4 @@
-"""Refusal of a model that cannot fit into memory, before it has filled it."""
+"""Refuse a model that cannot fit into memory, before it is allocated."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

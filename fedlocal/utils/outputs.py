@@ -1,4 +1,4 @@
-"""Standard output and standard error that outlast their terminal, pipe or disk."""
+"""Standard output and error streams that survive a closed terminal or pipe, or a full disk."""
 
 import io
 import logging

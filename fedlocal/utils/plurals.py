@@ -1,4 +1,4 @@
-"""Counts with their nouns, for messages."""
+"""Format a count with its singular or plural noun, for messages."""
 
 
 def count_of(count: int, noun: str, spec: str = "") -> str:

@@ -1,4 +1,4 @@
-"""Reading files of the user: any content gives its values or one line, in bounded memory.
+"""Read users' files in bounded memory, with a one-line error for any invalid content.
 
 Only regular files are opened, since a pipe may never end. What unpacks to much more than its own
 size is refused before it fills the memory. Nothing in a file is executed or unpickled.

@@ -1,4 +1,4 @@
-"""Settings as a run has used them: some methods have their own in the place of a given one."""
+"""The settings that a run actually used, since some methods override the given values."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,4 +1,4 @@
-"""Rows of a cohort that are made when they are read, so that no stack of all of them exists."""
+"""Rows of a cohort that are computed when they are read, so that they are never stacked."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

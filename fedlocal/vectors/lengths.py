@@ -1,4 +1,4 @@
-"""The Euclidean length of long vectors."""
+"""The Euclidean norm of long vectors."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""The layers of a model that have low-rank adapters of peft: W + scale B A."""
+"""Find a model's layers that have LoRA adapters from peft: W + scale B A."""
 
 from collections import Counter
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""Weighted sums of rows that are added as they arrive, in place of the stack of these rows."""
+"""Running weighted sums of rows, used instead of a stack of those rows."""
 
 from collections.abc import Sequence
 

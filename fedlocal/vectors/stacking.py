@@ -1,4 +1,4 @@
-"""Rows that arrive in parts, put into one stack, sums or blocks without a second copy of all."""
+"""Collect rows that arrive in parts into a stack, sums or blocks, without a second copy."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,4 +1,4 @@
-"""Runs of a case on the device and on the CPU, and their difference."""
+"""Run a case on the device and on the CPU, and compare the results."""
 
 import traceback
 from math import inf

@@ -1,4 +1,4 @@
-"""Models of `fedlocal-check` that stand for those of users."""
+"""Models that `fedlocal-check` uses in place of users' models."""
 
 from collections.abc import Callable, Sequence
 from math import prod

@@ -1,4 +1,4 @@
-"""The peak of the memory that some work adds on a device."""
+"""Measure the peak memory that a piece of work adds on a device."""
 
 import gc
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""The sections of the report of `fedlocal-check`; each is printed as soon as it is known."""
+"""Print the report of `fedlocal-check`, each section as soon as its results are known."""
 
 import logging
 import platform

@@ -1,4 +1,4 @@
-"""Data of a user's own, from what his function returns."""
+"""Convert the return value of a user's data function to a `Dataset`."""
 
 import logging
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Handwritten digits that come inside scikit-learn: real data without a download."""
+"""The handwritten digits that are bundled with scikit-learn and need no download."""
 
 from functools import cache
 from importlib.util import find_spec

@@ -1,4 +1,4 @@
-"""Files of data sets: where they should be, their download by torchvision, and MNIST's format."""
+"""Locate and download dataset files, and read MNIST's IDX format."""
 
 import math
 import re

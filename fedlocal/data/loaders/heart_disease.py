@@ -1,4 +1,4 @@
-"""UCI's heart disease data: four hospitals, which are four natural clients.
+"""UCI's heart disease data, with one client for each of the four hospitals.
 
     Janosi, Steinbrunn, Pfisterer, Detrano. 1989. https://doi.org/10.24432/C52P4X
     As federated data: du Terrail et al. FLamby. 2022. https://arxiv.org/abs/2210.04620

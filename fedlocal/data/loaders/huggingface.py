@@ -1,4 +1,4 @@
-"""A Hugging Face data set on the disk: written by `save_to_disk`, or Parquet files of the Hub."""
+"""Load a local Hugging Face dataset: the output of `save_to_disk`, or Parquet files."""
 
 import logging
 from collections.abc import Mapping, Sequence

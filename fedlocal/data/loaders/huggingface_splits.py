@@ -1,4 +1,4 @@
-"""Splits of a Hugging Face data set: the Parquet files of each, and what each one is used for.
+"""Find the Parquet files of each Hugging Face split, and choose the training and test splits.
 
 Files belong to splits by the rules of `datasets.load_dataset`, which are written out here: a run
 then has the same splits with every version of that package, and nothing is fetched or executed.

@@ -1,4 +1,4 @@
-"""Data sets of LEAF by user: FEMNIST, CelebA, Shakespeare, Sent140 and its synthetic one.
+"""Load LEAF's datasets by user: FEMNIST, CelebA, Shakespeare, Sent140 and Synthetic.
 
 LEAF writes json files into `train/` and `test/`, each with some of the users and their examples:
 `{"users": [...], "num_samples": [...], "user_data": {USER: {"x": [...], "y": [...]}}}`.

@@ -1,4 +1,4 @@
-"""LIBSVM text files: w8a, a9a, ijcnn1, covtype and the like.
+"""Load text files in LIBSVM format, such as w8a, a9a, ijcnn1 and covtype.
 
 Format: one example per line, `label index:value index:value ...`, indices from 1, ascending,
 zeros left out; `#` begins a comment. A file in which an index is 0 counts from 0, as those of

@@ -1,4 +1,4 @@
-"""Segmentation masks in files: a class for each pixel, and codes for pixels without one."""
+"""Read segmentation masks, with one class per pixel and codes for unlabeled pixels."""
 
 import logging
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Names of clients and classes: spellings of the same text are one name, as in tables."""
+"""Merge spellings of a client or class name that differ only in spaces or Unicode form."""
 
 import logging
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Arrays of a user's own: a numpy .npz file, or a folder of .npy files."""
+"""Load a user's arrays from a NumPy .npz file or a folder of .npy files."""
 
 import logging
 import re

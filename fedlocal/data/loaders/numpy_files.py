@@ -1,4 +1,4 @@
-"""Files of numpy whose arrays hold numbers or names."""
+"""Read NumPy files whose arrays hold numbers or strings."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""Heterogeneous least squares with a known optimum: where laws are checked to machine precision."""
+"""Heterogeneous least squares with a known optimum, for tests at machine precision."""
 
 import numpy as np
 import torch

@@ -1,1 +1,1 @@
-"""Tables as people have them: a file becomes a frame, and its rows become examples."""
+"""Tabular data: read a file into a data frame, and preprocess its rows into examples."""

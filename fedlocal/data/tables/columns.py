@@ -1,4 +1,4 @@
-"""Columns of a table: how they are found by name, and their cells as numbers, texts and codes."""
+"""Look up a table's columns by name, and convert their cells to numbers, texts or codes."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from fnmatch import filter as matching

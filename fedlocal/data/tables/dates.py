@@ -1,4 +1,4 @@
-"""Dates in a column, as numbers in the order of time."""
+"""Convert a column of dates to numbers in chronological order."""
 
 import re
 import warnings

@@ -1,4 +1,4 @@
-"""Differences between clients that may be those of their files: other units, other spellings.
+"""Detect differences between clients' files, such as different units or spellings.
 
 They look like heterogeneous clients, so they are named, and nothing is changed.
 """

@@ -1,4 +1,4 @@
-"""Fit to the training examples: the columns that are inputs, their scales and categories."""
+"""Fit the preprocessing to the training rows: the input columns, their scales and categories."""
 
 import logging
 from collections.abc import Collection, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Columns that only tell which record or person a row is; a model would learn them by heart."""
+"""Detect identifier columns, such as patient numbers, which a model would memorize."""
 
 import re
 from collections.abc import Collection, Sequence

@@ -1,4 +1,4 @@
-"""Rules by which columns become inputs of a model."""
+"""Rules that convert a table's columns to model inputs."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

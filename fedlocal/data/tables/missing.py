@@ -1,4 +1,4 @@
-"""Values that stand for a missing one, such as -999: those that a user names, and likely ones."""
+"""Handle codes for missing values, such as -999, and warn about likely undeclared codes."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,4 +1,4 @@
-"""Codes and units of a table's values, which hold for all other rows of it as well."""
+"""A table's missing-value codes and unit conversions, which also apply to new rows."""
 
 import logging
 from collections.abc import Collection, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Comparison of a preparation with other rows: of a test file, of a machine, or to predict."""
+"""Check how well the fitted preprocessing suits test rows, a node's rows or rows to predict."""
 
 import logging
 

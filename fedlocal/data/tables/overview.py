@@ -1,4 +1,4 @@
-"""Table 1 of a paper: rows, groups, events and missing values of each client."""
+"""A paper's Table 1: the rows, groups, events and missing values of each client."""
 
 import csv
 import io

@@ -1,4 +1,4 @@
-"""The way from rows of a table to numbers, and back from outputs of a model to names.
+"""Fitted preprocessing: convert table rows to inputs, and model outputs back to labels.
 
 A `Preparation` is fitted on training examples, or made of public knowledge. It is stored as JSON
 when a run begins, and applied to any rows with the same columns.

@@ -1,4 +1,4 @@
-"""Public knowledge about the columns of a table, in place of what its rows would tell."""
+"""Public knowledge about a table's columns, used instead of statistics of its private rows."""
 
 import logging
 import re

@@ -1,4 +1,4 @@
-"""Files of public knowledge about the columns of a table.
+"""Read a file of public knowledge about a table's columns.
 
 They are written by hand, or are the `preparation.json` of a run on other data:
 

@@ -1,4 +1,4 @@
-"""The beginning of a file of public knowledge, for its user to fill in."""
+"""Write a template of the public-knowledge file for the user to fill in."""
 
 import json
 from collections.abc import Mapping, Sequence

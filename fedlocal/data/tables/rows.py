@@ -1,4 +1,4 @@
-"""Rows of a table with the use of each column: target, client, group, date, input or none."""
+"""Assign each column of a table its role: target, client, group, date, input or unused."""
 
 import logging
 import re

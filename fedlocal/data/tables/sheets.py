@@ -1,4 +1,4 @@
-"""The files of a table, one or a folder with one for each client, and their rows together."""
+"""Find and concatenate the files of a table: one file, or a folder with one per client."""
 
 import logging
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Reading a table for a simulation: what its rows, public knowledge or an earlier run decide."""
+"""Read a table, with preprocessing from its rows, from public knowledge or from a stored run."""
 
 import logging
 from collections.abc import Mapping

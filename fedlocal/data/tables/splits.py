@@ -1,4 +1,4 @@
-"""Test rows of a table: some of each class, whole groups, the latest, or a file."""
+"""Choose a table's test rows: stratified, by group, by date, or from a test file."""
 
 import logging
 from collections.abc import Sequence

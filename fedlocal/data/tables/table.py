@@ -1,4 +1,4 @@
-"""Examples in a table: a file, or a folder with a file for each client."""
+"""Load a table from a file, or from a folder with one file per client."""
 
 import logging
 from collections.abc import Mapping, Sequence

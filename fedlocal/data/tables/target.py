@@ -1,4 +1,4 @@
-"""The column that a model predicts: which one it is, and whether it has classes or numbers."""
+"""Find a table's target column, and decide between classification and regression."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

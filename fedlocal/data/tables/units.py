@@ -1,4 +1,4 @@
-"""Units of numbers: a column has one, and another one is converted only as its user says."""
+"""Check that each numeric column has one unit, and apply the conversions that the user gives."""
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Results of passes over large files, which later processes read from the user's cache folder."""
+"""Cache the results of scans of large files in the user's cache folder."""
 
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""Checks of files on disk: each returns a description, or raises an error with the fix."""
+"""Check a deployment's files; each check returns a description or raises an error with a fix."""
 
 import os
 import stat

@@ -1,4 +1,4 @@
-"""`fedlocal-deploy describe`: the description of a table, or columns.json of several of these."""
+"""`fedlocal-deploy describe`: describe a table, or merge descriptions into columns.json."""
 
 import argparse
 import json

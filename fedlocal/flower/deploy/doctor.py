@@ -1,4 +1,4 @@
-"""Checks of each end of a deployment before a run."""
+"""Check the server's and the nodes' setup before a run."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

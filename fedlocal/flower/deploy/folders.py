@@ -1,4 +1,4 @@
-"""Folders of a deployment on disk: one per machine. Each can be copied alone.
+"""Create a deployment's folders, one self-contained folder per machine.
 
 DIR/                  stays where it was made
   ca.key ca.crt       the authority; needed again only to renew

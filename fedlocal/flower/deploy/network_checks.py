@@ -1,4 +1,4 @@
-"""Checks of the connection: each returns a description, or raises an error with the fix."""
+"""Check the connection; each check returns a description or raises an error with a fix."""
 
 import json
 import socket

@@ -1,4 +1,4 @@
-"""Programs that can be ended together with everything they start.
+"""Start programs that can be terminated together with all of their child processes.
 
 Flower's programs start others, some of them detached. All inherit a mark in their environment, by
 which they are found.

@@ -1,4 +1,4 @@
-"""A proxy in front of flower-superlink: other machines reach what SuperNodes need, nothing else.
+"""A proxy in front of flower-superlink that exposes only the calls that SuperNodes need.
 
 Flower serves three interfaces on one port, and only that of the SuperNodes authenticates its
 callers. A caller that reaches the other two can add nodes and start runs, and so run code on every

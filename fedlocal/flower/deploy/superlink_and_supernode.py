@@ -1,4 +1,4 @@
-"""The Flower programs that a deployment consists of: their flags and their environment."""
+"""Command-line flags and environment of the Flower programs in a deployment."""
 
 import os
 import shlex

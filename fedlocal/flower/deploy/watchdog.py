@@ -1,4 +1,4 @@
-"""Watchdog of flower-superlink or flower-supernode: it ends when the program no longer works.
+"""A watchdog that exits when flower-superlink or flower-supernode stops working.
 
 On a machine short of memory or time two things happen that no supervisor would see. A SuperNode
 whose connection breaks in the wrong moment leaves its loop, but its process stays. A server

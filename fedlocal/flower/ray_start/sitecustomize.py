@@ -1,4 +1,4 @@
-"""Keeps Ray from asking which cloud it runs on; Python runs this file first in a run's processes.
+"""Keep Ray from querying cloud metadata; Python runs this file first in a run's processes.
 
 Ray's dashboard process asks the clouds' metadata addresses, also with usage statistics off, unless
 it finds `~/ray_bootstrap_config.yaml`. That process alone gets a home with such a file.

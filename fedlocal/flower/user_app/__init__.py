@@ -1,1 +1,1 @@
-"""Methods in a Flower app of the user: around its training loop, and as its strategy."""
+"""Use a method in a user's Flower app, around its training loop and as its strategy."""

@@ -1,4 +1,4 @@
-"""`fedlocal-app`: make a Flower app with a method of fedlocal, and run any app in this process."""
+"""`fedlocal-app`: create a Flower app with a fedlocal method, or run any app in one process."""
 
 import argparse
 import sys

@@ -1,4 +1,4 @@
-"""Steps of the optimisers in a user's loop, with the gradients as a method corrects them."""
+"""Apply a method's gradient corrections to the optimizer steps of a user's training loop."""
 
 from collections.abc import Mapping
 from typing import Any

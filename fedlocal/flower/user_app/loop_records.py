@@ -1,4 +1,4 @@
-"""Records between `strategy_of` and `local_round`, and of the state that a client keeps."""
+"""The records that `strategy_of` and `local_round` exchange, and a client's stored state."""
 
 from collections import Counter
 from collections.abc import Mapping

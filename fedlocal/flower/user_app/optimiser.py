@@ -1,4 +1,4 @@
-"""Methods that suit a training loop of the user's own, and the optimisers that suit a method."""
+"""Check that a method suits a user's training loop, and that the optimizer suits the method."""
 
 from dataclasses import replace
 from hashlib import sha256

@@ -1,4 +1,4 @@
-"""Attacks: what dishonest clients do to their data and to their updates."""
+"""Attacks by Byzantine clients on their data and on their updates."""
 
 from fedlocal.rounds.attacks.base import (
     Attack,

@@ -1,4 +1,4 @@
-"""The base classes of attacks: on the data of dishonest clients, and on their updates."""
+"""Base classes of data poisoning and model poisoning attacks."""
 
 import logging
 from abc import ABC, abstractmethod

@@ -1,4 +1,4 @@
-"""Attacks in which dishonest clients train on changed examples."""
+"""Data poisoning: Byzantine clients train on modified examples."""
 
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,4 +1,4 @@
-"""Attacks in which dishonest clients send other updates than they have computed."""
+"""Model poisoning: Byzantine clients send forged updates."""
 
 from dataclasses import dataclass
 from math import inf

@@ -1,4 +1,4 @@
-"""Callbacks: what happens at the start of a run, after its rounds and at its end."""
+"""Callbacks, which are called at the start of a run, after each round and at its end."""
 
 from fedlocal.rounds.callbacks.base import Callback, Callbacks, OnRound, Snapshot, check_callbacks
 from fedlocal.rounds.callbacks.checkpoints import Checkpoints, StopAtSignal

@@ -1,4 +1,4 @@
-"""Callbacks: objects that follow a run from its start to its end."""
+"""The base class of callbacks, and the snapshot of the run that they receive."""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack

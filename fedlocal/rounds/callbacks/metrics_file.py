@@ -1,4 +1,4 @@
-"""Writer of metrics.csv: a row per round, written as soon as the round is over.
+"""Write metrics.csv, one row as soon as each round ends.
 
 `rounds/metrics.py` computes its columns.
 """

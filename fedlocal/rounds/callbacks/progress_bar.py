@@ -1,4 +1,4 @@
-"""Progress of a run: a bar on a terminal, a line in a notebook, lines in a log of the command."""
+"""Show a run's progress as a terminal bar, a notebook line or log lines."""
 
 import warnings
 from threading import Timer

@@ -1,1 +1,1 @@
-"""Checkpoints, and what binds them to their run."""
+"""Checkpoints, and the fingerprints that tie them to their run."""

@@ -1,4 +1,4 @@
-"""Records in the checkpoint that a private run was restarted with new noise.
+"""Record in the checkpoint that a private run was restarted with new noise.
 
 `fedlocal.rounds.privacy.restarts` has the new draws and the account that follow from the record.
 """

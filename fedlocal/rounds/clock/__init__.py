@@ -1,4 +1,4 @@
-"""The simulated clock: seconds of rounds from bytes, steps and a law of compute times."""
+"""The simulated clock: round times from bytes, steps and a distribution of compute times."""
 
 from fedlocal.rounds.clock.clock import (
     Clock,

@@ -1,4 +1,4 @@
-"""Simulated seconds of clients and rounds, and laws of compute times.
+"""The simulated time of clients and rounds, and distributions of compute times.
 
 A round ends when its slowest member has received the model, computed, and sent its upload.
 """

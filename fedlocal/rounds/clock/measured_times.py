@@ -1,4 +1,4 @@
-"""Law of compute times from a measured table, per round and client."""
+"""Compute times from a table of measurements, per round and client."""
 
 import logging
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Methods whose messages cannot travel while clients compute, whatever their `timing` says.
+"""Time a method as a barrier if its communication cannot overlap with the local steps.
 
 Messages overlap with the local steps where a round begins without the result of the one before.
 Most mixings of fedlocal apply the updates of a round at its end, and the next one waits for them.

@@ -1,4 +1,4 @@
-"""Simulated seconds of runs with regions, whose servers have a link to a global one."""
+"""The simulated time of hierarchical runs, whose regional servers link to a global server."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

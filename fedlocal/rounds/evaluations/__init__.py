@@ -1,1 +1,1 @@
-"""Evaluation of models: on a data set, for every client, and diagnostics."""
+"""Evaluation of the global model and of the clients' models."""

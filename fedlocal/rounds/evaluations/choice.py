@@ -1,4 +1,4 @@
-"""The choice of clients among the server's models, by the loss on what they train on."""
+"""Let each client choose the server model with the lowest loss on its training data."""
 
 import numpy as np
 import torch

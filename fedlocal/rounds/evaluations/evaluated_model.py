@@ -1,4 +1,4 @@
-"""The model that a run evaluates, and those of its clients."""
+"""Select the global model and the client models that a run evaluates."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""Means over targets, summed batch by batch, for sets whose outputs would fill the memory.
+"""Compute metrics batch by batch, for sets whose outputs would not fit into memory.
 
 A language model has a score for every word at every place: 200 MB for a text of 1024 tokens.
 """

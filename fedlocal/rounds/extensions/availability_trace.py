@@ -1,4 +1,4 @@
-"""Availability as it was measured: the times at which each client was there, from a file."""
+"""Client availability from a trace file of the times at which each client was online."""
 
 import io
 import logging

@@ -1,4 +1,4 @@
-"""Checks of what a user's extension returns, against mistakes that would give wrong numbers."""
+"""Validate the return values of a user's extension, to prevent silently wrong numbers."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

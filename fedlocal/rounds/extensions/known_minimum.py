@@ -1,4 +1,4 @@
-"""The column `distance_to_minimum`, for a problem whose minimiser is known."""
+"""The column `distance_to_minimum`, for a problem whose minimizer is known."""
 
 from dataclasses import dataclass
 

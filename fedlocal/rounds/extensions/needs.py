@@ -1,4 +1,4 @@
-"""Extensions without options, which some samplings, mixings and privacy need."""
+"""Extensions that some samplings, aggregation rules and privacy mechanisms need implicitly."""
 
 import logging
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The extensions of a run, in the one order in which they act at every point of a round."""
+"""Assemble a run's extensions in the fixed order in which they act."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Rounds that end when a quorum of their members has finished."""
+"""End a round when a quorum of its clients has finished."""
 
 from dataclasses import dataclass
 from math import inf

@@ -1,4 +1,4 @@
-"""The links between regions and the global server: their bytes, their seconds, and arrivals."""
+"""Count the bytes and time of the links between regional servers and the global server."""
 
 import logging
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Training of the server on examples of its own, as a client would from the same model."""
+"""Train on the server's own examples, as a client would from the same global model."""
 
 from dataclasses import dataclass, field, replace
 

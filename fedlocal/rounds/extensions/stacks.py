@@ -1,4 +1,4 @@
-"""The bytes of broadcasts that stack the factors of the clients that have answered."""
+"""Count the bytes of broadcasts that stack the LoRA factors of the clients that answered."""
 
 from dataclasses import dataclass
 

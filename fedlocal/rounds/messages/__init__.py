@@ -1,1 +1,1 @@
-"""Messages of a run: their formats, their lengths, and their bytes."""
+"""The formats, sizes and serialization of a run's messages."""

@@ -1,4 +1,4 @@
-"""Messages as bytes: a fixed header, then every field packed to its declared number of bits.
+"""Serialize a message: a fixed header, then each field packed to its declared number of bits.
 
 Both ends derive the layout from the strategy, so only values are sent. An optional part whose flag
 is 0 is omitted, except for the flag. The ledger counts `nbytes`, the length of what `pack` returns.

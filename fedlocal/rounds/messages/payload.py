@@ -1,4 +1,4 @@
-"""Uploads and broadcasts as bytes, exactly those that the ledger counts.
+"""Serialize uploads and broadcasts to exactly the bytes that the ledger counts.
 
 Personal parameters are not among them: `objective/model.py` splits them off at construction.
 """

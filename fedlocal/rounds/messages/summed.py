@@ -1,4 +1,4 @@
-"""Messages of a large cohort that were added up, and the readers of these or of a stack."""
+"""The summed messages of a large cohort, and functions that read either sums or stacks."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""Differential privacy: its mechanisms, their accounts, and what would break them.
+"""Differential privacy: mechanisms, accounting, and checks that the guarantee holds.
 
 `client`, `ftrl` and `example` have an option each, by its name on the command line. `accounting`
 computes epsilon, `calibration` the noise for a given one. `refusals` names the parts of a run that

@@ -1,4 +1,4 @@
-"""The account of a run's privacy: epsilon after a number of rounds, by `dp-accounting`.
+"""Privacy accounting: compute epsilon after a number of rounds with `dp-accounting`.
 
 Each class of cohorts is one assumption about what an observer knows of them. Its neighbouring data
 sets differ by a client that is added or removed, replaced or emptied. To replace one moves the sum

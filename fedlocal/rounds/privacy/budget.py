@@ -1,4 +1,4 @@
-"""The end of a run whose goal is an epsilon: before the round that would exceed it."""
+"""End a run before the round that would exceed its privacy budget."""
 
 from dataclasses import replace
 from math import inf

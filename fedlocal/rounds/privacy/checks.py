@@ -1,4 +1,4 @@
-"""Parts of a run that would break its guarantee: whatever else leaves a client."""
+"""Refuse parts of a run that would leak client data outside of the privacy mechanism."""
 
 import logging
 from dataclasses import replace

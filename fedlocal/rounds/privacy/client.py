@@ -1,4 +1,4 @@
-"""`privacy=client`: clipped changes of clients, and noise on their sum."""
+"""`privacy=client` (DP-FedAvg): clip the clients' updates, and add noise to their sum."""
 
 import logging
 from abc import abstractmethod

@@ -1,4 +1,4 @@
-"""`privacy=example`: noise on the clipped gradients of single examples, in each local step."""
+"""`privacy=example` (DP-SGD): add noise to clipped per-example gradients in each local step."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

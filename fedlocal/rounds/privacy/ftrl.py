@@ -1,4 +1,4 @@
-"""`privacy=ftrl`: correlated noise for clients that take part in turn."""
+"""`privacy=ftrl` (DP-FTRL): correlated noise for clients that take part in turn."""
 
 from dataclasses import dataclass, replace
 from functools import cached_property

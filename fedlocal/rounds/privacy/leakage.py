@@ -1,4 +1,4 @@
-"""The door for all that a run learns from private examples besides its rounds, with the price.
+"""Account for privacy loss outside training: preprocessing, class weights, model selection.
 
 What was taken from them to prepare the run passes `learnt_before`, and what is chosen by results on
 them `learnt_by_choice`. The account adds these prices to that of the rounds.

@@ -1,4 +1,4 @@
-"""Restarts of a private run: new random draws, and the rounds computed twice.
+"""Restart a private run with new random draws, and account for the rounds computed twice.
 
 The interrupted process may have computed rounds after its last checkpoint. Another version, or
 other nodes, may give other results, and with the same noise their difference would have none.

@@ -1,4 +1,4 @@
-"""Samplings whose cohorts an account knows: only those that draw exactly as ours do."""
+"""Check that a sampling draws its cohorts exactly as the privacy accounting assumes."""
 
 from fedlocal._compat.member_clashes import meant
 from fedlocal.slots.sampling import Sampling

@@ -1,4 +1,4 @@
-"""Counts of what has been released of each client."""
+"""Count how often each client's data have been released."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""The names of a run's clients in its folder, from the start of the run."""
+"""Store the names of a run's clients in its folder when the run starts."""
 
 import json
 from collections.abc import Sequence

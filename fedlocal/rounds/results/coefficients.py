@@ -1,4 +1,4 @@
-"""File coefficients.csv: odds ratios of the logistic regression on all clients' examples.
+"""The file coefficients.csv: odds ratios of the logistic regression on all clients' examples.
 
 It is fitted to the end, without a penalty, from sums that each client takes over its examples.
 """

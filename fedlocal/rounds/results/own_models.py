@@ -1,4 +1,4 @@
-"""Models of single clients, which a result computes when it is asked for them."""
+"""Personalized and fine-tuned client models, which a result computes on demand."""
 
 from collections.abc import Iterator
 from copy import deepcopy

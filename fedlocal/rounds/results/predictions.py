@@ -1,4 +1,4 @@
-"""Predictions of a run's last models for its test examples; see `predictions_file.py`."""
+"""Compute the final models' predictions for the test examples; see `predictions_file.py`."""
 
 from collections.abc import Sequence
 

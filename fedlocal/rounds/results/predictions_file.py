@@ -1,4 +1,4 @@
-"""File predictions.npz: what the last models of a run say of each test example."""
+"""The file predictions.npz: the final models' predictions for each test example."""
 
 from pathlib import Path
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""A trained model in the formats of peft and Transformers."""
+"""Save a trained model in the formats of peft and Transformers."""
 
 import logging
 import re

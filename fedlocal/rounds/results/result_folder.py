@@ -1,4 +1,4 @@
-"""Writing of a result's run folder; `result_files.py` has the file formats."""
+"""Write a result to a run folder; `result_files.py` has the file formats."""
 
 import shutil
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Files of safetensors with a row for each client, written a few rows at a time.
+"""Write safetensors files with one row per client, a few rows at a time.
 
 The library needs all rows in memory. Here it serializes each part, whose bytes are then copied to
 their places. A file is the length of its header in 8 bytes, the header in JSON, and the tensors.

@@ -1,4 +1,4 @@
-"""Warnings for the scores of a run that its saved models do not reproduce."""
+"""Warn when a run's saved models cannot reproduce its reported scores."""
 
 import logging
 from collections.abc import Collection, Sequence

@@ -1,1 +1,1 @@
-"""Batched sweeps: clients of runs that differ in numbers only are rows of one batch."""
+"""Batched sweeps: runs that differ only in hyperparameters train their clients as one batch."""

@@ -1,4 +1,4 @@
-"""Numbers that may vary within a batch of runs: the declared ones of a strategy's client half."""
+"""The client hyperparameters of a strategy that may differ between the runs of a batch."""
 
 from collections.abc import Hashable, Iterator, Sequence
 from copy import copy

@@ -1,4 +1,4 @@
-"""Elementwise operations on the parts of a concatenation: a gradient has one per layer."""
+"""Apply elementwise operations to the parts of a concatenation, such as per-layer gradients."""
 
 from itertools import accumulate
 from typing import Any

@@ -1,4 +1,4 @@
-"""Constants of a traced graph, which need not be recomputed at every call."""
+"""Precompute the constants of a traced graph."""
 
 import torch
 from torch import Tensor

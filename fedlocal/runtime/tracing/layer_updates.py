@@ -1,4 +1,4 @@
-"""Updates of large layers from their own gradients, which then need no copy into the flat one.
+"""Update large layers directly from their gradients, without copying these to a flat vector.
 
 Where activations are small, concatenating the gradients is a fifth of a GPU's memory traffic. Each
 layer that is left out of the concatenation costs further kernels, so small layers stay in it.

@@ -1,4 +1,4 @@
-"""Poolings of many clients' pictures at once, in the memory layout of their convolutions."""
+"""Pool the images of many clients at once, in the memory layout of their convolutions."""
 
 from typing import Any
 

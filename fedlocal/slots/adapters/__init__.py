@@ -1,4 +1,4 @@
-"""The slot of a model's low-rank adapters: which factors are trained and sent."""
+"""The slot for LoRA adapters, which decides which factors are trained and sent."""
 
 from fedlocal.slots.adapters.base import Adapters, Optimiser, local_optimiser
 

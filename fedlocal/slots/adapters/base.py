@@ -1,4 +1,4 @@
-"""The slot of a method's use of low-rank adapters."""
+"""The base class for a method's use of LoRA adapters."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Self, get_args

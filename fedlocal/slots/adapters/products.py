@@ -1,4 +1,4 @@
-"""The base of mixings that combine the products of adapters, and not their factors."""
+"""The base class of aggregation rules that average the adapters' products, not their factors."""
 
 from dataclasses import dataclass, field, replace
 from typing import Self

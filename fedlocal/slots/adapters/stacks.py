@@ -1,4 +1,4 @@
-"""Links and local steps where the shared vector has the weights W that adapters are merged into.
+"""Compressors and local steps for methods that merge LoRA adapters into the base weights.
 
 Only factors and other trained parameters travel, and only they take steps.
 """

@@ -1,4 +1,4 @@
-"""Models of the clients' own beside the shared one."""
+"""Personalized models that clients keep in addition to the global model."""
 
 from fedlocal.slots.companion.base import Companion
 

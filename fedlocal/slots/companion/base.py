@@ -1,4 +1,4 @@
-"""The slot of the companion: a model of each client's own beside the shared one."""
+"""The companion slot: a personalized model per client, in addition to the global model."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

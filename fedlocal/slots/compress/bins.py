@@ -1,4 +1,4 @@
-"""Statistical quantisation: every coordinate as the mean of its bin."""
+"""Statistical quantization, which replaces each coordinate with the mean of its bin."""
 
 from dataclasses import dataclass
 from math import sqrt

@@ -1,4 +1,4 @@
-"""Casts: every coordinate as the nearest floating-point number of a narrow format."""
+"""Round each coordinate to a low-precision floating-point format."""
 
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

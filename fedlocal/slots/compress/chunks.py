@@ -1,4 +1,4 @@
-"""Compressors that cut every layer into chunks: top-k of each, and the cosine transform of each."""
+"""Compressors that split each layer into chunks, and apply top-k or a DCT to each chunk."""
 
 from dataclasses import dataclass, replace
 from math import pi, prod

@@ -1,4 +1,4 @@
-"""Event-triggered messages: a client that has moved little sends one flag."""
+"""Event-triggered communication: a client whose update is small sends only a flag."""
 
 from dataclasses import dataclass, replace
 from typing import ClassVar, NamedTuple

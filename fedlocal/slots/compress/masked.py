@@ -1,4 +1,4 @@
-"""Masks: the coordinates that travel in a round, the same for all clients and on both links."""
+"""Masks that select the coordinates sent in a round, equally for all clients and both links."""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace

@@ -1,4 +1,4 @@
-"""Quantisers: every coordinate in few bits.
+"""Quantizers, which encode each coordinate in a few bits.
 
 The signs and levels of a message are small unsigned integers;
 `fedlocal.rounds.messages.packing` packs them to the bits that `layout` declares.

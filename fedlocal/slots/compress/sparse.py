@@ -1,4 +1,4 @@
-"""Sparsifiers: a few coordinates of a vector.
+"""Sparsifiers, which send only a few coordinates of a vector.
 
 `layout` declares the fields of a message; `rounds/messages/packing.py` counts and packs their bits.
 """

@@ -1,4 +1,4 @@
-"""Compressors of compressors: error feedback, per layer, two in sequence, and contraction."""
+"""Wrappers of compressors: error feedback, per-layer compression, composition, contraction."""
 
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Self

@@ -1,4 +1,4 @@
-"""Corrections of the direction of a local step."""
+"""Corrections of the gradient in a local step."""
 
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.chain import Chain

@@ -1,4 +1,4 @@
-"""The slot of the correction of a local step's direction."""
+"""The correction slot, which modifies the gradient of a local step."""
 
 from dataclasses import dataclass
 from typing import ClassVar

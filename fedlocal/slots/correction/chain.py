@@ -1,4 +1,4 @@
-"""A correction that is made of others."""
+"""A correction that applies several corrections in sequence."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Gradients at the worst point near the model, which lead to flat minima."""
+"""Sharpness-aware minimization (SAM): gradients at the worst point near the model."""
 
 from dataclasses import dataclass, replace
 from typing import ClassVar

@@ -1,4 +1,4 @@
-"""Weight decay before other corrections."""
+"""Weight decay that is applied before the other corrections."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""Optimisers of local steps, and schedules of their step size."""
+"""Client optimizers and their learning rate schedules."""
 
 from fedlocal.slots.inner.adamw import AdamW
 from fedlocal.slots.inner.averaged import WeightedIterate

@@ -1,4 +1,4 @@
-"""An optimiser of local steps around another one, and one that changes its step size alone."""
+"""Wrappers of a client optimizer, including a wrapper that replaces its learning rate."""
 
 from dataclasses import dataclass, replace
 from typing import Self

@@ -1,4 +1,4 @@
-"""Buffers of a local optimiser that are averaged every few rounds, and travel only then."""
+"""Optimizer state that is sent and averaged only every few rounds."""
 
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""LARS: layer-wise adaptive step sizes, in proportion to the norm of each layer."""
+"""LARS: layer-wise adaptive learning rates, in proportion to the norm of each layer."""
 
 from dataclasses import dataclass, replace
 from typing import ClassVar

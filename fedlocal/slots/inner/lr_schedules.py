@@ -1,4 +1,4 @@
-"""Learning-rate schedules.
+"""Learning rate schedules.
 
 `by_round` keeps a round's first step size throughout the round, which some methods require.
 """

@@ -1,4 +1,4 @@
-"""Muon: momentum that is orthogonalised matrix by matrix, and AdamW for all other tensors."""
+"""Muon: orthogonalized momentum for weight matrices, and AdamW for all other tensors."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,4 +1,4 @@
-"""Mixings that several strategies share; others are in their strategy's file."""
+"""Aggregation and gossip rules that several strategies share."""
 
 from fedlocal.slots.mixing.base import (
     ClassMeans,

@@ -1,4 +1,4 @@
-"""Gossip with compressed messages: neighbours mix public copies of each other's models.
+"""Gossip with compressed messages: neighbors mix public copies of each other's models.
 
 A node sends the compressed difference between its model and its public copy, and both sides add
 the message to the copy. The error of a message is part of the next difference, so no residual is

@@ -1,4 +1,4 @@
-"""Graphs: who talks to whom in which round, and with which weights models are combined.
+"""Communication graphs: each round's links between clients, and their mixing weights.
 
 `as_graph` says what may be given for one; `check_graph` and `spectral_gap` look at its mixing
 matrices, in which row i holds the weights with which node i combines what it has and receives.

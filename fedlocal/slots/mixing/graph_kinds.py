@@ -1,4 +1,4 @@
-"""The kinds of graphs, as values: they can be compared, hashed and pickled.
+"""The kinds of communication graphs, as values that can be compared, hashed and pickled.
 
 Row i of a mixing matrix W holds the weights with which node i combines what it has and receives:
 x_i <- sum_j W[i, j] x_j. It is made when the number of nodes is known.

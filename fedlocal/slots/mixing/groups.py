@@ -1,4 +1,4 @@
-"""Groups of clients whose changes point the same way."""
+"""Cluster the clients whose updates point in a similar direction."""
 
 import numpy as np
 import torch

@@ -1,4 +1,4 @@
-"""Base classes of mixings in which each node of a graph follows a rule with a memory.
+"""Base classes of gossip rules in which each node of a graph keeps a state.
 
 The server half computes the rule for all nodes at once, from the exact changes of their local
 steps. The ledger counts what the nodes would send each other.

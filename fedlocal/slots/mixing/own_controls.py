@@ -1,4 +1,4 @@
-"""Controls that differ between clients, as what each one learns from its neighbours does."""
+"""Control variates that differ between clients, such as those learned from neighbors."""
 
 from collections.abc import Callable
 from typing import NamedTuple

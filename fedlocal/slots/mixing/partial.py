@@ -1,4 +1,4 @@
-"""Synchronisation of a part of the model in each round, while the rest stays with the clients."""
+"""Synchronize only a part of the model in each round, while clients keep the rest."""
 
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""The private mean: clipped changes, summed, with Gaussian noise.
+"""Differentially private aggregation: the sum of clipped updates with Gaussian noise.
 
 McMahan, Ramage, Talwar, Zhang. Learning Differentially Private Recurrent Language Models. 2018.
 https://arxiv.org/abs/1710.06963

@@ -1,4 +1,4 @@
-"""Mixings on two levels: clients talk to the server of their region, and these to a global one."""
+"""Hierarchical aggregation: clients report to regional servers, and these to a global server."""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The base class of mixings whose rule stands between the clients and everything that reads them.
+"""The base class of rules that filter the updates before any other component reads them.
 
 Robust rules and private means are such mixings.
 """

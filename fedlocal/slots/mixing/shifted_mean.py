@@ -1,4 +1,4 @@
-"""The server's half of a shifted uplink."""
+"""The server's aggregation for a shifted uplink."""
 
 from dataclasses import dataclass, replace
 from typing import Self

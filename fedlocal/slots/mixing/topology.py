@@ -1,4 +1,4 @@
-"""Graphs as sparse arrays of SciPy: links [n, n], True where the row's node sends to the column's.
+"""Graph topologies as sparse SciPy arrays [n, n], True where the row's node sends to the column's.
 
 `weigh` turns links into a mixing matrix [n, n], in which a row holds the weights with which its
 node combines what it has and receives. Both take memory for the links, and not for all pairs.

@@ -1,4 +1,4 @@
-"""Optimisers of the server."""
+"""Server optimizers."""
 
 from fedlocal.slots.outer.base import OuterOptimiser, OuterSGD, SlowMomentum
 

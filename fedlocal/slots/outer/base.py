@@ -1,4 +1,4 @@
-"""The slot of the server's optimiser, and the optimisers that several strategies share.
+"""The slot of the server optimizer, and the optimizers that several strategies share.
 
 Others are in their strategy's file.
 """

@@ -1,4 +1,4 @@
-"""SGD of the server with a schedule of its step size."""
+"""Server SGD with a learning rate schedule."""
 
 from dataclasses import dataclass
 

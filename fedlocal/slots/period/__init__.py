@@ -1,4 +1,4 @@
-"""Periods: the number of local steps between two synchronisations."""
+"""Periods: the number of local steps between two synchronizations."""
 
 from fedlocal.slots.period.adacomm import AdaComm
 from fedlocal.slots.period.around import BySpeed, Grace, Quorum

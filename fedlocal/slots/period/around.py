@@ -1,4 +1,4 @@
-"""Periods around another one, whose steps or end the simulated clock then decides.
+"""Wrappers of a period whose steps or end depend on the simulated clock.
 
 A period does not see the clock. The round finds these by `layer_of`, and applies their rules.
 """

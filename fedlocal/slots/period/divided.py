@@ -1,4 +1,4 @@
-"""A period that lasts several rounds."""
+"""A period that is divided over several rounds."""
 
 from dataclasses import dataclass
 

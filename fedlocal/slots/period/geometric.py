@@ -1,4 +1,4 @@
-"""A period that a common coin ends."""
+"""A random period, which a coin flip shared by all clients ends."""
 
 from dataclasses import dataclass
 

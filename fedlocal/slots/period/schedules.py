@@ -1,4 +1,4 @@
-"""Periods that are known before the run."""
+"""Fixed schedules of the period, which are known before the run."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Samplings: the rules that choose the clients of a round."""
+"""Client selection: the rules that sample the clients of a round."""
 
 from fedlocal.slots.sampling.base import (
     Attendance,

@@ -1,4 +1,4 @@
-"""The slot of the sampling: the choice of the clients of a round, by default a uniform one."""
+"""The sampling slot, which selects the clients of a round, by default uniformly."""
 
 from abc import abstractmethod
 from collections.abc import Callable

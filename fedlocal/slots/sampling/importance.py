@@ -1,4 +1,4 @@
-"""Importance sampling: clients with long updates take part more often and count less each time."""
+"""Importance sampling: clients with large updates are sampled more often and weighted less."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""Samplings without chance: the same clients in every round, or all of them in turn."""
+"""Deterministic client selection: a fixed set of clients, or round robin."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Oort: clients with large losses that answer quickly, beside some that nobody knows yet."""
+"""Oort: select fast clients with large losses, and explore some clients not yet seen."""
 
 from dataclasses import dataclass
 from typing import NamedTuple

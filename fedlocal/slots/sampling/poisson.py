@@ -1,4 +1,4 @@
-"""Poisson sampling, whose secret cohorts are what differential privacy is accounted for best."""
+"""Poisson sampling, which gives the tightest accounting for differential privacy."""
 
 from dataclasses import dataclass
 

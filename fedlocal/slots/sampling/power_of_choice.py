@@ -1,4 +1,4 @@
-"""Power-of-choice: of some random clients those with the largest loss take part."""
+"""Power-of-choice: select the clients with the largest loss among random candidates."""
 
 from dataclasses import dataclass
 from typing import Literal, get_args

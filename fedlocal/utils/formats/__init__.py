@@ -1,4 +1,4 @@
-"""Format of what runs store, and the steps from each earlier format to the present one.
+"""The version of the stored format, and the migrations from earlier formats.
 
 Run folders, sweeps, checkpoints, ledgers, partitions and the states of nodes carry this number. The
 formats and their steps are listed in `docs/formats.md`.

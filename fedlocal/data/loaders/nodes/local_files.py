@@ -1,4 +1,4 @@
-"""A machine's own data: a table, a .npz or a folder of pictures, all of it to train on."""
+"""Load a node's local training data from a table, an .npz file or a folder of images."""
 
 import logging
 from collections.abc import Sequence

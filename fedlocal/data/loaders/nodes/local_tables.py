@@ -1,4 +1,4 @@
-"""A machine's own table, prepared as on all other machines, or its numbers as they stand."""
+"""Load a node's local table, with the preprocessing that all nodes share or without any."""
 
 import logging
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Data that never leave their machines: each client is a machine with its own file or folder."""
+"""Data that stay on the nodes: each client is a machine with a local file or folder."""
 
 import re
 from collections.abc import Sequence

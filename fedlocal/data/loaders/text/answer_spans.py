@@ -1,4 +1,4 @@
-"""Positions of the answers in the text that a chat template writes.
+"""Locate the assistant's answers in the text that a chat template renders.
 
 The template writes the conversation again with placeholders for the answers, so it needs no marks
 of its own. All answers are replaced at once, which takes time linear in the number of turns.

@@ -1,4 +1,4 @@
-"""The usual forms of an instruction example, each read as a list of messages."""
+"""Read the common formats of instruction examples as lists of messages."""
 
 import re
 from collections.abc import Mapping, Sequence

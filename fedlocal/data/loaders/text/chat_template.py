@@ -1,4 +1,4 @@
-"""Tokens of a conversation in the chat template of a tokenizer, and those that are its answers.
+"""Tokenize a conversation with a chat template, and mark the tokens of the answers.
 
 The text is cut into tokens as a whole, as it is when the model is asked.
 """

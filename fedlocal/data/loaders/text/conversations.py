@@ -1,4 +1,4 @@
-"""Conversations in a file of JSON: a list of messages, or an instruction and its output."""
+"""Read conversations from a JSON or JSONL file of chats or instructions."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""Rows of a file of classified texts: its encoding, its separator, and the column of the class."""
+"""Read the rows of a text classification file, detecting its separator and label column."""
 
 import csv
 import io

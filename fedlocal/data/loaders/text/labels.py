@@ -1,4 +1,4 @@
-"""Classes of texts, from the cells that name them: which are missing, which the same."""
+"""Convert the label cells of a text classification file to classes."""
 
 import logging
 import re

@@ -1,4 +1,4 @@
-"""Vocabularies of public texts, in place of those of the clients' own."""
+"""Build a vocabulary from a public text instead of from the clients' private texts."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Classified texts in CSV files, such as AG News and DBPedia.
+"""Text classification datasets in CSV files, such as AG News and DBPedia.
 
 Format: a row per text, quoted where it holds commas. If the first line has a name such as label or
 class, that column is the class, a number or a name. Otherwise it is the first column, a whole

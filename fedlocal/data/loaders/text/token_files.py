@@ -1,4 +1,4 @@
-"""Streams of tokens in files: numbers in .bin and .npy, or text that a tokenizer cuts."""
+"""Read token streams from .bin and .npy files, or by tokenizing a text file."""
 
 import logging
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Texts as words: a vocabulary, the tokens of each text, and files of word vectors."""
+"""Word-level tokenization: build a vocabulary, encode texts, and read word vectors."""
 
 import gzip
 import io

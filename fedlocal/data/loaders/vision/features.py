@@ -1,4 +1,4 @@
-"""Features for transfer learning: what a frozen network makes of a dataset, as a file for `npz`."""
+"""Extract features with a frozen network for transfer learning, and save them as an .npz."""
 
 from pathlib import Path
 

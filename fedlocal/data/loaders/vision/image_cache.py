@@ -1,4 +1,4 @@
-"""Reading files of pictures into one array of bytes, once, and from then on out of a cache."""
+"""Decode image files into one byte array, which is cached for later runs."""
 
 import logging
 import os

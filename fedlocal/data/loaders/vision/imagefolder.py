@@ -1,4 +1,4 @@
-"""A folder of your own pictures, one subfolder per class."""
+"""Load a folder of images with one subfolder per class."""
 
 import logging
 import os

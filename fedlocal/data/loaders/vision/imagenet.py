@@ -1,4 +1,4 @@
-"""ImageNet and Tiny ImageNet: folders of pictures named by WordNet ids, kept as bytes.
+"""Load ImageNet and Tiny ImageNet, whose folders are named by WordNet ids, as bytes.
 
 Deng et al. ImageNet: A Large-Scale Hierarchical Image Database. 2009. https://www.image-net.org
 Tiny ImageNet: Stanford CS231n. http://cs231n.stanford.edu/tiny-imagenet-200.zip

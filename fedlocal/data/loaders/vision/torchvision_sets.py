@@ -1,4 +1,4 @@
-"""Images that torchvision downloads: MNIST and its three relatives, CIFAR and SVHN.
+"""Image datasets that torchvision downloads: MNIST and three variants, CIFAR and SVHN.
 
 Files in MNIST's format are read here and not by torchvision, whose reader wants them unpacked: ours
 also reads the published .gz files, in memory, so that the folder may be read-only.

@@ -1,1 +1,1 @@
-"""Reading of files: from bytes to a frame of numbers and clean text."""
+"""Parse table files into data frames of numbers and normalized text."""

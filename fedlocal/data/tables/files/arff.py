@@ -1,4 +1,4 @@
-"""ARFF, the format of Weka and OpenML, as CSV.
+"""Convert ARFF, the format of Weka and OpenML, to CSV.
 
 Source: https://waikato.github.io/weka-wiki/formats_and_processing/arff_stable/
 """

@@ -1,4 +1,4 @@
-"""Columns of text cells as the numbers, truth values or clean text that they mean."""
+"""Interpret text cells as numbers, Booleans or normalized text."""
 
 import re
 import unicodedata

@@ -1,4 +1,4 @@
-"""Names of a table's columns, and the columns that a user means."""
+"""Normalize a table's column names, and resolve the columns that a user refers to."""
 
 import re
 import unicodedata

@@ -1,4 +1,4 @@
-"""The four types of columns, and the cells that keep one from being numbers."""
+"""Infer each column's type, and find the cells that keep a column from being numeric."""
 
 import re
 from collections.abc import Callable, Iterator

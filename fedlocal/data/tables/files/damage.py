@@ -1,4 +1,4 @@
-"""Places of rows, and their damage: too few cells, too many, a lost end or quote."""
+"""Locate damaged rows: too few or too many cells, a truncated file or an unclosed quote."""
 
 import csv
 import io

@@ -1,4 +1,4 @@
-"""Checks that a table is text, and that one which is not in its encoding is in cp1252."""
+"""Check that a table file is text, and whether cp1252 is a plausible fallback encoding."""
 
 import re
 from functools import partial

@@ -1,4 +1,4 @@
-"""Parsed rows that are no examples: empty ones, repeated names, notes and totals at the end."""
+"""Remove parsed rows that are not examples: empty rows, repeated headers, notes and totals."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,4 @@
-"""A workbook's sheet with the table, by default the first with one; its cells as CSV."""
+"""Convert the sheet of an Excel workbook that holds the table to CSV."""
 
 import re
 from importlib import import_module

@@ -1,4 +1,4 @@
-"""A file with a table as a frame: its examples, all of them, with names, numbers and clean text."""
+"""Read a table file into a data frame with all of its example rows."""
 
 import codecs
 import logging

@@ -1,4 +1,4 @@
-"""First rows that are no examples: titles, the names of the columns, their units."""
+"""Detect the leading rows of a table: titles, column names and units."""
 
 import re
 

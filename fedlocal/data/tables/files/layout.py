@@ -1,4 +1,4 @@
-"""Layout of a text: the choices that are given, and guesses for the others."""
+"""Determine a text table's layout from the given settings, and guess the rest."""
 
 import codecs
 import io

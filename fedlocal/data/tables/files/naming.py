@@ -1,4 +1,4 @@
-"""Columns that name classes or clients, where `None` and `01234` may be names."""
+"""Read class and client columns, in which `None` and `01234` may be names."""
 
 import logging
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Containers of tables: gzip, a workbook or ARFF give plain text, Parquet a frame."""
+"""Unpack gzip files, workbooks and ARFF files to text, and Parquet files to a data frame."""
 
 import gzip
 import io

@@ -1,4 +1,4 @@
-"""Parsing a text whose layout is known, by pandas, without a lost cell or digit."""
+"""Parse a text table of known layout with pandas, without losing a cell or digit."""
 
 import warnings
 from collections.abc import Collection

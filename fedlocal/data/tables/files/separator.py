@@ -1,4 +1,4 @@
-"""The sign that separates the cells of a line."""
+"""Detect the delimiter between the cells of a line."""
 
 import csv
 import re

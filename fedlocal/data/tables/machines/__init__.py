@@ -1,1 +1,1 @@
-"""Tables on several machines, which prepare theirs alike while no row leaves any of them."""
+"""Agree on the preprocessing of tables on several machines, without sharing any row."""

@@ -1,4 +1,4 @@
-"""Whether machines read their data alike: the same columns, scaling and classes in one order."""
+"""Check that all machines have the same columns, scaling and order of classes."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""The tables of all machines side by side, as far as their descriptions tell of them."""
+"""Compare the tables of all machines by their descriptions."""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Tables of a deployment: all machines prepare theirs alike, and no row leaves any of them.
+"""Describe a machine's table by summary statistics, so that no row leaves the machine.
 
 Each machine describes its table by names, kinds and statistics of the columns. `joining.join`
 makes of the descriptions the preparation that every machine applies.

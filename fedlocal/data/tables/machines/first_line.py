@@ -1,4 +1,4 @@
-"""The first line of a machine's table: column names, or an example that looks like them."""
+"""Decide whether the first line of a machine's table is a header or an example."""
 
 from collections.abc import Collection
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""One preparation for the tables of all machines, from their descriptions."""
+"""Derive one preprocessing for the tables of all machines from their descriptions."""
 
 import logging
 import re

@@ -1,1 +1,1 @@
-"""Mixings whose result a few dishonest clients cannot move far, a paper a file."""
+"""Byzantine-robust aggregation rules, one paper per file."""

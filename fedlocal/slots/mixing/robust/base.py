@@ -1,4 +1,4 @@
-"""The base class of robust rules: how many dishonest clients they stand, and what comes before."""
+"""The base class of robust rules: the number of Byzantine clients, and pre-aggregation."""
 
 import warnings
 from abc import abstractmethod

@@ -1,4 +1,4 @@
-"""The base class of steps before a rule, which replace the clients' rows by means of some."""
+"""The base class of pre-aggregation steps, which replace updates with means of some updates."""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass

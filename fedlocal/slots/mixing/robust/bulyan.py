@@ -1,4 +1,4 @@
-"""Bulyan: Krum selects changes, and of each coordinate only the values near the median count.
+"""Bulyan: select updates with Krum, then average the values near each coordinate's median.
 
 El Mhamdi, Guerraoui, Rouault. The Hidden Vulnerability of Distributed Learning in Byzantium.
 2018. https://proceedings.mlr.press/v80/mhamdi18a.html

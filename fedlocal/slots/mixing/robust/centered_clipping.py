@@ -1,4 +1,4 @@
-"""Centred clipping: changes count only up to a distance from the result of the round before.
+"""Centered clipping: clip each update's distance from the previous round's aggregate.
 
     Karimireddy, He, Jaggi. Learning from History for Byzantine Robust Optimization. 2021.
     https://arxiv.org/abs/2012.10333

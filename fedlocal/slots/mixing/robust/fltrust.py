@@ -1,4 +1,4 @@
-"""FLTrust: updates count by how much their direction agrees with one that the server trains itself.
+"""FLTrust: weight updates by their agreement with an update that the server trains itself.
 
 Cao, Fang, Liu, Gong. FLTrust: Byzantine-robust Federated Learning via Trust Bootstrapping. 2021.
 https://www.ndss-symposium.org/ndss-paper/fltrust-byzantine-robust-federated-learning-via-trust-bootstrapping/

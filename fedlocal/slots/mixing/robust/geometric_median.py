@@ -1,4 +1,4 @@
-"""The geometric median: the point with the smallest sum of distances to the clients' changes.
+"""The geometric median: the point with the smallest sum of distances to the clients' updates.
 
     Pillutla, Kakade, Harchaoui. Robust Aggregation for Federated Learning. 2019.
     https://arxiv.org/abs/1912.13445

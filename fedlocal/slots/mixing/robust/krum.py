@@ -1,4 +1,4 @@
-"""Krum and Multi-Krum: the changes that are nearest to their neighbours.
+"""Krum and Multi-Krum: select the updates that are closest to their neighbors.
 
 Blanchard, El Mhamdi, Guerraoui, Stainer. Machine Learning with Adversaries: Byzantine Tolerant
 Gradient Descent. 2017.

@@ -1,4 +1,4 @@
-"""Nearest-neighbour mixing: each row becomes the mean of those nearest to it, itself included.
+"""Nearest-neighbor mixing: replace each update with the mean of itself and its neighbors.
 
 Allouah, Farhadkhani, Guerraoui, Gupta, Pinot, Stephan. Fixing by Mixing: A Recipe for Optimal
 Byzantine ML under Heterogeneity. 2023. https://proceedings.mlr.press/v206/allouah23a.html

@@ -1,4 +1,4 @@
-"""A bound on the length of each client's change, followed by the mean.
+"""Clip the norm of each client's update, then take the mean.
 
 Sun, Kairouz, Suresh, McMahan. Can You Really Backdoor Federated Learning? 2019.
 https://arxiv.org/abs/1911.07963
