@@ -1,6 +1,7 @@
 """Local SGD and its whole family, simulated and compared: K clients, H local steps."""
 
 import sys
+from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -11,57 +12,253 @@ from fedlocal.utils.lazy_imports import lazy
 if TYPE_CHECKING:
     from fedlocal.api import simulate
     from fedlocal.data.clients import Clients
+    from fedlocal.objective.augment import (
+        Augment,
+        CropFlip,
+        DenseTargets,
+        MovesTargets,
+        ResizedCrop,
+    )
+    from fedlocal.objective.loss_context import LossContext
+    from fedlocal.objective.losses import (
+        MAE,
+        MOON,
+        MSE,
+        NLL,
+        BinaryCrossEntropy,
+        CrossEntropy,
+        FedDecorr,
+        FedLC,
+        FedNTD,
+        FedRS,
+        Huber,
+    )
+    from fedlocal.objective.metrics import AUROC, R2, BalancedAccuracy, MacroF1
+    from fedlocal.objective.metrics import MAE as MeanAbsoluteError
+    from fedlocal.objective.metrics import MSE as MeanSquaredError
+    from fedlocal.objective.metrics import TopK as TopKAccuracy
+    from fedlocal.report.runs import FinishedRun, read_rows, read_runs
     from fedlocal.report.trained import predict
-    from fedlocal.rounds.callbacks import Callback
+    from fedlocal.rounds.attacks import (
+        ALIE,
+        IPM,
+        Attack,
+        Backdoor,
+        DataAttack,
+        Gaussian,
+        LabelFlip,
+        Mimic,
+        MinMax,
+        Overheard,
+        SignFlip,
+        UpdateAttack,
+    )
+    from fedlocal.rounds.callbacks import Callback, Snapshot
     from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
-    from fedlocal.rounds.clock import Clock
+    from fedlocal.rounds.clock import Clock, Constant, Law, Pareto, RegionClock, ShiftedExponential
+    from fedlocal.rounds.clock import read_trace as read_step_times
     from fedlocal.rounds.evaluations.scoring import Evaluate
-    from fedlocal.rounds.extensions.base import Extension
+    from fedlocal.rounds.extensions.availability import Availability, Day, Markov
+    from fedlocal.rounds.extensions.availability_trace import read_trace as read_availability
+    from fedlocal.rounds.extensions.base import Extension, Outcome
     from fedlocal.rounds.extensions.deadline import Deadline
     from fedlocal.rounds.extensions.faults import DropOut
-    from fedlocal.rounds.extensions.guard import Guard
+    from fedlocal.rounds.extensions.guard import Guard, leave_out
     from fedlocal.rounds.goal import Goal
+    from fedlocal.rounds.ledger import Ledger, load_ledger
+    from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy, Privacy, TreePrivacy
     from fedlocal.rounds.results.result import Result
+    from fedlocal.rounds.results.retimed import replay
+    from fedlocal.rounds.run_state import Answers, RoundPlan
+    from fedlocal.runtime import Distributed, Loop, Vmapped
     from fedlocal.slots.strategy import Strategy
     from fedlocal.utils.version import __version__
+    from fedlocal.vectors.trees import Tree
 
+# docs/api.md says what is promised for these names. A released name cannot be removed.
 __all__ = [
+    "ALIE",
+    "AUROC",
+    "IPM",
+    "MAE",
+    "MOON",
+    "MSE",
+    "NLL",
+    "R2",
+    "Answers",
+    "Attack",
+    "Augment",
+    "Availability",
+    "Backdoor",
+    "BalancedAccuracy",
+    "BinaryCrossEntropy",
     "Callback",
     "Checkpointing",
+    "ClientPrivacy",
     "Clients",
     "Clock",
+    "Constant",
+    "CropFlip",
+    "CrossEntropy",
+    "DataAttack",
+    "Day",
     "Deadline",
+    "DenseTargets",
+    "Distributed",
     "DropOut",
     "Evaluate",
+    "ExamplePrivacy",
     "Extension",
+    "FedDecorr",
+    "FedLC",
+    "FedNTD",
+    "FedRS",
+    "FinishedRun",
+    "Gaussian",
     "Goal",
     "Guard",
+    "Huber",
+    "LabelFlip",
+    "Law",
+    "Ledger",
+    "Loop",
+    "LossContext",
+    "MacroF1",
+    "Markov",
+    "MeanAbsoluteError",
+    "MeanSquaredError",
+    "Mimic",
+    "MinMax",
+    "MovesTargets",
+    "Outcome",
+    "Overheard",
+    "Pareto",
+    "Privacy",
+    "RegionClock",
+    "ResizedCrop",
     "Result",
+    "RoundPlan",
+    "ShiftedExponential",
+    "SignFlip",
+    "Snapshot",
     "Strategy",
+    "TopKAccuracy",
+    "Tree",
+    "TreePrivacy",
+    "UpdateAttack",
+    "Vmapped",
     "__version__",
+    "leave_out",
+    "load_ledger",
     "predict",
+    "read_availability",
+    "read_rows",
+    "read_runs",
+    "read_step_times",
+    "replay",
     "simulate",
 ]
 
+# The module that defines each name. It is imported on first use, because torch loads slowly.
 HOMES = {
+    "ALIE": "rounds.attacks",
+    "AUROC": "objective.metrics",
+    "Answers": "rounds.run_state",
+    "Attack": "rounds.attacks",
+    "Augment": "objective.augment",
+    "Availability": "rounds.extensions.availability",
+    "Backdoor": "rounds.attacks",
+    "BalancedAccuracy": "objective.metrics",
+    "BinaryCrossEntropy": "objective.losses",
     "Callback": "rounds.callbacks",
     "Checkpointing": "rounds.checkpoints.checkpoint",
+    "ClientPrivacy": "rounds.privacy",
     "Clients": "data.clients",
     "Clock": "rounds.clock",
+    "Constant": "rounds.clock",
+    "CropFlip": "objective.augment",
+    "CrossEntropy": "objective.losses",
+    "DataAttack": "rounds.attacks",
+    "Day": "rounds.extensions.availability",
     "Deadline": "rounds.extensions.deadline",
+    "DenseTargets": "objective.augment",
+    "Distributed": "runtime",
     "DropOut": "rounds.extensions.faults",
     "Evaluate": "rounds.evaluations.scoring",
+    "ExamplePrivacy": "rounds.privacy",
     "Extension": "rounds.extensions.base",
+    "FedDecorr": "objective.losses",
+    "FedLC": "objective.losses",
+    "FedNTD": "objective.losses",
+    "FedRS": "objective.losses",
+    "FinishedRun": "report.runs",
+    "Gaussian": "rounds.attacks",
     "Goal": "rounds.goal",
     "Guard": "rounds.extensions.guard",
+    "Huber": "objective.losses",
+    "IPM": "rounds.attacks",
+    "LabelFlip": "rounds.attacks",
+    "Law": "rounds.clock",
+    "Ledger": "rounds.ledger",
+    "Loop": "runtime",
+    "LossContext": "objective.loss_context",
+    "MAE": "objective.losses",
+    "MOON": "objective.losses",
+    "MSE": "objective.losses",
+    "MacroF1": "objective.metrics",
+    "Markov": "rounds.extensions.availability",
+    "MeanAbsoluteError": "objective.metrics",
+    "MeanSquaredError": "objective.metrics",
+    "Mimic": "rounds.attacks",
+    "MinMax": "rounds.attacks",
+    "MovesTargets": "objective.augment",
+    "NLL": "objective.losses",
+    "Outcome": "rounds.extensions.base",
+    "Overheard": "rounds.attacks",
+    "Pareto": "rounds.clock",
+    "Privacy": "rounds.privacy",
+    "R2": "objective.metrics",
+    "RegionClock": "rounds.clock",
+    "ResizedCrop": "objective.augment",
     "Result": "rounds.results.result",
+    "RoundPlan": "rounds.run_state",
+    "ShiftedExponential": "rounds.clock",
+    "SignFlip": "rounds.attacks",
+    "Snapshot": "rounds.callbacks",
     "Strategy": "slots.strategy",
+    "TopKAccuracy": "objective.metrics",
+    "Tree": "vectors.trees",
+    "TreePrivacy": "rounds.privacy",
+    "UpdateAttack": "rounds.attacks",
+    "Vmapped": "runtime",
     "__version__": "utils.version",
+    "leave_out": "rounds.extensions.guard",
+    "load_ledger": "rounds.ledger",
     "predict": "report.trained",
+    "read_availability": "rounds.extensions.availability_trace",
+    "read_rows": "report.runs",
+    "read_runs": "report.runs",
+    "read_step_times": "rounds.clock",
+    "replay": "rounds.results.retimed",
     "simulate": "api",
 }
 
-__getattr__, __dir__ = lazy(__name__, HOMES)
+# The name inside that module, where two modules use the same name for different things.
+RENAMED = {
+    "MeanAbsoluteError": "MAE",
+    "MeanSquaredError": "MSE",
+    "TopKAccuracy": "TopK",
+    "read_availability": "read_trace",
+    "read_step_times": "read_trace",
+}
+
+_load, __dir__ = lazy(__name__, HOMES)
+
+
+def __getattr__(name: str) -> Any:
+    if name in RENAMED:
+        return getattr(import_module(f"{__name__}.{HOMES[name]}"), RENAMED[name])
+    return _load(name)
 
 
 class _Package(ModuleType):

@@ -9,6 +9,7 @@ inside the function that needs them.
 """
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.flwr_partitioner import flwr_partition
 from fedlocal.data.loaders.digits import digits
 from fedlocal.data.loaders.heart_disease import heart_disease
 from fedlocal.data.loaders.huggingface import huggingface
@@ -46,6 +47,7 @@ __all__ = [
     "emnist",
     "extract_features",
     "fashion_mnist",
+    "flwr_partition",
     "heart_disease",
     "huggingface",
     "imagefolder",

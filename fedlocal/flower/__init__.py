@@ -14,13 +14,14 @@ if TYPE_CHECKING:
     from fedlocal.flower.inprocess import run_in_process
     from fedlocal.flower.runtime import FlowerEngine
     from fedlocal.flower.user_app.method_strategy import strategy_of
-    from fedlocal.flower.user_app.training_loop import local_round
+    from fedlocal.flower.user_app.training_loop import LocalRound, local_round
 
-__all__ = ["FedLocal", "FlowerEngine", "local_round", "run_in_process", "strategy_of"]
+__all__ = ["FedLocal", "FlowerEngine", "LocalRound", "local_round", "run_in_process", "strategy_of"]
 
 HOMES = {
     "FedLocal": "fedlocal_strategy",
     "FlowerEngine": "runtime",
+    "LocalRound": "user_app.training_loop",
     "local_round": "user_app.training_loop",
     "run_in_process": "inprocess",
     "strategy_of": "user_app.method_strategy",
