@@ -1,20 +1,24 @@
-"""Methods: one file per algorithm, with a function that returns a `Strategy`.
+"""Federated and distributed training algorithms, each a function that returns a `Strategy`.
 
-The function has its file's name, and the package binds it under that name: `from strategies import
-vrl_sgd` is the function, and so is Hydra's `_target_: strategies.vrl_sgd`. To add an algorithm, add
-a file.
+Each algorithm has one file, which defines a function with the same name. The package exports the
+function under that name: `from strategies import vrl_sgd` imports the function, and Hydra's
+`_target_: strategies.vrl_sgd` refers to it too. To add an algorithm to the package, add a file.
 
-Parameters that strategies share:
+Many strategies share these arguments:
 
-    lr: Local step size, a number or a schedule (`fedlocal.slots.Rate`).
-    period: Local steps per round, H, a number or a schedule (`fedlocal.slots.Period`).
-    epochs: Passes over each client's own data per round, instead of `period`.
-    momentum, nesterov: Momentum of the local steps, in [0, 1), and whether it is Nesterov's.
-    weight_decay: Factor of the L2 term that is added to every gradient.
-    buffers: Treatment of the clients' momentum after a round: keep, reset or average.
-    weights: Weights of the mean over clients: uniform, or by their example counts.
-    uplink, downlink: Compressors of the uploads and of the broadcast.
-    graph: Communication graph, a name or an object (`fedlocal.slots.mixing.as_graph`).
+- `lr`: Learning rate of the clients, a number or a schedule (`fedlocal.slots.Rate`).
+- `period`: Number of local steps per round (H), a number or a schedule (`fedlocal.slots.Period`).
+- `epochs`: Number of local epochs per round, which overrides `period` unless it is None.
+- `momentum`: Momentum of the clients' SGD, in [0, 1).
+- `nesterov`: Whether the clients use Nesterov momentum.
+- `weight_decay`: Weight decay of the clients' optimizer. With SGD, it is the factor of the L2 term
+  that is added to every gradient. With AdamW, it is decoupled from the gradient.
+- `buffers`: What happens to the clients' momentum buffers after each round: "keep", "reset" or
+  "average".
+- `weights`: Aggregation weights of the clients: "uniform", or "examples" to weight the clients by
+  their numbers of training examples.
+- `uplink`, `downlink`: Compressors of the clients' uploads and of the server's broadcast.
+- `graph`: Communication graph, a name or an object (see `fedlocal.slots.mixing.as_graph`).
 """
 
 from importlib import import_module

@@ -1,16 +1,22 @@
-"""AD-PSGD: asynchronous decentralised SGD, in which a client averages with one random neighbour.
+"""AD-PSGD: asynchronous decentralized SGD, in which a client averages with one random neighbor.
 
-There is no server and no barrier. A client computes its gradients at the model it had when it
-started. When it is done, it and a random neighbour replace their models by the mean of the two,
-and the client then adds its progress. The neighbour keeps computing at its old model.
+There is no server and no synchronization barrier. A client computes its gradients at the model that
+it held when it started computing. When the client finishes, it and a random neighbor both replace
+their models with the mean of the two models, and the client then adds its own update. The neighbor
+continues to compute at its old model.
 
     Lian, Zhang, Zhang, Liu. Asynchronous Decentralized Parallel Stochastic Gradient Descent. 2018.
     https://arxiv.org/abs/1710.06952
 
-Paper symbol -> name here: x_i -> row i of the anchor, W_k -> the pair, gamma -> lr.
-Differences from the paper: a client may take more than one local step (`period`); the paper takes
-one. Averaging a pair is atomic and takes the time of one exchange, so there are no deadlocks and
-the graph need not be bipartite. The traffic of the neighbour is counted in the client's exchange.
+Paper symbol -> name here: x_i -> row i of anchor (the model of client i), W_k -> the averaging of
+the pair, gamma -> lr.
+
+Differences from the paper:
+
+- A client may take more than one local step (`period`). The paper takes one step.
+- Averaging a pair is atomic and takes the time of one exchange. There are therefore no deadlocks,
+  and the graph does not need to be bipartite.
+- The neighbor's traffic is counted as part of the client's exchange.
 """
 
 from dataclasses import dataclass
@@ -90,7 +96,19 @@ def ad_psgd(
     weight_decay: float = 0.0,
     seed: int = 0,
 ) -> Strategy:
-    """Return AD-PSGD with `period` local steps per exchange; `seed` draws the neighbours."""
+    """Return AD-PSGD, asynchronous decentralized SGD with pairwise model averaging.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps between two exchanges of a client, or a schedule of them.
+        graph: Communication graph of the clients: a name such as "ring", "torus" or "complete", a
+            mixing matrix or the path of its file, a networkx graph, or a `Graph`. The graph must be
+            undirected, and "random_pairs" is not allowed.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        seed: Seed of the random choice of neighbors.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),

@@ -1,18 +1,21 @@
-"""Data-parallel AdamW: gradients are averaged at every step, and one AdamW steps along their mean.
+"""Data-parallel AdamW: one AdamW step per round along the mean of the clients' gradients.
 
-This is how large models are trained where links are fast, and the baseline of DiLoCo. A client's
-gradient weighs as many targets as count in its loss. So a round is one step of `torch.optim.AdamW`
-on the joined batch, also where batches differ in size or have ignored targets.
+This is how large models are trained over fast links, and it is the baseline of DiLoCo. Each
+client's gradient is weighted by the number of targets that count in its loss. A round therefore
+equals one step of `torch.optim.AdamW` on the union of the clients' batches, even if the batches
+differ in size or contain ignored targets.
 
     Loshchilov, Hutter. Decoupled Weight Decay Regularization. 2019.
     https://arxiv.org/abs/1711.05101
 
-Paper symbol -> name here: alpha eta_t -> lr, beta_1 and beta_2 -> betas, epsilon -> eps,
-lambda / alpha -> weight_decay. The defaults are those of `diloco`'s inner steps. The run's
-`clip_norm` bounds the mean gradient, not that of each client. The momentum is the first of `betas`,
-so `momentum` and `nesterov` are refused.
+Paper symbol -> name here: alpha eta_t -> lr, beta_1 and beta_2 -> betas, epsilon -> eps, lambda /
+alpha -> weight_decay.
 
-Differences from the paper: the decay is multiplied by the step size, as in torch.
+The defaults are those of the inner optimizer of `diloco`. The run's `clip_norm` clips the mean
+gradient, not each client's gradient. AdamW's momentum is the first of `betas`, so setting
+`momentum` or `nesterov` raises an error.
+
+Differences from the paper: the weight decay is multiplied by the learning rate, as in PyTorch.
 """
 
 from dataclasses import replace
@@ -34,10 +37,17 @@ def adamw(
     momentum: float = 0.0,
     nesterov: bool = False,
 ) -> Strategy:
-    """Return AdamW with step size `lr` on the joined batches of all clients.
+    """Return data-parallel AdamW, which averages the clients' gradients at every step.
 
-    `betas` are the decay rates of its moments, in [0, 1), and `eps` is added to the root of the
-    second. `decayed="matrices"` keeps the weight decay from biases and gains.
+    Args:
+        lr: Learning rate of AdamW. It may be a schedule.
+        weight_decay: Decoupled weight decay of AdamW.
+        betas: Decay rates of AdamW's first and second moment estimates, each in [0, 1).
+        eps: Term that is added to the square root of the second moment for numerical stability.
+        decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
+            and the gains of normalization layers.
+        momentum: Must be 0. Set the first of `betas` instead.
+        nesterov: Must be False, because AdamW has no Nesterov momentum.
     """
     reason = "AdamW's is the first of betas. Set that"
     check_without("adamw", reason, momentum=momentum, nesterov=nesterov)

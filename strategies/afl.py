@@ -1,12 +1,15 @@
-"""Agnostic federated learning: the model for the worst mixture of the clients' data.
+"""Agnostic federated learning (AFL): minimize the loss on the worst-case mixture of the clients.
 
-The server weights clients by lambda, and raises the weights of those with a high loss after every
-round. Each client reports the loss of the model that it receives.
+The server aggregates the clients' updates with the weights lambda. Each client reports its loss on
+the global model that it receives, and after every round the server raises the weights of the
+clients with a high loss.
 
     Mohri, Sivek, Suresh. Agnostic Federated Learning. 2019. https://arxiv.org/abs/1902.00146
 
 Paper symbol -> name here: lambda -> `MixtureState.weights`, gamma_lambda -> gamma, gamma_w -> lr.
-With one local step it is the paper's algorithm. With gamma = 0 the weights stay equal.
+
+With one local step per round, this is the paper's algorithm. With gamma = 0, the weights stay
+equal.
 """
 
 from dataclasses import dataclass
@@ -115,10 +118,20 @@ def afl(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return agnostic federated learning with `period` local steps per round; the paper takes one.
+    """Return agnostic federated learning, which gives more weight to clients with a high loss.
 
-    `gamma` >= 0 is the step size of the weights. `ascent` is "projected", or "exponentiated" for
-    rounds with some of the clients.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them. The paper takes one step.
+        gamma: Learning rate of the aggregation weights, at least 0. With 0, the weights stay equal.
+        ascent: Update rule of the aggregation weights. "projected" is projected gradient ascent,
+            and needs every client in every round. "exponentiated" multiplies each weight by
+            exp(gamma loss) and renormalizes, and allows partial participation.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -1,18 +1,24 @@
-"""Anytime Minibatch: rounds of fixed duration, in which slow clients contribute fewer gradients.
+"""Anytime Minibatch: rounds of fixed duration, in which stragglers contribute fewer gradients.
 
-For a fixed compute time each client sums mini-batch gradients at the model the round started from.
-No client waits for another and no work is lost. The mean over all mini-batches updates the model
-by dual averaging.
+For a fixed compute time, each client sums mini-batch gradients at the global model of the round. No
+client waits for another client, and no work is lost. The server updates the global model by dual
+averaging with the mean gradient over all mini-batches.
 
     Ferdinand, Al-Lawati, Draper, Nokleby. Anytime Minibatch: Exploiting Stragglers in Online
     Distributed Optimization. ICLR 2019. https://arxiv.org/abs/2006.05752
 
-Paper symbol -> name here: T -> seconds, b_i -> steps, z -> dual, beta(t) = K + sqrt(t / mu) with
-K -> 1 / lr and mu -> expected_examples, h(w) -> |w - w(1)|^2 / 2.
-Differences from the paper: a server averages exactly, instead of rounds of consensus. b_i counts
-mini-batches and not examples, which is the same where clients have equal batch sizes. Weight decay
-is part of the gradient at the round's start. Momentum would weigh a client's gradients unequally,
-while the method's mean counts each once; so it is refused.
+Paper symbol -> name here: T -> seconds, b_i -> steps, z -> dual, h(w) -> |w - w(1)|^2 / 2. In
+beta(t) = K + sqrt(t / mu), K -> 1 / lr and mu -> expected_examples.
+
+Differences from the paper:
+
+- A server computes the exact mean, where the paper runs rounds of consensus.
+- b_i counts mini-batches instead of examples, which is equivalent if the clients have equal batch
+  sizes.
+- Weight decay is part of the gradient at the round's global model.
+
+Setting `momentum` raises an error: momentum would weight a client's gradients unequally, whereas
+the method counts every gradient once.
 """
 
 from dataclasses import dataclass
@@ -115,10 +121,20 @@ def anytime_minibatch(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return Anytime Minibatch with `seconds` simulated seconds of computation per round.
+    """Return Anytime Minibatch, in which each client computes gradients for a fixed time.
 
-    `most` bounds the mini-batches of a client per round. `expected_examples` sets how fast the step
-    size decays: beta(t) = 1 / lr + sqrt(t / expected_examples); inf keeps it constant.
+    The server applies the mean gradient by dual averaging. Its learning rate at step t is 1 / (1 /
+    lr + sqrt(t / expected_examples)).
+
+    Args:
+        lr: Base learning rate of dual averaging. It must be a number, not a schedule.
+        seconds: Compute time of each client per round, in simulated seconds.
+        expected_examples: Expected number of examples per round. A larger value makes the learning
+            rate decay more slowly, and inf keeps it constant.
+        most: Maximum number of mini-batches per client and round.
+        momentum: Must be 0, because the method counts every gradient once.
+        nesterov: Must be False, because the method has no momentum.
+        weight_decay: Weight decay (L2 penalty), which is added to every gradient.
     """
     reason = "its mean counts every gradient once. Leave it out, or take local_sgd"
     check_without("anytime_minibatch", reason, momentum=momentum, nesterov=nesterov)

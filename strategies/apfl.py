@@ -1,16 +1,17 @@
-"""APFL: each client uses a mixture of the shared model and one of its own.
+"""APFL: personalization by interpolating between the global model and a local model.
 
-The shared model w is FedAvg's, untouched. Beside it a client trains v so that the mixture
-u = alpha v + (1 - alpha) w is good on its data. The mixture with the newest shared model is
-evaluated. A client may learn its alpha as well.
+The global model w is trained exactly as in FedAvg. In addition, each client trains a local model v
+so that the personalized model u = alpha v + (1 - alpha) w fits the client's data. Evaluation uses
+the personalized model with the latest global model. A client may also learn its alpha.
 
     Deng, Kamani, Mahdavi. Adaptive Personalized Federated Learning. 2020.
     https://arxiv.org/abs/2003.13461
 
-Paper symbol -> name here: v_i -> own, alpha_i -> share, eta -> view.lr. Both models take
-their steps on the same mini-batch. With `learns` the share takes one in the first local step of a
-round. It follows the loss on the training examples, which the own model fits best, and so may end
-near 1, where the client is alone.
+Paper symbol -> name here: v_i -> own, alpha_i -> share, eta -> view.lr.
+
+The global model and the local model take their steps on the same mini-batch. With `learns`, alpha
+takes one gradient step in the first local step of each round. That step follows the training loss,
+which the local model fits best, so alpha may end near 1, where the client effectively trains alone.
 """
 
 from dataclasses import dataclass, replace
@@ -99,9 +100,21 @@ def apfl(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return APFL with `period` local steps, or `epochs` passes over each client's own data.
+    """Return APFL, in which each client interpolates between the global and a local model.
 
-    `alpha`, in [0, 1], is the share of the clients' own models; with `learns` it is the first one.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        alpha: Weight of the local model in the personalized model, in [0, 1]. With 0 a client uses
+            the global model of FedAvg, and with 1 it trains alone.
+        learns: Whether each client learns its own alpha by gradient descent, starting from `alpha`.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     # The decay is that of the mixture.

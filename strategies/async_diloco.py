@@ -1,17 +1,22 @@
-"""Asynchronous DiLoCo: updates are applied on arrival, and the momentum once for N of them.
+"""Asynchronous DiLoCo: apply each update on arrival, and the outer momentum once per N updates.
 
-Momentum on every arrival counts stale updates many times over, and diverges. Delayed Nesterov adds
-1/N of each update at once, and the momentum of their mean with every N-th. Slow clients take fewer
-steps (DyLU), so that all return at about the same time.
+Applying momentum on every arrival counts stale updates many times and diverges. The Delayed
+Nesterov optimizer instead applies 1/N of each update immediately, and applies the momentum of the
+mean update on every N-th arrival. Slow clients take fewer local steps (DyLU), so that all clients
+finish at about the same time.
 
     Liu, Chhaparia, Douillard, Kale, Rusu, Shen, Szlam, Ranzato. Asynchronous Local-SGD Training for
     Language Modeling. 2024. https://arxiv.org/abs/2401.09135
 
 Paper symbol -> name here: H -> period, N -> buffer_size, c -> activation, beta -> outer_momentum,
-epsilon -> outer_lr, tau_grace -> grace. With clients of equal speed and N = K it is DiLoCo.
+epsilon -> outer_lr, tau_grace -> grace.
 
-Differences from the paper: a client keeps its data and its AdamW, where the paper draws a shard for
-each job. Speeds are the means of the clock, and are not measured.
+If the clients are equally fast and N equals the number of clients K, the method is DiLoCo.
+
+Differences from the paper:
+
+- A client keeps its data and its AdamW state, whereas the paper samples a data shard for each job.
+- The clients' speeds are the mean speeds of the simulated clock. They are not measured.
 """
 
 from dataclasses import dataclass, replace
@@ -123,11 +128,29 @@ def async_diloco(
     nesterov: bool = False,
     decayed: Decayed = "all",
 ) -> Strategy:
-    """Return asynchronous DiLoCo; one round of the run is K arrivals.
+    """Return asynchronous DiLoCo: AdamW on the clients and Delayed Nesterov on the server.
 
-    The momentum changes with every `buffer_size` arrivals, by default K; 1 is plain Nesterov
-    momentum on arrival. With `by_speed` only the fastest client takes `period` steps. Clients that
-    arrive within `grace` simulated seconds start again together. The rest is as in `diloco`.
+    One round of the run consists of as many arrivals of updates as there are clients.
+
+    Args:
+        lr: Learning rate of the clients' AdamW. It may be a schedule.
+        period: Number of local steps per update of a client, or a schedule of them.
+        buffer_size: Number of arrivals between two updates of the outer momentum. None means the
+            number of clients, and 1 applies ordinary Nesterov momentum on every arrival.
+        activation: Fraction of the outer momentum that is applied on each arrival between two
+            updates of the momentum, in [0, 1 / buffer_size].
+        by_speed: Whether the number of local steps is proportional to a client's speed (DyLU). If
+            True, only the fastest client takes `period` steps.
+        grace: Grace period in simulated seconds. Clients that arrive within this time of a first
+            client restart together from the same global model.
+        outer_lr: Learning rate of the outer (server) optimizer.
+        outer_momentum: Nesterov momentum of the outer (server) optimizer, in [0, 1).
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moment estimates, each in [0, 1).
+        momentum: Must be 0. Set the first of `betas` or `outer_momentum` instead.
+        nesterov: Must be False, because the clients do not use SGD.
+        decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
+            and the gains of normalization layers.
     """
     reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
     check_without("async_diloco", reason, momentum=momentum, nesterov=nesterov)

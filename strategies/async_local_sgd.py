@@ -1,15 +1,19 @@
-"""Asynchronous local SGD: clients synchronise with the server without waiting for each other.
+"""Asynchronous local SGD: clients synchronize with the server without waiting for each other.
 
-The server keeps an aggregate model. A client reads it, takes H local steps, adds 1 / K of its
-progress to the current aggregate, and reads again. Slow clients delay no others; their progress was
-computed at a stale model, and counts as much as any other: there is no weight by staleness.
+A client reads the global model, takes H local steps, adds 1 / K of its update to the current global
+model, and reads the global model again. K is the number of clients. A slow client does not delay
+the other clients. Its update was computed from a stale model, but counts as much as any other
+update: there is no staleness weighting.
 
     Stich. Local SGD Converges Fast and Communicates Little. 2019.
     https://arxiv.org/abs/1805.09767 (algorithm 2)
 
-Paper symbol -> name here: x-bar -> anchor, x_{r^k} -> the model read, H -> period.
-Differences from the paper: it bounds the delay of reads and writes. Here they take the time that
-the simulated clock gives a message, and the order of arrivals determines the staleness.
+Paper symbol -> name here: x-bar -> anchor (the global model), x_{r^k} -> the model that the client
+read, H -> period.
+
+Differences from the paper: the paper bounds the delay of reads and writes. Here a read or a write
+takes the time that the simulated clock assigns to its message, and the order of arrivals determines
+the staleness.
 """
 
 from dataclasses import dataclass
@@ -45,7 +49,17 @@ def async_local_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return asynchronous local SGD; one round of the run is K exchanges."""
+    """Return asynchronous local SGD, in which the server applies each update on arrival.
+
+    One round of the run consists of as many arrivals of updates as there are clients.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per update of a client, or a schedule of them.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),

@@ -1,16 +1,22 @@
-"""BEER: gradient tracking with compressed gossip.
+"""BEER: decentralized SGD with gradient tracking and compressed gossip.
 
-Every client has a model and an estimate of the mean gradient, along which it steps. Of both its
-neighbours hold public copies, which it updates by compressed differences, as in `choco_sgd`.
+Every client holds a model and an estimate of the mean gradient, and steps along that estimate. The
+client's neighbors hold public copies of both vectors. The client updates the public copies by
+sending compressed differences, as in `choco_sgd`, so each message contains two compressed vectors.
 
     Zhao, Li, Li, Richtarik, Chi. BEER: Fast O(1/T) Rate for Decentralized Nonconvex Optimization
     with Communication Compression. NeurIPS 2022. https://arxiv.org/abs/2201.13320
 
-Paper symbol -> name here: eta -> lr, gamma -> gossip_step, C -> uplink, W -> graph,
-H -> models, G -> trackers, V -> gradients + correction. A message has two compressed vectors.
-Differences from the paper: the first V is sent like every other, as in the authors' code for
-PyTorch; the paper leaves G at 0 for one more round. Unbiased compressors are scaled by
-1 / (1 + omega). With momentum its direction is tracked in place of the gradient.
+Paper symbol -> name here: eta -> lr, gamma -> gossip_step, C -> uplink, W -> graph, H -> models,
+G -> trackers, V -> gradients + correction.
+
+Differences from the paper:
+
+- The first V is sent like every later V, as in the authors' PyTorch code. The paper leaves G at 0
+  for one more round.
+- An unbiased compressor is scaled by 1 / (1 + omega), where omega is its relative variance, to make
+  it contractive.
+- With momentum, the clients track the momentum direction instead of the gradient.
 """
 
 from dataclasses import dataclass, replace
@@ -112,7 +118,20 @@ def beer(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return BEER; `gossip_step` is in (0, 1], and smaller for stronger compression."""
+    """Return BEER, gradient tracking with compressed gossip and one local step per round.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        graph: Communication graph of the clients: a name such as "ring", "torus" or "complete", a
+            mixing matrix or the path of its file, a networkx graph, or a `Graph`. It must be
+            undirected and the same in every round.
+        gossip_step: Consensus step size, in (0, 1]. Stronger compression needs a smaller value.
+        uplink: Compressor of the messages to the neighbors, without error feedback. The default is
+            scaled sign compression.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(1),

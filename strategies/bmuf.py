@@ -1,20 +1,21 @@
-"""BMUF: blockwise model-update filtering, momentum on the change of the mean model.
+"""BMUF: blockwise model-update filtering, which applies server momentum to the mean update.
 
-Clients train locally for one block of data (a round), and their models are averaged. The server
-treats the change of the mean model as an update, and smooths it with momentum over blocks.
-Classical block momentum broadcasts the block model; the Nesterov form broadcasts it one momentum
-step ahead.
+The clients train locally on one block of data (one round), and the server averages their models.
+The server treats the change of the mean model as an update, and smooths the updates with momentum
+across blocks. Classical block momentum broadcasts the resulting model. The Nesterov variant
+broadcasts the model one momentum step ahead.
 
     Chen, Huo. Scalable Training of Deep Learning Machines by Incremental Block Training with
     Intra-Block Parallel Optimization and Blockwise Model-Update Filtering. ICASSP 2016.
     https://doi.org/10.1109/ICASSP.2016.7472805
 
-Paper symbol -> name here: zeta -> block_lr, eta -> block_momentum, Delta_t -> update, W_g -> the
-anchor. The authors suggest zeta = 1 and eta = 1 - 1 / K.
+Paper symbol -> name here: zeta -> block_lr, eta -> block_momentum, Delta_t -> update, W_g -> anchor
+(the global model). The authors suggest zeta = 1 and eta = 1 - 1 / K for K clients.
 
-Unlike SlowMo, the update is in model units: when lr drops, the momentum keeps the scale of the old
-lr. The evaluated model is the broadcast one, W_g. `nesterov` is that of the block momentum; the
-clients' momentum is `local_momentum`, and starts every round at zero.
+Unlike SlowMo, BMUF does not divide the update by the learning rate: when `lr` drops, the momentum
+keeps the scale of the old learning rate. Evaluation uses the broadcast model W_g. `nesterov`
+applies to the block momentum. The clients' momentum is `local_momentum`, and by default its buffer
+starts every round at zero.
 """
 
 from dataclasses import dataclass
@@ -79,9 +80,23 @@ def bmuf(
     buffers: Buffers = "reset",
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return BMUF on local SGD with `period` local steps per block.
+    """Return BMUF, local SGD with block momentum on the server. A block is one round.
 
-    `block_lr` scales the mean model's change (1 keeps it); `block_momentum` is in [0, 1).
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        block_lr: Server learning rate, which scales the change of the mean model. With 1, the
+            change is not scaled.
+        block_momentum: Server momentum, in [0, 1). The authors suggest 1 - 1 / K for K clients.
+        nesterov: Whether the server uses Nesterov block momentum instead of classical block
+            momentum.
+        local_momentum: Momentum of the clients' SGD.
+        local_nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        buffers: What happens to the clients' momentum buffers after each round: "keep" them,
+            "reset" them to zero, or "average" them over the clients.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
     """
     return Strategy(
         inner=sgd(lr, buffers, local_momentum, local_nesterov, weight_decay),

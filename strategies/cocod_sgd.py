@@ -1,18 +1,21 @@
-"""CoCoD-SGD: the models at a round's start are averaged while the clients compute.
+"""CoCoD-SGD: local SGD that overlaps model averaging with the clients' computation.
 
-During a round the models that the clients started from are averaged. At the end each client
-continues from that mean plus its own progress. Communication overlaps with computation, and the
-clients' models differ by at most the progress of one round.
+During a round, the models from which the clients started that round are averaged. At the end of the
+round, each client continues from that mean plus its own update. The clients' models therefore
+differ by at most the updates of one round.
 
     Shen, Xu, Liu, Liang, Cheng. Faster Distributed Deep Net Training: Computation and Communication
     Decoupled Stochastic Gradient Descent. 2019. https://arxiv.org/abs/1906.12043
 
-Paper symbol -> name here: tau (k) -> period, x_i -> start, mean of the x_i -> anchor, a client's
-change over the round -> progress.
+Paper symbol -> name here: tau (k) -> period, x_i -> start, mean of the x_i -> anchor (the global
+model), a client's update over the round -> progress.
 
-Differences from the paper: the first message leaves before the first local step and holds x_0. The
-loss of a lossy uplink stays in the client's progress, so the mean model still moves by the mean
-progress. Error feedback would add it a second time and is refused.
+Differences from the paper:
+
+- The first message is sent before the first local step, and contains x_0.
+- The compression error of a lossy uplink stays in the client's update, so the mean model still
+  moves by the mean update. Error feedback would add that error a second time, so a compressor with
+  error feedback is rejected.
 """
 
 from dataclasses import dataclass
@@ -71,7 +74,17 @@ def cocod_sgd(
     weight_decay: float = 0.0,
     uplink: Compressor = Identity(),
 ) -> Strategy:
-    """Return CoCoD-SGD with `period` local steps per round."""
+    """Return CoCoD-SGD, which averages the round's initial models while the clients compute.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        uplink: Compressor of the updates that the clients upload. The default does not compress. A
+            compressor with error feedback is rejected.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),

@@ -1,15 +1,18 @@
-"""Cooperative SGD: local steps, then every client's model becomes a weighted sum of models.
+"""Cooperative SGD: local steps, after which each model becomes a weighted sum of all models.
 
-The weights form a matrix W. With equal weights this is local SGD, with the weights of a sparse
-graph it is decentralised averaging, and with auxiliary variables (nodes without data) it is elastic
-averaging. The framework separates the effects of the period, of W and of the auxiliary variables.
+The weights form a mixing matrix W. Equal weights give local SGD, the weights of a sparse graph give
+decentralized averaging, and auxiliary variables (nodes without data) give elastic averaging. The
+framework separates the effects of the period, of W and of the auxiliary variables.
 
     Wang, Joshi. Cooperative SGD: A Unified Framework for the Design and Analysis of
     Local-Update SGD Algorithms. JMLR 2021. https://arxiv.org/abs/1808.07576
 
-Paper symbol -> name here: tau -> period, W -> graph, v -> auxiliary, m -> K.
-Differences from the paper: W need not be symmetric. Without auxiliary variables it must be doubly
-stochastic. With them, all clients must have equal weight in the consensus model of W.
+Paper symbol -> name here: tau -> period, W -> graph, v -> auxiliary, m -> K (the number of
+clients).
+
+Differences from the paper: W does not need to be symmetric. Without auxiliary variables, W must be
+doubly stochastic. With auxiliary variables, all clients must have equal weight in the consensus
+model of W.
 """
 
 from fedlocal.slots import Period, Rate
@@ -31,10 +34,22 @@ def cooperative_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return Cooperative SGD, X <- (X - lr G) W^T, with `period` local steps per round.
+    """Return Cooperative SGD, local steps followed by averaging with a mixing matrix.
 
-    `auxiliary` is the number of nodes without data. `order` says whether models are mixed after the
-    local steps (adapt_then_combine) or before them (combine_then_adapt).
+    The update is X <- (X - lr G) W^T, for the models X, the gradients G and the mixing matrix W.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        graph: Communication graph of the clients: a name such as "ring", "torus" or "complete", a
+            mixing matrix or the path of its file, a networkx graph, or a `Graph`. The graph has one
+            node per client, followed by the auxiliary nodes.
+        auxiliary: Number of auxiliary variables: nodes that hold a model but no data.
+        order: "adapt_then_combine" averages the models after the local steps. "combine_then_adapt"
+            averages the models from before the local steps, and then adds each client's own update.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),

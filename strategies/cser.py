@@ -1,18 +1,22 @@
-"""CSER: compressed SGD in which a client applies its own compression error at once.
+"""CSER: compressed SGD with error reset, in which clients apply their compression error locally.
 
-With error feedback the error of a message waits for the next one. Here a client continues from the
-anchor plus its own error, so its model has taken the whole step. Clients drift apart, and every
-`reset_period` exchanges a second message synchronises the errors.
+With error feedback, the compression error of a message is delayed until the next message. In CSER,
+a client continues from the global model plus its own error, so its local model has taken the full
+step. The clients' models drift apart, so every `reset_period` rounds a second message synchronizes
+the errors.
 
     Xie, Zheng, Koyejo, Gupta, Li, Lin. CSER: Communication-efficient SGD with Error Reset. 2020.
     https://arxiv.org/abs/2007.13221
 
-Paper symbol -> name here: C_1 -> reset, C_2 -> uplink, H -> reset_period, e_i -> error, x_i -> the
-anchor + e_i, eta -> lr. The evaluated model is the mean of the x_i.
+Paper symbol -> name here: C_1 -> reset, C_2 -> uplink, H -> reset_period, e_i -> error,
+x_i -> anchor (the global model) + e_i, eta -> lr. Evaluation uses the mean of the x_i.
 
-Differences from the paper: with period > 1 the change of the local steps replaces the gradient
-step. Momentum is on the clients, by default Nesterov's as in the paper's M-CSER. Unbiased
-compressors are scaled to contractions by 1 / (1 + omega).
+Differences from the paper:
+
+- With period > 1, the update of all local steps replaces the gradient step.
+- Momentum is applied on the clients. By default it is Nesterov momentum, as in the paper's M-CSER.
+- An unbiased compressor is scaled by 1 / (1 + omega), where omega is its relative variance, to make
+  it contractive.
 """
 
 from dataclasses import dataclass
@@ -69,7 +73,20 @@ def cser(
     nesterov: bool = True,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return CSER with `uplink` (C_2) at every exchange and `reset` (C_1) every `reset_period`."""
+    """Return CSER, in which clients keep their compression error in their local models.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them. The paper takes one step.
+        reset_period: Number of rounds between two error resets, which synchronize the clients'
+            accumulated compression errors.
+        uplink: Compressor of the update in every round (the paper's C_2), without error feedback.
+        reset: Compressor of the accumulated error at a reset (the paper's C_1), without error
+            feedback.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum. It has no effect if `momentum` is 0.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov and momentum != 0, weight_decay),
         period=period_of(period),

@@ -1,15 +1,20 @@
-"""D2: decentralised SGD whose limit does not depend on how much the clients differ.
+"""D2 (exact diffusion): decentralized SGD whose limit does not depend on data heterogeneity.
 
-A client adds what the last mixing did to its model before it mixes again. That cancels the part of
-its gradient by which it differs from the others. The rule is also known as exact diffusion.
+Before each gossip step, a client adds to its model the change that the last gossip step caused.
+This correction cancels the part of the client's gradient that differs from the gradients of the
+other clients.
 
     Tang, Lian, Yan, Zhang, Liu. D2: Decentralized Training over Decentralized Data. ICML 2018.
     https://arxiv.org/abs/1803.07068
 
 Paper symbol -> name here: gamma -> lr, W -> graph, x_t - x_(t-1) + gamma g_(t-1) -> correction.
-Differences from the paper: it needs all eigenvalues of W above -1/3, and diverges otherwise. Where
-the least one is not above -0.3, as on a torus or a hypercube of 8, (W + I) / 2 takes the place of
-W. Each gradient keeps the step size of its own round.
+
+Differences from the paper:
+
+- The paper's rule needs all eigenvalues of W to be above -1/3, and diverges otherwise. If the
+  smallest eigenvalue is -0.3 or less, as on a torus or a hypercube of 8 nodes, this implementation
+  uses (W + I) / 2 instead of W.
+- Each gradient is multiplied by the learning rate of the round in which it was computed.
 """
 
 from dataclasses import dataclass
@@ -72,7 +77,17 @@ def d2(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return D2 over `graph`, which is constant and symmetric."""
+    """Return D2, decentralized SGD with a correction for non-IID data and one step per round.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        graph: Communication graph of the clients: a name such as "ring", "torus" or "complete", a
+            mixing matrix or the path of its file, a networkx graph, or a `Graph`. Its mixing matrix
+            must be symmetric and the same in every round.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(1),

@@ -1,16 +1,19 @@
-"""D-PSGD: after every step each client averages its model with those of its neighbours.
+"""D-PSGD: decentralized SGD, in which clients average with their neighbors after every step.
 
-There is no server. A client communicates only with its neighbours in a graph, and information
-spreads along the links. A sparser graph needs less communication and reaches consensus more slowly.
+There is no server. A client communicates only with its neighbors in a graph, and information
+spreads along the edges. A sparser graph needs less communication, but reaches consensus more
+slowly.
 
     Lian, Zhang, Zhang, Hsieh, Zhang, Liu. Can Decentralized Algorithms Outperform Centralized
     Algorithms? A Case Study for Decentralized Parallel Stochastic Gradient Descent. 2017.
     https://arxiv.org/abs/1705.09056
 
 Paper symbol -> name here: gamma -> lr, W -> graph.
-Differences from the paper: its order, X W - lr G with gradients at the models before mixing, is
-order="combine_then_adapt". The default is (X - lr G) W as in Cooperative SGD, which becomes
-mini-batch SGD on a complete graph; the paper's order does not.
+
+Differences from the paper: the paper's update is X W - lr G, with the gradients taken at the models
+before averaging. `order="combine_then_adapt"` selects that update. The default is (X - lr G) W, as
+in Cooperative SGD. On a complete graph the default equals mini-batch SGD, whereas the paper's
+update does not.
 """
 
 from fedlocal.slots import Rate
@@ -29,8 +32,17 @@ def d_psgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return D-PSGD over `graph`.
+    """Return D-PSGD, decentralized SGD with one local step and one gossip step per round.
 
-    `order` says whether models are mixed after the local step (adapt_then_combine) or before it.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        graph: Communication graph of the clients: a name such as "ring", "torus" or "complete", a
+            mixing matrix or the path of its file, a networkx graph, or a `Graph`.
+        order: "adapt_then_combine" averages the models after the local step. "combine_then_adapt",
+            the paper's order, averages the models from before the local step, and then adds each
+            client's own update.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return cooperative_sgd(lr, 1, graph, 0, order, momentum, nesterov, weight_decay)

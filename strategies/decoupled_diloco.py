@@ -1,19 +1,25 @@
-"""Decoupled DiLoCo: Streaming DiLoCo that waits for no slow client, and for none that has failed.
+"""Decoupled DiLoCo: Streaming DiLoCo that does not wait for slow or failed clients.
 
-A fragment is merged when a quorum of clients has finished its steps. Each client counts with
-tokens^2 / steps, both counted since the fragment was last merged, and takes the server's value.
+The server aggregates a fragment of the model as soon as a quorum of clients has finished its local
+steps. Each client has the weight tokens^2 / steps, where both are counted since the last
+aggregation of that fragment. The clients then overwrite the fragment with the server's value.
 
     Douillard et al. Decoupled DiLoCo for Resilient Distributed Pre-training. 2026.
     https://arxiv.org/abs/2604.21428
 
-Paper symbol -> name here: H -> period, P -> fragments, K -> quorum, tau -> delay. Examples stand
-for tokens, since all are equally long. With clients of equal speed and batches it is Streaming
-DiLoCo with mix = 0.
+Paper symbol -> name here: H -> period, P -> fragments, K -> quorum, tau -> delay.
 
-Differences from the paper: the grace time is fixed. Updates are averaged plainly, unless `merge`
-asks for the paper's rule. Rounds remain: a client waits when it has finished its steps, and one
-that is stopped loses the step that it has begun, and has sent `delay` steps before. Fragments are
-those of `streaming_diloco`.
+Examples are counted instead of tokens, because all examples have the same length. If the clients
+have equal speeds and batch sizes, the method is Streaming DiLoCo with mix = 0.
+
+Differences from the paper:
+
+- The grace period is fixed.
+- The updates are aggregated by a weighted mean, unless `merge` selects the paper's rule.
+- Training still proceeds in rounds, so a client that has finished its steps waits. A client that is
+  interrupted by the end of a round loses its current step, and is treated as having uploaded
+  `delay` steps earlier.
+- The model is split into fragments as in `streaming_diloco`.
 """
 
 from dataclasses import dataclass, field, replace
@@ -136,10 +142,36 @@ def decoupled_diloco(
     downlink: Compressor = Identity(),
     merge: Literal["mean", "length_direction"] = "mean",
 ) -> Strategy:
-    """Return Decoupled DiLoCo; the other arguments are those of `streaming_diloco`.
+    """Return Decoupled DiLoCo, which aggregates a fragment once a quorum of clients is done.
 
-    A round ends `grace` simulated seconds after `quorum` clients have finished their steps.
-    `merge="length_direction"` averages lengths and directions separately, as the paper does.
+    The clients use AdamW, and the server uses SGD with Nesterov momentum. Each round synchronizes
+    one fragment of the model, and has `period` / `fragments` local steps.
+
+    Args:
+        lr: Learning rate of the clients' AdamW. It may be a schedule.
+        period: Number of local steps between two synchronizations of the same fragment.
+        fragments: Number of equally sized fragments into which the parameters are split.
+        delay: Number of local steps that the clients take while a fragment is in transit. It must
+            be at most `period` / `fragments`, and less than `period`.
+        quorum: Number of clients that must finish their local steps before a round can end.
+        grace: Grace period: the simulated seconds for which the other clients continue after the
+            quorum is reached.
+        stripes: Number of contiguous slices of the parameters in each fragment. The slices are
+            assigned to the fragments in turn.
+        outer_lr: Learning rate of the outer (server) optimizer. It may be a schedule, which
+            advances by one step per round.
+        outer_momentum: Nesterov momentum of the outer (server) optimizer, in [0, 1).
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moment estimates, each in [0, 1).
+        momentum: Must be 0. Set the first of `betas` or `outer_momentum` instead.
+        nesterov: Must be False, because the clients do not use SGD.
+        decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
+            and the gains of normalization layers.
+        uplink: Compressor of the updates that the clients upload. The default does not compress.
+        downlink: Compressor of the server's broadcast. The default does not compress.
+        merge: Aggregation rule. "mean" is the weighted mean of the updates. "length_direction", the
+            paper's rule, averages their norms and their directions separately, except for
+            embeddings.
     """
     if merge not in MERGES:
         raise ValueError(f"merge must be mean or length_direction, got {merge!r}")

@@ -1,18 +1,24 @@
-"""DeMo: each client keeps a momentum of its own, and sends only its strongest frequencies.
+"""DeMo: each client keeps a local momentum, and sends only its largest frequency components.
 
-At every step a client adds its gradient to a decaying residual, takes the cosine transform of each
-chunk, and sends the k largest coefficients. The model moves by lr along the sign of their sum.
+At every step, a client adds its gradient to a decaying residual, applies the discrete cosine
+transform (DCT) to each chunk of the residual, and sends the k largest coefficients. The global
+model moves by `lr` along the sign of the sum of the decoded messages.
 
     Peng, Chen, Su, Quesnelle, Kingma, Liu. DeMo: Decoupled Momentum Optimization. ICLR 2026.
     https://arxiv.org/abs/2411.19870
 
-Paper symbol -> name here: eta -> lr, beta -> error_decay, m -> the uplink's residual, s and k ->
-chunk and k of uplink. The method has one local step. The residual is its momentum, so `momentum`
-and `nesterov` are refused. Weight decay is decoupled, and acts on the shared parameters.
+Paper symbol -> name here: eta -> lr, beta -> error_decay, m -> the uplink's residual, s and
+k -> chunk and k of uplink.
 
-Differences from the authors' code: by default a coefficient is averaged over all clients, not over
-its senders. Workers there gather each other's messages; here a server sends the whole change.
-Without weight decay that is -lr, 0 or lr, which `downlink=terngrad` encodes exactly in two bits.
+The method takes one local step per round. The residual acts as the momentum, so setting `momentum`
+or `nesterov` raises an error. Weight decay is decoupled, and applies to the shared parameters.
+
+Differences from the authors' code:
+
+- By default, a coefficient is averaged over all clients, not only over the clients that sent it.
+- The authors' workers gather each other's messages, whereas here a server broadcasts the full
+  update. Without weight decay, each entry of that update is -lr, 0 or lr, which `downlink=terngrad`
+  encodes exactly in two bits.
 """
 
 from dataclasses import dataclass, replace
@@ -83,9 +89,21 @@ def demo(
     nesterov: bool = False,
     mean_over: MeanOver = "clients",
 ) -> Strategy:
-    """Return DeMo; `uplink` is wrapped in error feedback that decays by `error_decay`.
+    """Return DeMo, sign descent on the clients' compressed momenta with one step per round.
 
-    `mean_over="senders"` averages a coefficient over the clients that sent it, as the authors do.
+    Args:
+        lr: Learning rate: the distance by which each parameter moves per step. It may be a
+            schedule.
+        error_decay: Decay factor of the error-feedback residual, in [0, 1]. The residual acts as
+            each client's momentum.
+        uplink: Compressor of the clients' uploads, which is wrapped in decaying error feedback. The
+            default keeps the 32 largest discrete cosine transform (DCT) coefficients of each chunk.
+        downlink: Compressor of the server's broadcast. The default does not compress.
+        weight_decay: Decoupled weight decay, which the server applies to the global model.
+        momentum: Must be 0. Set `error_decay` instead.
+        nesterov: Must be False, because the method has no Nesterov momentum.
+        mean_over: "clients" averages each coefficient over all clients. "senders" averages it over
+            the clients that sent it, as the authors' code does, and needs a DCT `uplink`.
     """
     check_without("demo", "its own is error_decay. Set that", momentum=momentum, nesterov=nesterov)
     check_mean_over(mean_over)

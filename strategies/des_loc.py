@@ -1,21 +1,28 @@
-"""DES-LOC: Local Adam whose moments are averaged less often than the models.
+"""DES-LOC: Local Adam that averages the optimizer's moments less often than the models.
 
-Moments change slowly, the second more so than the first. So each has a longer period of its own,
-and the default sends half the bytes of `local_adam`.
+Adam's moments change slowly, and the second moment changes more slowly than the first. Each moment
+therefore has its own, longer synchronization period. With the defaults, DES-LOC sends half as many
+bytes as `local_adam`.
 
-A client may divide the mean of the first moments by a second moment of its own, which is 0 where
-it has had no gradient. Only `eps` bounds that step: with 1e-8, runs on unlike data diverge.
+A client may divide the averaged first moment by its own second moment, which is 0 for a parameter
+that has had no gradient on that client. Only `eps` bounds such a step: with eps = 1e-8, runs on
+non-IID data diverge.
 
     Iacob, Sani, Safaryan, Giampouras, Horvath, Jovanovic, Kurmanji, Aleksandrov, Shen, Qiu, Lane.
     DES-LOC: Desynced Low Communication Adaptive Optimizers for Foundation Models. ICLR 2026.
     https://arxiv.org/abs/2505.22549
 
 Paper symbol -> name here: K_x -> period, K_u / K_x -> first_every, K_v / K_x -> second_every,
-beta_1 and beta_2 -> betas. With 1 for both it is `local_adam`. The momentum is the first of
-`betas`, so `momentum` and `nesterov` are refused.
+beta_1 and beta_2 -> betas.
 
-Differences from the paper: K_u and K_v are multiples of K_x. Steps are those of `local_adam`, and
-the first of a round takes its gradient at the mean model, not at the client's last one.
+With first_every = second_every = 1, the method is `local_adam`. Adam's momentum is the first of
+`betas`, so setting `momentum` or `nesterov` raises an error.
+
+Differences from the paper:
+
+- K_u and K_v are multiples of K_x.
+- The local steps are those of `local_adam`. The first step of a round takes its gradient at the
+  averaged model, not at the client's last local model.
 """
 
 from fedlocal.slots import Period, Rate
@@ -41,10 +48,23 @@ def des_loc(
     momentum: float = 0.0,
     nesterov: bool = False,
 ) -> Strategy:
-    """Return DES-LOC with `period` local steps per round.
+    """Return DES-LOC, local Adam with separate averaging periods for the model and each moment.
 
-    The first moment is averaged after every `first_every` rounds, the second after every
-    `second_every`. The other options are those of `local_adam`.
+    Args:
+        lr: Learning rate of the clients' Adam. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        first_every: Number of rounds between two averagings of Adam's first moment.
+        second_every: Number of rounds between two averagings of Adam's second moment.
+        betas: Decay rates of Adam's first and second moment estimates, each in [0, 1).
+        eps: Term that is added to the square root of the second moment. With 1e-8, runs on non-IID
+            data diverge, because a client's second moment may be 0.
+        weight_decay: Decoupled weight decay of the clients' Adam, as in AdamW.
+        decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
+            and the gains of normalization layers.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Must be 0. Set the first of `betas` instead.
+        nesterov: Must be False, because the clients do not use SGD.
     """
     reason = "Adam's is the first of betas. Set that"
     check_without("des_loc", reason, momentum=momentum, nesterov=nesterov)

@@ -1,7 +1,8 @@
-"""DIANA: clients compress the difference between their gradient and a shift that learns it.
+"""DIANA: clients compress the difference between their gradient and a learned shift.
 
-The estimate h + mean C(g_i - h_i) of the gradient is unbiased. Its variance from compression
-vanishes at the optimum, also where the clients' own gradients do not.
+Each client's shift h_i learns the client's gradient g_i. The server's gradient estimate h + mean
+C(g_i - h_i) is unbiased. The variance that compression adds to the estimate vanishes at the
+optimum, even if the clients' own gradients do not vanish there.
 
     Mishchenko, Gorbunov, Takac, Richtarik. Distributed Learning with Compressed Gradient
     Differences. 2019. https://arxiv.org/abs/1901.09269
@@ -9,10 +10,14 @@ vanishes at the optimum, also where the clients' own gradients do not.
     Quantization and Double-Variance Reduction. 2023. https://arxiv.org/abs/1904.05115
 
 Paper symbol -> name here: gamma -> lr, Q -> uplink, -h_i -> the uplink's shift, -h -> the state of
-the mixing. The method has one local step, and the shifts begin at zero.
+the aggregation rule (`mixing`).
 
-Differences from the papers: there is no proximal step, and weight decay is part of the gradient.
-Momentum is that of each client, before compression; the first paper has it on the server.
+The method takes one local step per round, and the shifts start at zero.
+
+Differences from the papers:
+
+- This implementation has no proximal step, and weight decay is part of the gradient.
+- Each client applies momentum before compression. The first paper applies momentum on the server.
 """
 
 from fedlocal.slots import Compressor, Rate
@@ -32,7 +37,20 @@ def diana(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return DIANA with an unbiased `uplink`; shifts learn at `alpha`, or at 1 / (1 + omega)."""
+    """Return DIANA, which compresses gradient differences and takes one local step per round.
+
+    Each client keeps a shift, a running estimate of its gradient, and uploads the compressed
+    difference between its gradient and the shift.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        uplink: Compressor of the clients' uploads. It must be unbiased, like QSGD or random-k.
+        alpha: Learning rate of the shifts, in (0, 1]. None means 1 / (1 + omega), where omega is
+            the relative variance of the compressor.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     link = Shifted(unbiased("diana", uplink), alpha)
     inner = sgd(lr, "keep", momentum, nesterov, weight_decay)
     return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=ShiftedMean(link))

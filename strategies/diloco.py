@@ -1,15 +1,17 @@
-"""DiLoCo: AdamW on the clients, Nesterov SGD on the server, very long periods.
+"""DiLoCo: many local AdamW steps per round, and SGD with Nesterov momentum on the server.
 
-Clients take hundreds of AdamW steps between two synchronisations. The server treats the mean change
-of a round as a pseudo-gradient and takes one step of SGD with Nesterov momentum along it.
+The clients take hundreds of AdamW steps between two synchronizations. The server treats the mean
+update of a round as a pseudo-gradient, and takes one step of SGD with Nesterov momentum along it.
 
     Douillard et al. DiLoCo: Distributed Low-Communication Training of Language Models. 2023.
     https://arxiv.org/abs/2311.08105
 
 Paper symbol -> name here: H -> period, InnerOpt -> AdamW, OuterOpt -> OuterSGD with Nesterov
-momentum, Delta -> pseudo-gradient. AdamW's moments stay on the clients between rounds (`buffers`),
-and its weight decay is decoupled from the gradient. The inner momentum is the first of `betas`, so
-`momentum` and `nesterov` are refused.
+momentum, Delta -> pseudo-gradient.
+
+By default, the clients keep AdamW's moments between rounds (`buffers`). AdamW's weight decay is
+decoupled from the gradient. The inner momentum is the first of `betas`, so setting `momentum` or
+`nesterov` raises an error.
 """
 
 from fedlocal.slots import Compressor, Period, Rate
@@ -38,11 +40,26 @@ def diloco(
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
 ) -> Strategy:
-    """Return DiLoCo with `period` inner steps per round.
+    """Return DiLoCo: AdamW on the clients, and SGD with Nesterov momentum on the server.
 
-    `lr` is AdamW's step size, `betas` are the decay rates of its moments, in [0, 1). `outer_lr` and
-    `outer_momentum` are the server's step size and momentum; a schedule of `outer_lr` counts a
-    round as one step. `decayed="matrices"` keeps the weight decay from biases and gains.
+    Args:
+        lr: Learning rate of the clients' AdamW. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        outer_lr: Learning rate of the outer (server) optimizer. It may be a schedule, which
+            advances by one step per round.
+        outer_momentum: Nesterov momentum of the outer (server) optimizer, in [0, 1).
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moment estimates, each in [0, 1).
+        buffers: What happens to AdamW's moments after each round: "keep" them, "reset" them to
+            zero, or "average" them over the clients.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Must be 0. Set the first of `betas` or `outer_momentum` instead.
+        nesterov: Must be False, because the clients do not use SGD.
+        decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
+            and the gains of normalization layers.
+        uplink: Compressor of the updates that the clients upload. The default does not compress.
+        downlink: Compressor of the server's broadcast. The default does not compress.
     """
     reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
     check_without("diloco", reason, momentum=momentum, nesterov=nesterov)

@@ -1,13 +1,15 @@
-"""Ditto: each client trains a model of its own, which is drawn to the shared one.
+"""Ditto: each client trains a personalized model that is regularized toward the global model.
 
-The shared model is FedAvg's, untouched. In each local step the own model v takes a step along its
-own gradient and towards the model that the client has received.
+The global model is trained exactly as in FedAvg. In each local step, the personalized model v also
+takes a step: along its own gradient, and toward the global model that the client received.
 
     Li, Hu, Beirami, Smith. Ditto: Fair and Robust Federated Learning Through Personalization. 2021.
     https://arxiv.org/abs/2012.04221
 
 Paper symbol -> name here: v_k -> state, w^t -> view.start, lambda -> pull, eta -> own_lr.
-Both models have the same optimiser. That of the paper is plain SGD.
+
+The global model and the personalized model use the same kind of optimizer. The paper uses plain
+SGD.
 """
 
 from dataclasses import dataclass, replace
@@ -83,10 +85,21 @@ def ditto(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return Ditto with `period` local steps, or `epochs` passes over each client's own data.
+    """Return Ditto: FedAvg, plus a personalized model with a proximal term on each client.
 
-    `pull` >= 0 draws the clients' own models to the shared one, and `own_lr` is their step size;
-    None takes `lr`.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        pull: Weight of the proximal term pull / 2 |personalized model - global model|^2, at least
+            0. With 0, each personalized model is trained on local data alone.
+        own_lr: Learning rate of the personalized models. None means `lr`.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     own = Ditto(pull, own_lr, replace(shared.inner, lr=1.0))

@@ -1,18 +1,21 @@
-"""Local SGD with error-compensated compression on both links.
+"""Double compression: local SGD with error-feedback compression on the uplink and the downlink.
 
-Clients compress the change of their local steps, and the server compresses the mean change. Each
-keeps the compression error of its message and adds it to the next one. The model minus the
-residuals then follows the recursion of uncompressed local SGD.
+Each client compresses the update of its local steps, and the server compresses the mean update.
+Every sender keeps the compression error of its message as a residual, and adds the residual to its
+next message. The model minus the residuals then follows the recursion of uncompressed local SGD.
 
     Gao, Xu, Huang. On the Convergence of Communication-Efficient Local SGD for Federated Learning.
     AAAI 2021. https://doi.org/10.1609/aaai.v35i9.16920
 
-Paper symbol -> name here: e_i -> the uplink's residual, E -> the downlink's residual, C -> uplink,
-downlink, mu -> momentum. Residuals are in model units.
+Paper symbol -> name here: e_i -> the uplink's residual, E -> the downlink's residual, C -> uplink
+and downlink, mu -> momentum. The residuals have the units of the model's parameters, not of
+gradients.
 
-Differences from the paper: it does not specify the treatment of the clients' momentum at a
-synchronisation; here it is kept unless `buffers` says otherwise. A client that missed a round
-receives the whole model, which the ledger counts.
+Differences from the paper:
+
+- The paper does not specify what happens to the clients' momentum at a synchronization. Here the
+  clients keep their momentum, unless `buffers` selects another treatment.
+- A client that missed a round receives the full model, and the ledger counts these bytes.
 """
 
 from fedlocal.slots import Compressor, Period, Rate
@@ -34,7 +37,21 @@ def double_compression(
     weight_decay: float = 0.0,
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return double compression; both compressors are wrapped in error feedback."""
+    """Return local SGD with compression and error feedback in both directions.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        uplink: Compressor of the updates that the clients upload. It is wrapped in error feedback.
+        downlink: Compressor of the server's broadcast. It is wrapped in error feedback.
+        momentum: Momentum of the clients' SGD.
+        buffers: What happens to the clients' momentum buffers after each round: "keep" them,
+            "reset" them to zero, or "average" them over the clients.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+    """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),
         period=period_of(period),

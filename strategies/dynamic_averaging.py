@@ -1,21 +1,27 @@
-"""Dynamic averaging: models are averaged only if one of them has diverged from the last average.
+"""Dynamic averaging: average the models only when one has drifted too far from the last average.
 
-Every `period` local steps each client compares its model with the last average. If all squared
-distances are within the threshold, clients send only a flag. If one exceeds it, all clients send
-their models and continue from the new average.
+Every `period` local steps, each client compares its model with the last average. If all squared
+distances are within the threshold, the clients send only a flag. If any distance exceeds the
+threshold (an alarm), all clients send their models and continue from the new average.
 
     Kamp, Adilova, Sicking, Hüger, Schlicht, Wirtz, Wrobel. Efficient Decentralized Deep Learning
     by Dynamic Model Averaging. 2018. https://arxiv.org/abs/1807.03210
 
-Paper symbol -> name here: b -> period, Delta -> threshold, r -> reference, |f - r|^2 > Delta ->
-alarm.
+Paper symbol -> name here: b -> period, Delta -> threshold, r -> reference, |f - r|^2 >
+Delta -> alarm.
 
-Difference from the paper: an alarm always averages all models; the paper first tries to balance
-a subset. The server half of this simulation sees every model in every round and decides for the
-clients. The counted bytes are those of the protocol: a flag from each client within the threshold
-and a model from each other one; after an alarm also a request to each client within the threshold,
-and its model. Flower's rounds have no such second exchange, so it is refused there. The simulated
-clock counts its bytes but no extra latency.
+Differences from the paper: an alarm always averages all models, whereas the paper first tries to
+balance a subset of the clients.
+
+In this simulation, the server sees every model in every round and decides on behalf of the clients.
+The byte counts nevertheless follow the protocol:
+
+- Each client within the threshold sends a flag, and each other client sends its model.
+- After an alarm, the server also sends a request to each client within the threshold, and that
+  client replies with its model.
+
+The simulated clock counts the bytes of this second exchange, but no extra latency. Flower's rounds
+have no second exchange, so the strategy is rejected on Flower.
 """
 
 from dataclasses import dataclass
@@ -100,9 +106,17 @@ def dynamic_averaging(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return local SGD that decides every `period` local steps whether to average.
+    """Return local SGD that averages the models only when a client has drifted too far.
 
-    `threshold` bounds the squared distance |x_i - r|^2; 0 averages always, inf never.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps between two checks of the drift, or a schedule of them.
+        threshold: Largest squared distance between a client's model and the last average that does
+            not trigger averaging. With 0 the models are always averaged, and with inf they never
+            are.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),

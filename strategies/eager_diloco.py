@@ -1,16 +1,23 @@
-"""DiLoCo with eager updates: no client waits for the mean, which travels during the next round.
+"""Eager DiLoCo: overlap the communication of each round with the next round's local steps.
 
-A client steps along the mean of the round before, in which it has replaced its own share by the
-fresh one. So each has a model and an outer momentum of its own; their mean is evaluated.
+No client waits for the mean update, which is communicated during the next round. A client takes its
+outer step along the mean update of the previous round, in which it has replaced its own
+contribution with its current update. Each client therefore has its own model and its own outer
+momentum. Evaluation uses the mean of the clients' models.
 
     Kale, Douillard, Donchev. Eager Updates For Overlapped Communication and Computation in DiLoCo.
     2025. https://arxiv.org/abs/2502.12996
 
-Paper symbol -> name here: H -> period, M -> K, Delta_m -> -received, theta_m -> a row of the
-anchor. With one client it is DiLoCo.
+Paper symbol -> name here: H -> period, M -> K (the number of clients), Delta_m -> -received,
+theta_m -> a row of anchor (the model of one client).
 
-Differences from the paper: the whole model travels, not fragments. The server takes each client's
-outer step for it, so behind a lossy uplink the fresh share is the decoded one.
+With one client, the method is DiLoCo.
+
+Differences from the paper:
+
+- The whole model is communicated, instead of fragments.
+- The server takes the outer step on behalf of each client. With a lossy uplink, the client's
+  current update is therefore the decoded update.
 """
 
 from dataclasses import dataclass, replace
@@ -75,7 +82,24 @@ def eager_diloco(
     nesterov: bool = False,
     decayed: Decayed = "all",
 ) -> Strategy:
-    """Return DiLoCo whose messages travel while clients compute; arguments are as in `diloco`."""
+    """Return DiLoCo with eager updates, which overlaps communication with computation.
+
+    The clients use AdamW. The outer optimizer, SGD with Nesterov momentum, averages a client's
+    current update with the other clients' updates of the previous round.
+
+    Args:
+        lr: Learning rate of the clients' AdamW. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        outer_lr: Learning rate of the outer optimizer. It may be a schedule, which advances by one
+            step per round.
+        outer_momentum: Nesterov momentum of the outer optimizer, in [0, 1).
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moment estimates, each in [0, 1).
+        momentum: Must be 0. Set the first of `betas` or `outer_momentum` instead.
+        nesterov: Must be False, because the clients do not use SGD.
+        decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
+            and the gains of normalization layers.
+    """
     reason = "AdamW's is the first of betas, the outer one is outer_momentum. Set one of these"
     check_without("eager_diloco", reason, momentum=momentum, nesterov=nesterov)
     whole = diloco(lr, period, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)

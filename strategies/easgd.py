@@ -1,19 +1,24 @@
-"""EASGD: elastic averaging, in which clients and a centre model attract each other.
+"""EASGD: elastic averaging, in which the clients' models and a center model attract each other.
 
-Every client keeps its own model. At a synchronisation it moves by the share alpha to the centre,
-and the centre moves towards the clients' models. Clients may explore different regions without
-drifting far apart.
+Every client keeps its own model. At a synchronization, the client's model moves toward the center
+by the fraction alpha, and the center moves toward the clients' models. The clients can explore
+different regions without drifting far apart.
 
     Zhang, Choromanska, LeCun. Deep learning with Elastic Averaging SGD. 2015.
     https://arxiv.org/abs/1412.6651
     Wang, Joshi. Cooperative SGD. JMLR 2021. https://arxiv.org/abs/1808.07576
 
-Paper symbol -> name here: alpha -> alpha, z -> centre, x^i -> own, tau -> period.
-Differences from the first paper: the elastic terms are applied after the gradient steps,
-(X - lr G) W as in Cooperative SGD, and the centre's beta is K alpha. An exchange uses the centre
-that it finds, and its result is first needed one exchange later. So both messages may overlap with
-computation and only the clock changes (`timing="overlapped"`). The centre is evaluated under every
-timing.
+Paper symbol -> name here: alpha -> alpha, z -> `centre`, x^i -> own, tau -> period.
+
+Differences from the first paper:
+
+- The elastic terms are applied after the gradient steps, (X - lr G) W, as in Cooperative SGD. The
+  center's moving rate beta is K alpha for K clients.
+- An exchange uses the current center, and its result is not needed until the next exchange. Both
+  messages can therefore overlap with computation (`timing="overlapped"`), which changes only the
+  simulated time.
+
+Evaluation uses the center model under every timing.
 """
 
 from dataclasses import dataclass
@@ -109,11 +114,21 @@ def easgd(
     weight_decay: float = 0.0,
     timing: str = "barrier",
 ) -> Strategy:
-    """Return elastic averaging with `period` local steps per round; with momentum it is EAMSGD.
+    """Return elastic averaging SGD (EASGD), or EAMSGD if the clients use momentum.
 
-    `alpha`, in (0, 2 / (K + 1)), is the share by which a client moves to the centre. `timing` is
-    "barrier"; "overlapped" (messages overlap with local steps: same models, shorter rounds); or
-    "asynchronous" (each client synchronises when it is done).
+    Each client keeps its own model, which is coupled elastically to a center model on the server.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        alpha: Moving rate: the fraction of the distance to the center that a client's model moves
+            at a synchronization. It must be in (0, 2 / (K + 1)) for K clients.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum. It has no effect if `momentum` is 0.
+        weight_decay: Weight decay of the clients' optimizer.
+        timing: "barrier" runs synchronous rounds. "overlapped" overlaps the messages with the local
+            steps, which gives the same models in less simulated time. With "asynchronous", each
+            client synchronizes as soon as it finishes its steps.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov and momentum != 0, weight_decay),

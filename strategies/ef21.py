@@ -1,17 +1,21 @@
-"""EF21: each client corrects the server's estimate of its gradient by a compressed difference.
+"""EF21: each client updates the server's estimate of its gradient with a compressed difference.
 
-g_i <- g_i + C(gradient - g_i), and the model steps along the mean of the g_i. With a contractive
-compressor, such as top-k, it converges without a bound on the difference between clients.
+The estimate of client i is updated as g_i <- g_i + C(gradient - g_i), and the global model steps
+along the mean of the g_i. With a contractive compressor, such as top-k, EF21 converges without a
+bound on the heterogeneity of the clients.
 
     Richtarik, Sokolov, Fatkhullin. EF21: A New, Simpler, Theoretically Better, and Practically
     Faster Error Feedback. 2021. https://arxiv.org/abs/2106.05203
 
 Paper symbol -> name here: gamma -> lr, C -> uplink, -g_i -> the uplink's shift, -g -> the state of
-the mixing. The method has one local step, and g_i begins as C(gradient). An unbiased compressor is
-scaled by 1 / (1 + omega), which makes it contractive.
+the aggregation rule (`mixing`).
 
-Differences from the paper: it has no momentum. Here each client compresses its own, which averages
-the noise of small batches.
+The method takes one local step per round, and by default g_i starts as C(gradient). An unbiased
+compressor is scaled by 1 / (1 + omega), where omega is its relative variance, to make it
+contractive.
+
+Differences from the paper: the paper has no momentum. With `momentum`, each client here compresses
+its momentum instead of its gradient, which averages out the noise of small batches.
 """
 
 from fedlocal.slots import Compressor, Rate
@@ -32,9 +36,21 @@ def ef21(
     weight_decay: float = 0.0,
     first_message: FirstMessage = "compressed",
 ) -> Strategy:
-    """Return EF21; the shift takes the place of error feedback around `uplink`.
+    """Return EF21, which sends compressed gradient differences and takes one step per round.
 
-    With `first_message="whole"` g_i begins as the gradient itself.
+    The server keeps an estimate of each client's gradient. The client uploads the compressed
+    difference between its gradient and that estimate.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        uplink: Compressor of the clients' uploads. EF21's gradient estimate replaces the
+            compressor's ordinary error feedback.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        first_message: "compressed" compresses the first gradient like every later message. "whole"
+            sends the first gradient uncompressed, so that the estimate starts as the exact
+            gradient.
     """
     shifted = WholeFirstUplink if is_whole(first_message) else Shifted
     link = shifted(Contractive(without_feedback(uplink)), 1.0)

@@ -1,15 +1,20 @@
-"""EF21-BC: EF21 in both directions.
+"""EF21-BC: EF21 with bidirectional compression, on both the uplink and the downlink.
 
-The server has the mean of the clients' estimates, as in `ef21`, and broadcasts the compressed
-difference between it and a common estimate g. Everybody steps along g.
+As in `ef21`, the server holds the mean of the clients' gradient estimates. The server broadcasts
+the compressed difference between that mean and a common estimate g. The server and all clients step
+along g.
 
     Fatkhullin, Sokolov, Gorbunov, Li, Richtarik. EF21 with Bells & Whistles: Six Algorithmic
     Extensions of Modern Error Feedback. JMLR 2025. https://arxiv.org/abs/2110.03294
 
 Paper symbol -> name here: gamma -> lr, C_w -> uplink, C_M -> downlink, -g -> the downlink's shift.
-By default all estimates begin at zero, so the first ones are compressed, too.
 
-Differences from the paper: a broadcast also holds the step size. Momentum is as in `ef21`.
+By default, all estimates start at zero, so the first messages are also compressed.
+
+Differences from the paper:
+
+- A broadcast also contains the learning rate.
+- With `momentum`, each client compresses its momentum instead of its gradient, as in `ef21`.
 """
 
 from dataclasses import replace
@@ -32,9 +37,20 @@ def ef21_bc(
     weight_decay: float = 0.0,
     first_message: FirstMessage = "compressed",
 ) -> Strategy:
-    """Return EF21-BC; shifts take the place of error feedback around both compressors.
+    """Return EF21-BC, which sends compressed gradient differences in both directions.
 
-    `first_message="whole"` sends the first gradient uncompressed both ways, as the authors' code.
+    Each round has one local step. On each link, the sender and the receiver keep a gradient
+    estimate, which replaces the compressor's ordinary error feedback.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        uplink: Compressor of the clients' uploads.
+        downlink: Compressor of the server's broadcast.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        first_message: "compressed" compresses the first gradient like every later message. "whole"
+            sends the first gradient uncompressed in both directions, as the authors' code does.
     """
     shifted = WholeFirstBroadcast if is_whole(first_message) else ShiftedBroadcast
     link = shifted(Contractive(without_feedback(downlink)), 1.0)

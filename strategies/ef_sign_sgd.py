@@ -1,17 +1,22 @@
-"""EF-signSGD: one bit per scalar on the uplink, with error feedback.
+"""EF-signSGD: sign compression with error feedback, which uploads one bit per parameter.
 
-A message holds the signs of a client's change and their mean magnitude. The compression error is
-kept and added to the next message, which makes up for the magnitudes that signs lose.
+A message contains the signs of a client's update and the mean magnitude of the update's entries.
+The client keeps the compression error and adds it to the next message, which compensates for the
+magnitudes that the signs lose.
 
     Karimireddy, Rebjock, Stich, Jaggi. Error Feedback Fixes SignSGD and other Gradient Compression
     Schemes. 2019. https://arxiv.org/abs/1901.09847
 
 Paper symbol -> name here: e_t -> the uplink's residual, Delta_t -> the message, gamma -> lr,
-p_t -> the change x - start. Residuals are in model units, as in the paper.
+p_t -> the update x - start. The residuals have the units of the model's parameters, as in the
+paper.
 
-Differences from the paper: it has one worker; here the server averages many clients. Signs have one
-scale per layer, and momentum is applied before compression, both as in the authors' code. With
-period > 1 the change of the local steps is compressed: local EF-signSGD.
+Differences from the paper:
+
+- The paper has one worker, whereas here the server averages many clients.
+- The signs have one scale per layer, and momentum is applied before compression. Both choices
+  follow the authors' code.
+- With period > 1, the update of all local steps is compressed (local EF-signSGD).
 """
 
 from fedlocal.slots import Compressor, Period, Rate
@@ -33,8 +38,19 @@ def ef_sign_sgd(
     weight_decay: float = 0.0,
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return EF-signSGD with `period` local steps per round.
+    """Return EF-signSGD, in which the clients upload scaled signs with error feedback.
 
-    `uplink` is wrapped in error feedback; without PerLayer all layers share one scale.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them. The paper takes one step.
+        uplink: Compressor of the updates that the clients upload. It is wrapped in error feedback.
+            The default has one scale per layer; without `PerLayer`, all layers share one scale.
+        momentum: Momentum of the clients' SGD.
+        buffers: What happens to the clients' momentum buffers after each round: "keep" them,
+            "reset" them to zero, or "average" them over the clients.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
     """
     return qsparse_local_sgd(lr, period, uplink, momentum, buffers, nesterov, weight_decay, weights)

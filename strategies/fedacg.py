@@ -1,15 +1,18 @@
-"""FedACG: clients start one step of the server's momentum ahead, and are pulled back to there.
+"""FedACG: clients start from a lookahead of the global model and are regularized toward it.
 
-The server broadcasts theta + lambda m in place of its model theta. So every local step profits from
-the momentum, with neither a second vector on a link nor a state on the clients.
+The server broadcasts theta + lambda m, which is one momentum step ahead of its model theta. Every
+local step therefore benefits from the server's momentum, although no second vector is communicated
+and the clients keep no state.
 
     Kim, Kim, Han. Communication-Efficient Federated Learning with Accelerated Client Gradient.
     2024. https://arxiv.org/abs/2201.03172
 
-Paper symbol -> name here: lambda -> server_momentum, beta -> mu, as in FedProx, m -> velocity,
-theta + lambda m -> the anchor. The evaluated model is theta; clients hold, and evaluate on their
-own examples, the anchor. The defaults are those of the authors' code, whose proximal weight is
-mu / 2. Running statistics are averaged without momentum.
+Paper symbol -> name here: lambda -> server_momentum, beta -> mu (as in FedProx), m -> velocity,
+theta + lambda m -> anchor (the broadcast model).
+
+The server evaluates theta. The clients hold the broadcast model, and evaluate that model on their
+own examples. The defaults are those of the authors' code, whose proximal weight corresponds to mu /
+2. Running statistics, such as those of batch normalization, are averaged without momentum.
 """
 
 from dataclasses import dataclass
@@ -79,9 +82,20 @@ def fedacg(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedACG with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedACG: FedProx whose clients start one server momentum step ahead.
 
-    `server_momentum` is in [0, 1), and 0 is FedProx. `mu` >= 0 is the weight of the proximal term.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        server_momentum: Momentum of the server, in [0, 1). With 0, the method is FedProx.
+        mu: Weight of the proximal term mu / 2 |local model - broadcast model|^2, at least 0.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -1,17 +1,19 @@
-"""FedALA: each client starts a round from its own mixture of the shared model and its last one.
+"""FedALA: each client starts a round from a learned blend of the global and its last local model.
 
-The mixture is learned element by element. With the client's last model l, the received model x and
-weights W in [0, 1], which begin at 1, it starts from l + (x - l) W, after gradient steps on W. The
-rest is FedAvg. The start is also the client's own model, which is evaluated.
+The blend is learned element-wise. Let l be the client's last local model, x the received global
+model, and W the blending weights, which lie in [0, 1] and start at 1. The client takes gradient
+steps on W, and then starts its local training from l + (x - l) W. The rest of the round is FedAvg.
+The blend is also the client's personalized model, which is used for evaluation.
 
     Zhang, Hua, Wang, Song, Xue, Ma, Guan. FedALA: Adaptive Local Aggregation for Personalized
     Federated Learning. 2023. https://arxiv.org/abs/2212.01197
 
 Paper symbol -> name here: Theta_i -> last, W_i -> weights, eta -> weight_lr, p -> last_tensors.
-Difference from the paper: it learns W by mini-batches of a random 80 % of the client's examples,
-until the loss is steady in the first round and for one pass later. Here W takes `weight_steps`
-steps in every round, each along the gradient over all examples. An evaluation uses the weights that
-the client has learned last.
+
+Differences from the paper: the paper learns W on mini-batches from a random 80% of the client's
+examples, until the loss converges in the first round and for one epoch in later rounds. Here W
+takes `weight_steps` steps in every round, each along the gradient over all of the client's
+examples. Evaluation uses the blending weights that the client learned most recently.
 """
 
 from collections.abc import Callable
@@ -107,10 +109,27 @@ def fedala(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedALA with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedALA: FedAvg in which each client learns how to initialize its local model.
 
-    `weight_steps` steps of size `weight_lr` learn the weights in each round, of the model's
-    `last_tensors` parameter tensors, or of all with 0.
+    A client starts each round from an element-wise blend of the global model and its last local
+    model. The blend is also the client's personalized model.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        weight_lr: Learning rate of the blending weights. With 0, the method is FedAvg.
+        weight_steps: Number of gradient steps on the blending weights per round. Each step uses all
+            of the client's examples.
+        last_tensors: Number of parameter tensors that are blended, counted from the model's last
+            tensor. The other tensors are copied from the global model. With 0, all tensors are
+            blended.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     own = LearnedStart(weight_lr, weight_steps, last_tensors, weight_decay=weight_decay)

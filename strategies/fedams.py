@@ -1,15 +1,17 @@
-"""FedAMS: AMSGrad on the server.
+"""FedAMS: federated optimization with AMSGrad as the server optimizer.
 
-As FedAdam (`fedopt`), but the server divides by the largest second moment so far, so that the step
-size of no coordinate grows. That maximum starts at `eps`.
+FedAMS is like FedAdam (`fedopt`), but the server scales its step by the largest second moment so
+far, so that the effective learning rate of a parameter never grows. That maximum starts at `eps`.
 
     Wang, Lin, Chen. Communication-Efficient Adaptive Federated Learning. 2022.
     https://arxiv.org/abs/2205.02719
 
 Paper symbol -> name here: eta -> server_lr, eta_l -> lr, beta_1 -> beta1, beta_2 -> beta2,
-epsilon -> eps, v hat -> largest. This is the paper's option 1, max stabilisation. There is no bias
-correction; the authors' code has that of Adam. `momentum` and `nesterov` are the clients', and
-start every round at zero.
+epsilon -> eps, v hat -> largest.
+
+This is Option 1 of the paper, max stabilization. There is no bias correction, whereas the authors'
+code uses Adam's bias correction. `momentum` and `nesterov` apply to the clients, whose momentum
+buffers start every round at zero.
 """
 
 from dataclasses import dataclass
@@ -78,10 +80,23 @@ def fedams(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedAMS with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedAMS: local SGD on the clients, and AMSGrad on the server.
 
-    `beta1` and `beta2`, in [0, 1), are the decay rates of the server's moments. Its step is at most
-    `server_lr` / sqrt(`eps`) times the first moment; the authors take server_lr 1 with lr 0.01.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        server_lr: Learning rate of the server. The authors use server_lr = 1 with lr = 0.01.
+        beta1: Decay rate of the server's first moment estimate, in [0, 1).
+        beta2: Decay rate of the server's second moment estimate, in [0, 1).
+        eps: Lower bound of the second moment in the server's step. That step is therefore at most
+            `server_lr` / sqrt(`eps`) times the first moment.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -1,12 +1,13 @@
-"""FedAsync: the server mixes each client's model into its own as it arrives, the less the older.
+"""FedAsync: asynchronous aggregation of each arriving model, with a staleness-dependent weight.
 
-No client waits for another. The server's model becomes (1 - a) x + a y, with y the client's model.
-The rate a falls with the number of steps that the server has taken since the client read the model.
+No client waits for another client. When a client's model y arrives, the global model x becomes (1 -
+alpha s) x + alpha s y. The factor s decreases with the staleness: the number of steps that the
+server has taken since the client read the global model.
 
     Xie, Koyejo, Gupta. Asynchronous Federated Optimization. 2019. https://arxiv.org/abs/1903.03934
 
-Paper symbol -> name here: alpha -> alpha, s(t - tau) -> staleness with its numbers a and b,
-t - tau -> `Round.staleness`, rho -> mu, gamma -> lr.
+Paper symbol -> name here: alpha -> alpha, s(t - tau) -> staleness with its parameters a and b, t -
+tau -> `Round.staleness`, rho -> mu, gamma -> lr.
 """
 
 from dataclasses import dataclass
@@ -80,11 +81,27 @@ def fedasync(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedAsync; one round of the run is K arrivals.
+    """Return FedAsync, in which the server averages each arriving model into the global model.
 
-    `alpha`, in (0, 1], is the weight of a fresh model. `staleness` is the function that lowers it:
-    constant, polynomial with the exponent `a` (None is 0.5), or hinge with the slope `a` (None is
-    10) from `b` on. `mu` is the weight of the proximal term; the paper takes 0.005 to 0.01.
+    One round of the run consists of as many arrivals as there are clients. The staleness t of a
+    model is the number of server steps since its client read the global model.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per update of a client, or a schedule of them.
+        alpha: Weight of an arriving model that is not stale, in (0, 1].
+        staleness: Function of t that multiplies `alpha`. "constant" is 1, "polynomial" is (1 +
+            t)^-a, and "hinge" is 1 up to t = b and 1 / (1 + a (t - b)) after that.
+        a: Exponent of "polynomial", or slope of "hinge". None means 0.5 for "polynomial" and 10 for
+            "hinge".
+        b: Staleness above which "hinge" lowers the weight.
+        mu: Weight of the proximal term in the clients' loss; 0 disables it. The paper uses 0.005 to
+            0.01.
+        epochs: Number of local epochs per update of a client, which overrides `period`. With None,
+            the clients take `period` steps.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     if staleness not in DECAY:
         raise ValueError(f"staleness must be constant, hinge or polynomial, got {staleness!r}")

@@ -1,15 +1,19 @@
-"""FedAvg: local SGD with sampled clients, weighted by their example counts.
+"""FedAvg: federated averaging of the sampled clients' models, weighted by their dataset sizes.
 
-In each round a sampled cohort starts from the global model and trains on its own data. The new
-global model is the mean of the cohort's models, weighted by example counts.
+In each round, a sampled cohort of clients starts from the global model and trains on local data.
+The new global model is the mean of the cohort's models, weighted by the clients' numbers of
+examples.
 
     McMahan, Moore, Ramage, Hampson, Aguera y Arcas. Communication-Efficient Learning of Deep
     Networks from Decentralized Data. 2017. https://arxiv.org/abs/1602.05629
 
-Paper symbol -> name here: C -> participation (of the run), E -> epochs, B -> batch_size (of the
-run), n_k -> example counts. Weights are n_k over the sum of the sampled clients' counts, as in the
-arXiv version's erratum. Momentum starts every round at zero, because that of a rarely sampled
-client would be stale. `local_sgd` with weights="examples" can keep it.
+Paper symbol -> name here: C -> participation (a setting of the run), E -> epochs, B -> batch_size
+(a setting of the run), n_k -> the number of examples of client k.
+
+A client's weight is n_k divided by the sum of n_k over the sampled clients, as in the erratum of
+the arXiv version. The momentum buffer starts every round at zero, because the momentum of a rarely
+sampled client would be stale. To keep the momentum between rounds, use `local_sgd` with
+`weights="examples"`.
 """
 
 from fedlocal.slots import Period, Rate
@@ -28,7 +32,18 @@ def fedavg(
     weights: Weights = "examples",
     nesterov: bool = False,
 ) -> Strategy:
-    """Return FedAvg with `period` local steps, or with `epochs` passes over each client's own data.
+    """Return FedAvg: local SGD on the clients, and a weighted mean of their models on the server.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        nesterov: Whether the clients use Nesterov momentum.
 
     >>> fedavg(epochs=2).mixing
     WeightedMean(weights='examples')

@@ -1,15 +1,18 @@
-"""FedBuff: the server collects updates as they arrive, and takes a step with every B of them.
+"""FedBuff: buffered asynchronous aggregation, with one server step per `buffer_size` updates.
 
-No client waits for another. When an update arrives, the server adds it to a buffer, and the client
-reads the newest model and starts again. An update counts less the more steps the server has taken
-since its client read the model.
+No client waits for another client. When an update arrives, the server adds the update to a buffer,
+and the client reads the latest global model and starts training again. An update is weighted by 1 /
+sqrt(1 + staleness), where the staleness is the number of steps that the server has taken since the
+client read the global model.
 
     Nguyen, Malik, Zhan, Yousefpour, Rabbat, Malek, Huba. Federated Learning with Buffered
     Asynchronous Aggregation. 2022. https://arxiv.org/abs/2106.06639
 
 Paper symbol -> name here: K -> buffer_size, eta_g -> server_lr, eta_l -> lr, Q -> period,
-tau_i -> `Round.staleness`, M (clients that train at a time) -> K of the run.
-With B = K and clients of equal speed it is FedAvg with equal weights.
+tau_i -> `Round.staleness`, M (the number of clients that train concurrently) -> K of the run.
+
+If `buffer_size` equals the number of clients and the clients are equally fast, the method is FedAvg
+with uniform weights.
 """
 
 from dataclasses import dataclass
@@ -82,9 +85,22 @@ def fedbuff(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedBuff; one round of the run is K arrivals.
+    """Return FedBuff, in which the server buffers asynchronous updates and applies their mean.
 
-    `buffer_size` is the number of updates in a step of the server, `server_lr` its step size.
+    Stale updates are down-weighted. One round of the run consists of as many arrivals of updates as
+    there are clients.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per update of a client, or a schedule of them.
+        buffer_size: Number of updates that the server collects before it takes a step.
+        server_lr: Learning rate of the server's SGD.
+        server_momentum: Momentum of the server's SGD, in [0, 1).
+        epochs: Number of local epochs per update of a client, which overrides `period`. With None,
+            the clients take `period` steps.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

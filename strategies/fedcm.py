@@ -1,15 +1,18 @@
-"""FedCM: local steps with the momentum of the server.
+"""FedCM: client-level momentum, which adds the server's last update direction to each local step.
 
-Every local gradient is mixed with the direction of the server's last step. All clients share it, so
-that they stay together, and none has a state of its own.
+Every local step follows a weighted mean of the client's gradient and the direction of the server's
+last step. All clients share that direction, which reduces client drift, and no client keeps any
+state.
 
     Xu, Wang, Wang, Yao. FedCM: Federated Learning with Client-level Momentum. 2021.
     https://arxiv.org/abs/2106.10874
 
-Paper symbol -> name here: alpha -> alpha, Delta_t -> direction, eta_l -> lr. The server takes the
-mean of the models, which is the paper's eta_g = K eta_l. Weight decay is part of every gradient,
-hence of the direction; behind the mixing it would count 1 / alpha times. `momentum` is one of the
-local steps besides.
+Paper symbol -> name here: alpha -> alpha, Delta_t -> direction, eta_l -> lr.
+
+The server takes the mean of the clients' models, which corresponds to the paper's eta_g = K eta_l
+for K local steps. Weight decay is part of every gradient, and therefore also of the server's
+direction. If weight decay were added after the weighted mean, it would count 1 / alpha times.
+`momentum` is an additional momentum of the clients' SGD.
 """
 
 from dataclasses import dataclass
@@ -84,9 +87,22 @@ def fedcm(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedCM with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedCM, whose local steps combine the gradient with the server's last direction.
 
-    `alpha`, in (0, 1], is the weight of a client's own gradient; 1 is FedAvg.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        alpha: Weight of the client's gradient in a local step, in (0, 1]. The server's direction
+            has the weight 1 - alpha. With 1, the method is FedAvg.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero. It
+            applies in addition to the server's direction.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients. It is added to the gradient before the gradient
+            is combined with the server's direction.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),

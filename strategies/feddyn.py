@@ -1,19 +1,24 @@
-"""FedDyn: a dynamic regulariser aligns the clients' optima with the optimum of the mean loss.
+"""FedDyn: a dynamic regularizer aligns the clients' optima with the optimum of the global loss.
 
-Every client adds a linear and a quadratic term to its loss, and updates the linear term from its
-model at the end of each round. At convergence each client's optimum is a stationary point of the
-mean loss.
+Every client adds a linear term and a quadratic term to its loss, and updates the linear term from
+its local model at the end of each round. At convergence, each client's optimum is a stationary
+point of the mean loss over all clients.
 
     Acar, Zhao, Matas Navarro, Mattina, Whatmough, Saligrama. Federated Learning Based on Dynamic
     Regularization. 2021. https://arxiv.org/abs/2111.04263
 
 Paper symbol -> name here: alpha -> alpha, the gradient of L_k at theta_k -> own (g_k),
 theta^(t-1) -> start, theta_k -> public_copy, h -> alpha * scaled_h.
-Differences from the paper: clients take `period` SGD steps instead of minimising exactly, as in the
-authors' code. Every client has the same alpha; that code scales it by the client's share of the
-examples. Momentum is allowed, since the method permits any local solver; it starts every round at
-zero. Weight decay is part of the client's loss. h is a plain mean, so weights by examples are
-refused.
+
+Differences from the paper:
+
+- The clients take `period` SGD steps instead of minimizing exactly, as in the authors' code.
+- Every client has the same alpha. The authors' code scales alpha by the client's fraction of the
+  examples.
+- Momentum is allowed, because the method permits any local solver. The momentum buffer starts every
+  round at zero.
+- Weight decay is part of the client's loss.
+- h is an unweighted mean, so weighting the clients by their numbers of examples raises an error.
 """
 
 from dataclasses import dataclass
@@ -104,9 +109,15 @@ def feddyn(
     momentum: float = 0.0,
     nesterov: bool = False,
 ) -> Strategy:
-    """Return FedDyn with `period` local steps per round.
+    """Return FedDyn, which corrects client drift with a dynamic regularizer in each local loss.
 
-    `alpha` is the positive weight of the regulariser; the paper tries 0.001 to 0.1.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        alpha: Weight of the regularizer, greater than 0. The paper tries 0.001 to 0.1.
+        weight_decay: Weight decay of the clients' optimizer.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -1,14 +1,17 @@
-"""FedExP: the server steps beyond the mean, the further the less the clients' changes agree.
+"""FedExP: FedAvg with an adaptive server learning rate that grows as client updates disagree.
 
-Changes that point in different directions nearly cancel in their mean, which then is a short step.
-Its length follows from the changes themselves, so that there is no server step size to tune.
+Updates that point in different directions nearly cancel, so their mean is a short step. FedExP
+extrapolates beyond the mean update by a factor that is computed from the updates themselves, so
+there is no server learning rate to tune.
 
     Jhunjhunwala, Wang, Joshi. FedExP: Speeding Up Federated Averaging via Extrapolation. 2023.
     https://arxiv.org/abs/2301.09604
 
 Paper symbol -> name here: Delta_i -> -received, eta_g -> the factor of `Extrapolation`,
-epsilon -> eps. As in the paper the mean of the last two models is evaluated, since the last one
-swings. With weights by examples, both means of the factor are weighted.
+epsilon -> eps.
+
+As in the paper, evaluation uses the mean of the last two global models, because the last model
+oscillates. With `weights="examples"`, both means in the factor are weighted.
 """
 
 from dataclasses import dataclass
@@ -86,10 +89,23 @@ def fedexp(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedExP with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedExP: FedAvg in which the server extrapolates beyond the mean update.
 
-    `eps` > 0 bounds the step of the server where the clients' changes cancel; the paper tries
-    0.001 to 0.1.
+    For the clients' updates d_i and their mean d, the server learning rate is max(1, mean |d_i|^2 /
+    (2 (|d|^2 + eps))).
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        eps: Positive term that bounds the server learning rate when the clients' updates cancel.
+            The paper tries 0.001 to 0.1.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

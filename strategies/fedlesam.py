@@ -1,16 +1,23 @@
-"""FedLESAM: sharpness-aware local steps that look where the shared model is worst.
+"""FedLESAM: sharpness-aware local steps with a locally estimated global perturbation.
 
-FedSAM looks for the worst point of each client's own loss. FedLESAM estimates that of the mean
-loss: it lies on the way back to the model that the client received before.
+FedSAM perturbs the model in the direction that increases each client's own loss the most. FedLESAM
+estimates that direction for the global loss: the perturbation points from the current global model
+back to the global model that the client received in its previous round.
 
     Fan, Hu, Yao, Niu, Zhang, Sugiyama, Wang. Locally Estimated Global Perturbations are Better than
     Local Perturbations for Federated Sharpness-aware Minimization. 2024.
     https://arxiv.org/abs/2405.18890
 
-Paper symbol -> name here: rho -> rho, w_i^old -> last, w^t -> start. In a client's first round
-there is no such way, and the step is plain. Differences from the authors' code: it takes the
-server's last step for every client, and shifts each layer's part of it by one entry. A step here
-computes the gradient at the model as well, for its loss.
+Paper symbol -> name here: rho -> rho, w_i^old -> last, w^t -> start.
+
+In a client's first round there is no previous global model, so the local steps are not perturbed.
+
+Differences from the authors' code:
+
+- That code uses the server's last step for every client, and shifts each layer's part of the step
+  by one entry.
+- Here a local step also computes the gradient at the unperturbed model, in order to obtain its
+  loss.
 """
 
 from dataclasses import dataclass
@@ -78,9 +85,23 @@ def fedlesam(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedLESAM with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedLESAM: FedAvg with sharpness-aware steps that target the global loss.
 
-    `rho` >= 0 is the distance to the other point; 0 is FedAvg.
+    Each local step uses the gradient at a perturbed model. The perturbation points from the current
+    global model to the global model that the client received before.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        rho: Radius of the perturbation, at least 0. With 0, the method is FedAvg.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients. It is an L2 term of the loss, so its gradient is
+            also taken at the perturbed model.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),

@@ -1,16 +1,24 @@
-"""FedLin: every local gradient is corrected by the gradients at the start of the round.
+"""FedLin: correct client drift with the clients' full gradients at the start of each round.
 
-Clients first exchange their full gradients at the server's model. Local steps then go along the
-mean gradient and the client's own change of gradient since, so that on a quadratic loss with equal
-curvature they are steps of gradient descent on the mean loss.
+The clients first exchange their full gradients at the global model. Each local step then follows
+the mean of these gradients, plus the change of the client's own gradient since the start of the
+round. On quadratic losses with equal curvature, the local steps are therefore steps of gradient
+descent on the mean loss.
 
     Mitra, Jaafar, Pappas, Hassani. Linear Convergence in Federated Learning: Tackling Client
     Heterogeneity and Sparse Gradients. 2021. https://arxiv.org/abs/2102.07053
 
 Paper symbol -> name here: grad f_i(x_t) -> state, g_t -> mean, eta_i -> lr.
-Differences from the paper: local steps may take mini-batches. All clients have the same step size,
-which the paper divides by their numbers of steps. Its compression of gradients is left out. A round
-has two exchanges: model down, gradients up; then model and mean gradient down, changes up.
+
+Differences from the paper:
+
+- The local steps may use mini-batches.
+- All clients have the same learning rate, whereas the paper divides it by each client's number of
+  local steps.
+- The paper's gradient compression is not implemented.
+- A round has two exchanges. First the server sends the model, and the clients return their
+  gradients. Then the server sends the model and the mean gradient, and the clients return their
+  updates.
 """
 
 from dataclasses import dataclass
@@ -77,7 +85,20 @@ def fedlin(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedLin with `period` local steps per round."""
+    """Return FedLin, which corrects each local gradient for client drift.
+
+    The correction is the mean of the clients' full gradients at the global model minus the client's
+    own full gradient. Computing it takes an extra exchange in every round.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         correction=GradientsAtStart(),

@@ -1,19 +1,25 @@
-"""FedNova: normalised averaging, so that clients with more local steps get no larger weight.
+"""FedNova: normalized averaging, so that clients with more local steps do not get more weight.
 
-Each client's change is divided by the distance that its local steps would move along a constant
-gradient. The mean of these normalised changes is multiplied by the cohort's mean distance. This
-removes the bias of unequal numbers of local steps.
+Each client's update is divided by the distance that its local steps would move along a constant
+gradient. The server multiplies the mean of these normalized updates by the cohort's mean distance.
+This removes the bias that unequal numbers of local steps cause.
 
     Wang, Liu, Liang, Joshi, Poor. Tackling the Objective Inconsistency Problem in Heterogeneous
     Federated Optimization. 2020. https://arxiv.org/abs/2007.07481
 
 Paper symbol -> name here: |a_i|_1 -> reach, tau_i -> info.steps, p_i -> weights, rho -> momentum,
-eta -> rates, alpha = eta mu -> pull, gamma of the server -> server_momentum.
-tau_eff is the mean of |a_i|_1 without the proximal term: sum p_i tau_i for SGD with or without that
-term, sum p_i |a_i|_1 with momentum, as in the authors' code. Differences from that code: with both
-momentum and the proximal term, |a_i|_1 follows the exact recursion of the local steps, where the
-code adds up two recursions and takes sum p_i tau_i for tau_eff. The server computes |a_i|_1 from
-the number of steps, so that only the model is uploaded.
+eta -> rates, alpha = eta mu -> pull, the server's gamma -> server_momentum.
+
+tau_eff is the mean of |a_i|_1 computed without the proximal term. As in the authors' code, tau_eff
+is sum p_i tau_i for SGD with or without the proximal term, and sum p_i |a_i|_1 for SGD with
+momentum.
+
+Differences from the authors' code:
+
+- With both momentum and the proximal term, |a_i|_1 follows the exact recursion of the local steps.
+  The authors' code adds up two recursions, and uses sum p_i tau_i for tau_eff.
+- The server computes |a_i|_1 from the number of local steps, so the clients upload only their
+  models.
 """
 
 from dataclasses import dataclass
@@ -105,9 +111,20 @@ def fednova(
     weights: Weights = "examples",
     nesterov: bool = False,
 ) -> Strategy:
-    """Return FedNova with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedNova, which normalizes each client's update by its amount of local work.
 
-    `mu` is the weight of the proximal term, 0 for none; `server_momentum` is in [0, 1).
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        mu: Weight of the proximal term in the clients' loss, as in FedProx; 0 disables it.
+        server_momentum: Momentum of the server, in [0, 1).
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        nesterov: Whether the clients use Nesterov momentum.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

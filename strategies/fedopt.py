@@ -1,7 +1,7 @@
-"""FedOpt: an adaptive optimiser on the server (FedAvgM, FedAdam, FedYogi, FedAdagrad).
+"""FedOpt: federated optimization with a server optimizer (FedAvgM, FedAdam, FedYogi, FedAdagrad).
 
-Clients take local SGD steps. The server uses the mean change of a round as a pseudo-gradient in its
-own optimiser.
+The clients take local SGD steps. The server uses the mean update of a round as the pseudo-gradient
+of its own optimizer.
 
     Reddi, Charles, Zaheer, Garrett, Rush, Konecny, Kumar, McMahan. Adaptive Federated Optimization.
     2021. https://arxiv.org/abs/2003.00295
@@ -9,10 +9,11 @@ own optimiser.
     Visual Classification. 2019. https://arxiv.org/abs/1909.06335
 
 Paper symbol -> name here: eta -> server_lr, eta_l -> lr, beta_1 -> beta1, beta_2 -> beta2,
-tau -> tau, v_{-1} -> initial_accumulator (the paper asks for at least tau^2; the authors'
-experiments use 0).
-There is no bias correction, as in the paper. `momentum` and `nesterov` are the clients', and start
-every round at zero; the server's momentum is beta1.
+tau -> tau, v_{-1} -> initial_accumulator. The paper requires v_{-1} to be at least tau^2, but the
+authors' experiments use 0.
+
+As in the paper, there is no bias correction. `momentum` and `nesterov` apply to the clients, whose
+momentum buffers start every round at zero. The server's momentum is `beta1`.
 """
 
 from dataclasses import dataclass
@@ -104,11 +105,33 @@ def fedopt(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedOpt; optimiser="sgd" is FedAvgM: v <- beta1 v + D, x <- x + server_lr v.
+    """Return FedOpt: FedAvgM, FedAdam, FedYogi or FedAdagrad, depending on the server optimizer.
 
-    `beta1` and `beta2`, in [0, 1), are the decay rates of the server's moments; `tau` > 0 bounds
-    its step. None stands for beta1 0.9 (0 for Adagrad), initial_accumulator tau^2, and server_lr 1
-    for "sgd", 0.1 for "adagrad", 0.03 for the others.
+    For the clients' mean update D, FedAvgM computes v <- beta1 v + D and x <- x + server_lr v. The
+    adaptive optimizers compute x <- x + server_lr m / (sqrt(v) + tau), where m and v are the first
+    and second moment estimates of D.
+
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        optimiser: Server optimizer: "sgd" (FedAvgM), "adam" (FedAdam), "yogi" (FedYogi) or
+            "adagrad" (FedAdagrad).
+        server_lr: Learning rate of the server. None means 1 for "sgd", 0.1 for "adagrad", and 0.03
+            for "adam" and "yogi".
+        beta1: Momentum of the server (the decay rate of its first moment), in [0, 1). None means 0
+            for "adagrad" and 0.9 for the other optimizers.
+        beta2: Decay rate of the server's second moment, in [0, 1). Only "adam" and "yogi" use it.
+        tau: Positive term in the denominator that bounds the server's step, like Adam's epsilon.
+            "sgd" does not use it.
+        initial_accumulator: Initial value of the server's second moment. None means tau^2. "sgd"
+            does not use it.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     server_lr = SERVER_LR.get(optimiser, 1.0) if server_lr is None else server_lr
     if beta1 is None:

@@ -1,17 +1,25 @@
-"""FedProto: clients exchange the mean features of each class, and each keeps its own model.
+"""FedProto: clients keep personalized models, and exchange class prototypes instead of weights.
 
-The loss of a client has a term that draws the features of an example to the mean of its class over
-all clients. A message has D + 1 numbers for each class, for features of D numbers.
+The prototype of a class is the mean of the features of its examples. Each client's loss has a term
+that pulls the features of an example toward the global prototype of its class. For features of
+dimension D, a message contains D + 1 numbers per class.
 
     Tan, Long, Liu, Zhou, Lu, Jiang, Zhang. FedProto: Federated Prototype Learning across
     Heterogeneous Clients. 2022. https://arxiv.org/abs/2105.00243
 
-Paper symbol -> name here: lambda -> ld, C-bar -> the anchor. As in the authors' code the term is a
-mean square, a class's mean is that over the clients that have it, and its features are those of the
-local steps, each counted once; they are not computed again with the trained model.
-`weights="examples"` counts the examples that clients have of a class, as the paper does (from
-memory). Clients predict by their own last layer, not by the
-nearest mean, and all have models of one architecture. With ld = 0 it is local training.
+Paper symbol -> name here: lambda -> ld, C-bar -> anchor (the global prototypes).
+
+The following details are as in the authors' code:
+
+- The prototype term is a mean squared error.
+- The global prototype of a class is the mean over the clients that have that class.
+- The features are those computed during the local steps, each counted once. They are not recomputed
+  with the trained model.
+
+`weights="examples"` weights each client by its number of examples of the class, as the paper does
+(recalled from memory, not checked against the paper). The clients predict with their own last
+layer, not with the nearest prototype, and all clients have the same architecture. With ld = 0, the
+method is local training.
 """
 
 from dataclasses import dataclass, replace
@@ -98,9 +106,24 @@ def fedproto(
     weight_decay: float = 0.0,
     by_steps: bool = False,
 ) -> Strategy:
-    """Return FedProto; `ld` weighs the distance from the class means of the output of `layer`.
+    """Return FedProto, in which clients share class prototypes (mean features) instead of models.
 
-    With `by_steps` the class means depend on momentum and step sizes, as in fedlocal 0.3.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        ld: Weight of the prototype loss, the mean squared distance between an example's features
+            and the global prototype of its class. With 0, each client trains alone.
+        layer: Name of the layer whose output is used as the features. None means the input of the
+            last layer.
+        weights: Weights of the clients in the prototype of a class: "uniform" over the clients that
+            have the class, or "examples" by their numbers of examples of the class.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        by_steps: Whether the features of each local step are weighted by the learning rate and the
+            momentum, as in fedlocal 0.3. If False, all features count equally.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -1,14 +1,17 @@
-"""FedProx: local steps with a proximal term towards the model that the round started from.
+"""FedProx: FedAvg with a proximal term that keeps the local models close to the global model.
 
-The proximal term mu / 2 |x - start|^2 keeps clients with different data, or with different amounts
-of work, close to the global model.
+Each client adds the proximal term mu / 2 |x - start|^2 to its loss, where start is the global model
+of the round. The term limits the drift of clients that have non-IID data or do different amounts of
+work.
 
     Li, Sahu, Zaheer, Sanjabi, Talwalkar, Smith. Federated Optimization in Heterogeneous Networks.
     2020. https://arxiv.org/abs/1812.06127
 
-Paper symbol -> name here: mu -> mu, w^t -> view.start. The mean is weighted by example counts as in
-the authors' code; the paper instead samples clients in proportion to their counts and takes the
-plain mean. Momentum starts every round at zero, as in `fedavg`.
+Paper symbol -> name here: mu -> mu, w^t -> view.start.
+
+By default, the mean is weighted by the clients' numbers of examples, as in the authors' code. The
+paper instead samples clients in proportion to their numbers of examples, and takes the unweighted
+mean. The momentum buffer starts every round at zero, as in `fedavg`.
 """
 
 from fedlocal.slots import Period, Rate
@@ -29,9 +32,20 @@ def fedprox(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedProx with `period` local steps, or `epochs` passes over each client's own data.
+    """Return FedProx: FedAvg with a proximal term in each client's loss.
 
-    `mu` >= 0 is the weight of the proximal term; the paper tries 0.001 to 1.
+    Args:
+        lr: Learning rate of the clients. It may be a schedule.
+        period: Number of local steps per round, or a schedule of them.
+        mu: Weight of the proximal term mu / 2 |local model - global model|^2, at least 0. With 0,
+            the method is FedAvg. The paper tries 0.001 to 1.
+        epochs: Number of local epochs per round, which overrides `period`. With None, the clients
+            take `period` steps.
+        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
+            them by their numbers of training examples.
+        momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

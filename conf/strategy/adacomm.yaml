@@ -1,14 +1,15 @@
-# The number of rounds follows from H = initial_period, so a run takes fewer local steps.
+# The number of rounds is computed from H = initial_period. Since the period shrinks, the run takes
+# fewer local steps in total than a run with a constant period.
 _target_: strategies.adacomm
 lr: ${lr}
-initial_period: ${H}
-gamma: 0.5            # factor if the loss did not shorten the period
-exponent: 1           # exponent of eta_0 / eta_l: 1, 3, or 0 to ignore lr
-block: ${ceil_div:${rounds},10}   # units between updates of the period
-unit: rounds          # or seconds of the simulated clock
-loss: local_loss      # or train_loss, which exists in rounds with an evaluation
+initial_period: ${H}   # local steps per round in the first block
+gamma: 0.5          # multiplies the period if the loss alone would not shorten it
+exponent: 1         # exponent of first lr / current lr: 1, 3, or 0 to ignore the learning rate
+block: ${ceil_div:${rounds},10}   # time between two updates of the period, measured in unit
+unit: rounds        # or seconds of simulated time
+loss: local_loss    # or train_loss, which is known only in rounds with an evaluation
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-buffers: keep
-weights: uniform    # or examples
+buffers: keep       # keep, reset or average the clients' momentum buffers after each round
+weights: uniform    # aggregation weights; or examples (by number of training examples)

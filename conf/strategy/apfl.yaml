@@ -1,11 +1,11 @@
 _target_: strategies.apfl
 lr: ${lr}
 period: ${H}
-alpha: 0.25         # share of a client's own model in its mixture; 0 has the weights of
-                    # FedAvg; 1 trains alone, and momentum begins each round at zero
-learns: false       # true: each client learns its alpha, from this one on
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+alpha: 0.25         # weight of the local model in the personalized model; 0 gives FedAvg's model,
+                    # and 1 is local training with momentum reset in every round
+learns: false       # true: each client learns its own alpha, starting from the value above
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights; or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

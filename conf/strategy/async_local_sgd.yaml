@@ -1,6 +1,6 @@
 _target_: strategies.async_local_sgd
 lr: ${lr}
-period: ${H}
+period: ${H}        # local steps per update of a client
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -3,13 +3,13 @@ defaults:
   - _self_
   - override /uplink@_global_.uplink: sign
 
-rounds: ${steps}   # one local step each
+rounds: ${steps}      # each round has one local step
 strategy:
   _target_: strategies.beer
   lr: ${lr}
-  graph: ring         # or another undirected constant graph, see d_pasgd
-  gossip_step: 0.5    # in (0, 1], smaller for stronger compression
-  uplink:             # the chosen one, without error feedback
+  graph: ring         # or another undirected, constant graph; d_pasgd.yaml lists the choices
+  gossip_step: 0.5    # consensus step size in (0, 1]; stronger compression needs a smaller value
+  uplink:             # the compressor selected with uplink=, without error feedback
     _target_: fedlocal.slots.compress.link
     error_feedback: false
     per_layer: ${uplink.per_layer}

@@ -4,4 +4,4 @@ period: ${H}
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-uplink: ${uplink}     # lossy compressors with error_feedback=false
+uplink: ${uplink}   # a lossy compressor needs uplink.error_feedback=false

@@ -4,10 +4,10 @@ defaults:
 
 _target_: strategies.cser
 lr: ${lr}
-period: ${H}        # paper: 1
-reset_period: 4     # exchanges between resets
-uplink: ${uplink}   # compressor of every exchange, without error feedback
-reset:              # compressor of every reset
+period: ${H}        # local steps per round; the paper takes one step
+reset_period: 4     # rounds between two error resets
+uplink: ${uplink}   # compressor of the update in every round, without error feedback
+reset:              # compressor of the accumulated error at a reset
   _target_: fedlocal.slots.compress.TopK
   ratio: 0.1
 momentum: 0.0

@@ -2,8 +2,9 @@ _target_: strategies.d_pasgd
 lr: ${lr}
 period: ${H}
 graph: ring         # or complete, torus, star, exponential, hypercube, one_peer_exponential,
-                    # erdos_renyi:0.5:0 (p and seed), a .npy, .csv or .txt file, or a matrix
-order: adapt_then_combine   # or combine_then_adapt
+                    # erdos_renyi:0.5:0 (edge probability and seed), a mixing matrix, or a .npy,
+                    # .csv or .txt file with a matrix
+order: adapt_then_combine   # average after the local steps; or combine_then_adapt
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -3,14 +3,15 @@ defaults:
   - _self_
   - override /uplink@_global_.uplink: dct_topk
 
-rounds: ${steps}   # one gradient each
+rounds: ${steps}      # each client computes one gradient per round
 strategy:
   _target_: strategies.demo
-  lr: 0.001           # the move of each coordinate, not the lr of the other strategies
-  error_decay: 0.999
-  uplink: ${uplink}   # with uplink.compressor.chunk and uplink.compressor.compressor.k
+  lr: 0.001           # distance that each parameter moves per step; independent of the top-level lr
+  error_decay: 0.999  # decay of the error-feedback residual, which acts as momentum
+  uplink: ${uplink}   # configure it with uplink.compressor.chunk and uplink.compressor.compressor.k
   downlink: ${downlink}
-  weight_decay: 0.0   # decoupled
-  momentum: 0.0       # refused, like nesterov: see error_decay
+  weight_decay: 0.0   # decoupled weight decay
+  momentum: 0.0       # must stay 0, and nesterov false; set error_decay instead
   nesterov: false
-  mean_over: clients  # senders: a coefficient's mean over those that sent it, as the authors' code
+  mean_over: clients  # or senders: average each coefficient over the clients that sent it, as in
+                      # the authors' code

@@ -3,12 +3,13 @@ defaults:
   - _self_
   - override /uplink@_global_.uplink: qsgd
 
-rounds: ${steps}   # one local step each
+rounds: ${steps}      # each round has one local step
 strategy:
   _target_: strategies.diana
   lr: ${lr}
-  uplink: ${uplink}   # unbiased: qsgd, randomk, natural or terngrad; without error feedback
-  alpha: null         # step size of the shifts; null: 1 / (1 + omega)
+  uplink: ${uplink}   # must be unbiased (qsgd, randomk, natural or terngrad); no error feedback
+  alpha: null         # learning rate of the shifts; null means 1 / (1 + omega), where omega is the
+                      # relative variance of the compressor
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0

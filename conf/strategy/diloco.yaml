@@ -1,14 +1,14 @@
 _target_: strategies.diloco
-lr: 0.001           # lr of AdamW, not that of the other strategies
+lr: 0.001           # learning rate of AdamW; independent of the top-level lr
 period: ${H}
-outer_lr: 0.7
-outer_momentum: 0.9
+outer_lr: 0.7       # learning rate of the server's SGD
+outer_momentum: 0.9   # Nesterov momentum of the server's SGD
 weight_decay: 0.1
-decayed: all        # or matrices: no weight decay of biases and gains
+decayed: all        # or matrices: no weight decay on biases and normalization gains
 betas: [0.9, 0.95]
-buffers: keep       # keep, reset or average AdamW's moments at a synchronisation
-weights: uniform    # or examples
-momentum: 0.0       # refused, like nesterov: see betas and outer_momentum
+buffers: keep       # keep, reset or average AdamW's moments after each round
+weights: uniform    # aggregation weights; or examples (by number of training examples)
+momentum: 0.0       # must stay 0, and nesterov false; set betas or outer_momentum instead
 nesterov: false
 uplink: ${uplink}
 downlink: ${downlink}

@@ -1,11 +1,11 @@
 _target_: strategies.ditto
 lr: ${lr}
 period: ${H}
-pull: 1.0           # of the received model on each client's own; 0 trains alone, and
-                    # momentum begins each round at zero
-own_lr: null        # step size of the clients' own models; null: lr
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+pull: 1.0           # weight of the proximal term that pulls a personalized model toward the global
+                    # model; 0 is local training with momentum reset in every round
+own_lr: null        # learning rate of the personalized models; null means lr
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights; or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -6,10 +6,10 @@ defaults:
 _target_: strategies.double_compression
 lr: ${lr}
 period: ${H}
-uplink: ${uplink}
+uplink: ${uplink}   # the strategy wraps both compressors in error feedback
 downlink: ${downlink}
 momentum: 0.0
-buffers: keep
+buffers: keep       # keep, reset or average the clients' momentum buffers after each round
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # or examples
+weights: uniform    # aggregation weights; or examples (by number of training examples)

@@ -4,14 +4,14 @@ defaults:
   - override /uplink@_global_.uplink: layer_sign
   - override /downlink@_global_.downlink: layer_sign
 
-rounds: ${steps}   # one local step each
+rounds: ${steps}      # each round has one local step
 strategy:
   _target_: strategies.double_squeeze
   lr: ${lr}
-  uplink: ${uplink}
+  uplink: ${uplink}   # the strategy wraps both compressors in error feedback
   downlink: ${downlink}
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0
-  buffers: keep
-  weights: uniform    # or examples
+  buffers: keep       # keep, reset or average the clients' momentum buffers after each round
+  weights: uniform    # aggregation weights; or examples (by number of training examples)

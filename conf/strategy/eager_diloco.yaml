@@ -1,10 +1,10 @@
 _target_: strategies.eager_diloco
-lr: 0.001           # lr of AdamW, not that of the other strategies
+lr: 0.001           # learning rate of AdamW; independent of the top-level lr
 period: ${H}
 outer_lr: 0.7
 outer_momentum: 0.9
 weight_decay: 0.1
-decayed: all        # or matrices: no weight decay of biases and gains
+decayed: all        # or matrices: no weight decay on biases and normalization gains
 betas: [0.9, 0.95]
-momentum: 0.0       # refused, like nesterov: see betas and outer_momentum
+momentum: 0.0       # must stay 0, and nesterov false; set betas or outer_momentum instead
 nesterov: false

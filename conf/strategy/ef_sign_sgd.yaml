@@ -4,10 +4,10 @@ defaults:
 
 _target_: strategies.ef_sign_sgd
 lr: ${lr}
-period: ${H}        # paper: 1
-uplink: ${uplink}
+period: ${H}        # local steps per round; the paper takes one step
+uplink: ${uplink}   # the strategy wraps the compressor in error feedback
 momentum: 0.0
-buffers: keep
+buffers: keep       # keep, reset or average the clients' momentum buffers after each round
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # or examples
+weights: uniform    # aggregation weights; or examples (by number of training examples)

@@ -1,10 +1,10 @@
 _target_: strategies.fedacg
 lr: ${lr}
 period: ${H}
-server_momentum: 0.85   # 0 is fedprox
+server_momentum: 0.85   # 0 gives FedProx
 mu: 0.002           # weight of the proximal term
-epochs: null        # passes over each client's own data; overrides period
-weights: uniform    # or examples
+epochs: null        # local epochs per round; overrides period unless null
+weights: uniform    # aggregation weights; or examples (by number of training examples)
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

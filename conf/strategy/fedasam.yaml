@@ -1,10 +1,10 @@
 _target_: strategies.fedasam
 lr: ${lr}
 period: ${H}
-rho: 0.5            # relative distance to the point whose gradient is taken; 0 is FedAvg
-eta: 0.01           # smallest scale of a weight
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+rho: 0.5            # radius of the perturbation, relative to the weights; 0 gives FedAvg
+eta: 0.01           # smallest scale of a weight's perturbation
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights; or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -1,8 +1,8 @@
 _target_: strategies.fedavg
 lr: ${lr}
 period: ${H}
-epochs: null        # passes over each client's own data; overrides period
+epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 weight_decay: 0.0
-weights: examples   # or uniform
+weights: examples   # aggregation weights; or uniform
 nesterov: false

@@ -1,5 +1,6 @@
 # @package _global_
-# FedBN: FedAvg whose normalisation stays with its client. https://arxiv.org/abs/2102.07623
+# FedBN: FedAvg in which each client keeps its own normalization layers and their running
+# statistics. https://arxiv.org/abs/2102.07623
 defaults:
   - fedavg@strategy
 model: {personal: [norm_layers], buffers: personal}

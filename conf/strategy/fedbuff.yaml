@@ -1,10 +1,10 @@
 _target_: strategies.fedbuff
 lr: ${lr}
 period: ${H}
-buffer_size: 10     # updates in a step of the server
+buffer_size: 10     # number of updates that the server collects before it takes a step
 server_lr: 1.0
 server_momentum: 0.0
-epochs: null        # passes over each client's own data; overrides period
-momentum: 0.0       # on the clients
+epochs: null        # local epochs per update of a client; overrides period unless null
+momentum: 0.0       # momentum of the clients' SGD
 nesterov: false
 weight_decay: 0.0

@@ -1,9 +1,10 @@
 _target_: strategies.fedcm
 lr: ${lr}
 period: ${H}
-alpha: 0.1          # weight of a client's own gradient beside the server's direction; 1 is FedAvg
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
-momentum: 0.0       # of the local steps besides
+alpha: 0.1          # weight of the client's gradient; the server's direction has the weight 1 -
+                    # alpha, so 1 gives FedAvg
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights; or uniform
+momentum: 0.0       # additional momentum of the clients' SGD
 nesterov: false
 weight_decay: 0.0

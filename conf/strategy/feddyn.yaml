@@ -1,7 +1,8 @@
 _target_: strategies.feddyn
 lr: ${lr}
 period: ${H}
-alpha: 0.1          # in the long run a round moves the model by about gradient / alpha
+alpha: 0.1          # weight of the regularizer; in the long run, a round moves the model by about
+                    # gradient / alpha
 weight_decay: 0.0
 momentum: 0.0
 nesterov: false

@@ -1,10 +1,11 @@
 _target_: strategies.fednova
 lr: ${lr}
 period: ${H}
-epochs: null        # passes over each client's own data, so unequal work; overrides period
+epochs: null        # local epochs per round, so larger clients take more steps; overrides period
+                    # unless null
 momentum: 0.0
-mu: 0.0             # proximal term
+mu: 0.0             # weight of the proximal term
 server_momentum: 0.0
 weight_decay: 0.0
-weights: examples   # or uniform
+weights: examples   # aggregation weights; or uniform
 nesterov: false

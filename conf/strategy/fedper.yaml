@@ -1,5 +1,5 @@
 # @package _global_
-# FedPer: FedAvg whose last layer stays with its client. https://arxiv.org/abs/1912.00818
+# FedPer: FedAvg in which each client keeps its own last layer. https://arxiv.org/abs/1912.00818
 defaults:
   - fedavg@strategy
 model: {personal: [last_layer]}

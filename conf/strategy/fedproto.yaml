@@ -1,12 +1,13 @@
 _target_: strategies.fedproto
 lr: ${lr}
 period: ${H}
-ld: 1.0             # weight of the distance from the mean features of the class; 0 trains
-                    # alone, and momentum begins each round at zero
-layer: null         # layer that returns the features; null: the input of the last one
-weights: uniform    # of the clients that have a class; or examples
-epochs: null        # passes over each client's own data; overrides period
+ld: 1.0             # weight of the prototype loss; 0 is local training with momentum reset in every
+                    # round
+layer: null         # layer whose output is the features; null means the input of the last layer
+weights: uniform    # weights of the clients in a class prototype; or examples (by their numbers of
+                    # examples of the class)
+epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-by_steps: false     # let momentum and step sizes weigh the features, as fedlocal 0.3 did
+by_steps: false     # true: weight the features by learning rate and momentum, as fedlocal 0.3 did

@@ -1,9 +1,9 @@
 _target_: strategies.fedprox
 lr: ${lr}
 period: ${H}
-mu: 0.1
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+mu: 0.1             # weight of the proximal term; 0 gives FedAvg
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights; or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
