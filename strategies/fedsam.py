@@ -1,15 +1,18 @@
-"""FedSAM: local steps along the gradient at the worst point near the model.
+"""FedSAM: FedAvg whose clients use sharpness-aware minimization (SAM).
 
-Clients with little or similar data fit sharp minima of their own, whose mean is poor. Sharpness-
-aware steps lead them to flat ones.
+Clients with few or similar examples each converge to a sharp minimum of their own loss, and the
+average of such models is poor. A SAM step uses the gradient at the nearby point where the loss is
+highest, which leads the clients to flat minima.
 
     Qu, Li, Duan, Liu, Tang, Lu. Generalized Federated Learning via Sharpness Aware Minimization.
     2022. https://arxiv.org/abs/2206.02618
     Caldarola, Caputo, Ciccone. Improving Generalization in Federated Learning by Seeking Flat
     Minima. 2022. https://arxiv.org/abs/2203.11834
 
-Paper symbol -> name here: rho -> rho. Both gradients of a step are those of one mini-batch. Weight
-decay is part of the loss, so its term is taken at the other point as well.
+Paper symbol -> name here: rho -> rho.
+
+Both gradients of a step are computed on the same mini-batch. Weight decay is part of the loss, so
+its gradient is also taken at the perturbed point.
 """
 
 from fedlocal.slots import Period, Rate
@@ -30,9 +33,21 @@ def fedsam(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedSAM with `period` local steps, or `epochs` passes over each client's own data.
+    """Build FedSAM: FedAvg with sharpness-aware minimization (SAM) on the clients.
 
-    `rho` >= 0 is the distance to the other point; the papers try 0.01 to 0.5.
+    Each local step perturbs the model along its gradient and uses the gradient at the perturbed
+    point.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        rho: Radius of the SAM perturbation, >= 0. The papers try 0.01 to 0.5, and 0 gives FedAvg.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),

@@ -1,14 +1,16 @@
-"""FedSMOO: FedDyn with sharpness-aware steps on whose way uphill the clients agree.
+"""FedSMOO: FedDyn with sharpness-aware (SAM) steps whose perturbations agree across clients.
 
-FedDyn's regulariser aligns the clients' models. A second dual variable aligns their perturbations
-with one of the server, so that the minimum is flat for the mean loss. Both links carry two vectors.
+FedDyn's regularizer aligns the clients' models. A second dual variable aligns the clients' SAM
+perturbations with a global perturbation that the server computes, so that the minimum is flat for
+the mean loss. The uplink and the downlink each carry two vectors.
 
     Sun, Shen, Chen, Ding, Tao. Dynamic Regularized Sharpness Aware Minimization in Federated
     Learning: Approaching Global Consistency and Smooth Landscape. 2023.
     https://arxiv.org/abs/2305.11584
 
-Paper symbol -> name here: r -> rho, 1 / beta -> alpha, as in FedDyn, mu_i -> dual, s -> shared.
-With rho = 0 it is `feddyn`. Weight decay is part of the loss.
+Paper symbol -> name here: r -> rho, 1 / beta -> alpha (as in FedDyn), mu_i -> dual, s -> shared.
+
+With rho = 0 the method is `feddyn`. Weight decay is part of the loss.
 
 Differences from the paper: a client reports mu_i without subtracting its last perturbation, as in
 the authors' code.
@@ -106,9 +108,16 @@ def fedsmoo(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedSMOO with `period` local steps per round.
+    """Build FedSMOO: FedDyn with sharpness-aware (SAM) steps that are aligned across clients.
 
-    `rho` >= 0 is the distance to the point uphill, and `alpha` > 0 the weight of the proximal term.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        rho: Radius of the SAM perturbation, >= 0. 0 gives FedDyn.
+        alpha: Weight of FedDyn's proximal term, > 0. It is 1 / beta in the paper.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),

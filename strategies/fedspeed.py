@@ -1,14 +1,17 @@
-"""FedSpeed: sharpness-aware local steps with a proximal term that is corrected for its bias.
+"""FedSpeed: sharpness-aware (SAM) local steps with a bias-corrected proximal term.
 
-The proximal term keeps clients together over many local steps, and a term of each client's own
-cancels it where the clients' optima differ. The gradient is mixed with that at a point uphill.
+The proximal term keeps the clients' models close together over many local steps. A correction term
+on each client cancels the bias that the proximal term causes when the clients' optima differ. Each
+step uses a weighted mean of the plain gradient and the gradient at the SAM-perturbed point.
 
     Sun, Shen, Huang, Ding, Tao. FedSpeed: Larger Local Interval, Less Communication Round, and
     Higher Generalization Accuracy. 2023. https://arxiv.org/abs/2302.10429
 
-Paper symbol -> name here: 1 / lambda -> alpha, as in FedDyn, alpha -> share, rho -> rho. Both terms
-and the server's step are those of FedDyn: with rho = 0 it is `feddyn`. The server adds the mean of
-all clients' terms, as in the authors' code.
+Paper symbol -> name here: 1 / lambda -> alpha (as in FedDyn), alpha -> share, rho -> rho.
+
+The proximal term, the correction term and the server's step are the same as in FedDyn, so with
+rho = 0 the method is `feddyn`. The server adds the mean of all clients' correction terms, as in the
+authors' code.
 """
 
 from dataclasses import dataclass
@@ -56,10 +59,18 @@ def fedspeed(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedSpeed with `period` local steps per round.
+    """Build FedSpeed: sharpness-aware (SAM) local steps with FedDyn's corrected proximal term.
 
-    `rho` >= 0 is the distance to the point uphill, `share`, in [0, 1], the weight of the gradient
-    there, and `alpha` > 0 that of the proximal term.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        rho: Radius of the SAM perturbation, >= 0. 0 gives FedDyn.
+        alpha: Weight of the proximal term, > 0. It is 1 / lambda in the paper.
+        share: Weight of the gradient at the perturbed point, in [0, 1]. The plain gradient has the
+            weight 1 - `share`.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
     """
     parts = PartlySharpnessAware(rho, share), DynamicRegulariser(alpha)
     return Strategy(

@@ -1,14 +1,18 @@
-"""FedVARP: the server remembers each client's last update, against the variance of sampling.
+"""FedVARP: the server stores each client's last update to reduce the variance of client sampling.
 
-It moves by the mean of all remembered updates, and by the cohort's mean news: update less
-remembered update. That is unbiased, as SAGA is, and clients do nothing but what they do in FedAvg.
+The server's step is the mean of all stored updates, plus the cohort's mean difference between the
+new update and the stored update. As in SAGA, this estimate is unbiased. The clients do exactly what
+they do in FedAvg.
 
     Jhunjhunwala, Sharma, Nagarkatti, Joshi. FedVARP: Tackling the Variance Due to Partial Client
     Participation in Federated Learning. 2022. https://arxiv.org/abs/2207.14130
 
-Paper symbol -> name here: eta_c -> lr, eta_s -> server_lr, tau -> period, -tau y_i -> last,
--tau times the mean of the y_i -> mean. The server holds P numbers for each client that has taken
-part, with `spill` in files. All clients weigh the same. A round without any update changes nothing.
+Paper symbol -> name here: eta_c -> lr, eta_s -> server_lr, tau -> period, -tau y_i -> last, -tau
+times the mean of the y_i -> mean.
+
+The server stores one model-sized vector for each client that has participated; `spill` offloads
+these vectors to disk. All clients have the same aggregation weight. A round in which no update
+arrives changes nothing.
 """
 
 from dataclasses import dataclass
@@ -87,9 +91,19 @@ def fedvarp(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedVARP with `period` local steps, or `epochs` passes over each client's own data.
+    """Build FedVARP: FedAvg with server-side variance reduction for partial participation.
 
-    `server_lr` > 0 scales the server's move; with 1 and all clients it is FedAvg of equal weights.
+    The server stores the last update of every client and uses these updates as in SAGA.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        server_lr: Learning rate of the server, > 0. With 1 and full participation, the method is
+            FedAvg with uniform weights.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

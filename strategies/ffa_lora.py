@@ -1,14 +1,20 @@
-"""FFA-LoRA: low-rank adapters W + s B A of which only B is trained and averaged.
+"""FFA-LoRA: federated LoRA fine-tuning that freezes A and trains and averages only B.
 
-The mean of the B times the mean of the A is not the mean of the products. With A fixed at its
-random start it is, so the server's weight is exactly the mean of the clients'. A is never sent.
+LoRA replaces a weight W by W + s B A. In general, the mean of the clients' B times the mean of
+their A is not the mean of the products B A. The two are equal if A is frozen at its random initial
+value, so the server's weight is then exactly the mean of the clients' weights. A is never sent.
 
     Sun, Li, Li, Ding. Improving LoRA in Privacy-preserving Federated Learning. 2024.
     https://arxiv.org/abs/2403.12313
 
 Paper symbol -> name here: A_0 -> lora_A of peft, B -> lora_B, alpha / r -> `Adapter.scale`.
-Differences from the paper: A is what the model begins with, by peft's default uniform and not
-normal. Other trained parameters, such as a head, are averaged. Its noise is `privacy=example`.
+
+Differences from the paper:
+
+- A keeps the value that the model was initialized with. By default peft draws A from a uniform
+  distribution, not from a normal distribution.
+- Other trainable parameters, such as a head, are averaged.
+- The paper's differential-privacy noise is a separate setting, `privacy=example`.
 """
 
 from dataclasses import dataclass
@@ -47,7 +53,21 @@ def ffa_lora(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FFA-LoRA with `period` local steps of `optimiser`: sgd or adamw."""
+    """Build FFA-LoRA: federated LoRA that freezes each adapter's A and averages only its B.
+
+    The model must have LoRA adapters.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        optimiser: The clients' optimizer, `"sgd"` or `"adamw"`. Its state is reset in every round.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD. Must be 0 with AdamW.
+        nesterov: Whether the clients' SGD uses Nesterov momentum. Must be False with AdamW.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=local_optimiser(optimiser, lr, momentum, nesterov, weight_decay),
         period=period_of(period, epochs),

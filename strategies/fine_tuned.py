@@ -1,8 +1,8 @@
-"""FedAvg, and some local steps on each client before it is evaluated.
+"""FedAvg with local fine-tuning: each client fine-tunes the global model before evaluation.
 
-The shared model is FedAvg's. For each evaluation every client takes plain local steps from it on
-its own examples, and the result is evaluated and then forgotten. This simple way is often as good
-as a method with models of its own.
+The global model is trained exactly as in FedAvg. For each evaluation, every client starts from the
+global model and takes plain local steps on its own examples. The fine-tuned model is evaluated and
+then discarded. This simple baseline is often as good as methods that maintain personalized models.
 
     Wang, Mathews, Kiddon, Eichner, Beaufays, Ramage. Federated Evaluation of On-device
     Personalization. 2019. https://arxiv.org/abs/1910.10252
@@ -60,9 +60,23 @@ def fine_tuned(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedAvg whose clients take `tuning_steps` steps of size `own_lr` before an evaluation.
+    """Build FedAvg whose clients fine-tune the global model before each evaluation.
 
-    None as `own_lr` takes the optimiser of the local steps.
+    The fine-tuned models are discarded after the evaluation and do not affect training.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        tuning_steps: Number of fine-tuning steps that a client takes before it is evaluated. 0
+            evaluates the global model.
+        own_lr: Constant learning rate of the fine-tuning steps, which otherwise use the optimizer
+            of the local steps. None uses `lr`.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     return replace(shared, companion=Tuned(tuning_steps, own_lr))

@@ -1,14 +1,19 @@
-"""FlexLoRA: low-rank adapters W + s B A become the best factors of the clients' mean product.
+"""FlexLoRA: federated LoRA that averages the products B A and refactors the mean by SVD.
 
-The mean of the products B A has a higher rank than one adapter. Its singular value decomposition
-U S V^T gives the nearest matrix of rank r: B has the first r columns of U S, A those of V as rows.
+LoRA replaces a weight W by W + s B A. The mean of the clients' products B A has a higher rank than
+a single adapter. The singular value decomposition U S V^T of that mean gives its best approximation
+of rank r: the new B is the first r columns of U S, and the new A is the first r rows of V^T.
 
     Bai, Chen, Qian, Yao, Li. Federated Fine-tuning of Large Language Models under Heterogeneous
     Tasks and Client Resources. 2024. https://arxiv.org/abs/2402.11505
 
 Paper symbol -> name here: W_g -> the mean product, r -> the rank of the model's adapters.
-Differences from the paper: all clients have that rank; `flora` takes several. The evaluated model
-is the one that clients receive, of rank r. Other trained parameters, such as a head, are averaged.
+
+Differences from the paper:
+
+- All clients have the same rank r. Use `flora` for clients with different ranks.
+- The evaluated model is the rank-r model that the clients receive.
+- Other trainable parameters, such as a head, are averaged.
 """
 
 from dataclasses import dataclass
@@ -78,7 +83,21 @@ def flex_lora(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FlexLoRA with `period` local steps of `optimiser`: sgd or adamw."""
+    """Build FlexLoRA: federated LoRA that refactors the mean of the products B A by SVD.
+
+    The model must have LoRA adapters. All clients use the rank of these adapters.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        optimiser: The clients' optimizer, `"sgd"` or `"adamw"`. Its state is reset in every round.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD. Must be 0 with AdamW.
+        nesterov: Whether the clients' SGD uses Nesterov momentum. Must be False with AdamW.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=local_optimiser(optimiser, lr, momentum, nesterov, weight_decay),
         period=period_of(period, epochs),

@@ -1,16 +1,22 @@
-"""FLoRA: the clients' low-rank adapters are stacked, and their product is merged into the base.
+"""FLoRA: federated LoRA that stacks the clients' adapters and merges them into the base model.
 
-The weighted B_k side by side, times the A_k one below the other, are exactly the weighted mean of
-the products, whatever rank each client has. The server sends this stack. Clients add s times its
-product to the weight W, and begin the next round with new adapters: a random A, and B = 0.
+The server concatenates the weighted B_k horizontally and the A_k vertically. The product of the two
+stacks is exactly the weighted mean of the products B_k A_k, whatever rank each client has. The
+server broadcasts the stacks. Each client adds their product, times the LoRA scale s, to the base
+weight W, and starts the next round with new adapters: a random A, and B = 0.
 
     Wang, Shen, He, Sun, Wang, Lyu, Li. FLoRA: Federated Fine-Tuning Large Language Models with
     Heterogeneous Low-Rank Adaptations. 2024. https://arxiv.org/abs/2409.05976
 
 Paper symbol -> name here: p_k -> `Round.weights`, r_k -> ranks, W -> the base layer's weight.
-Differences from the paper: clients of every rank have the model's s. One that missed a stack
-receives the adapted layers whole, and so do all where the stack of K clients would be longer.
-Other trained parameters, such as a head, are averaged. Each client in memory has its own copy of W.
+
+Differences from the paper:
+
+- Clients of every rank use the scale s of the model's adapters.
+- A client that missed a broadcast receives the full weights of the adapted layers. All clients
+  receive the full weights if the stacks of all K clients would be larger than these weights.
+- Other trainable parameters, such as a head, are averaged.
+- Each client that is held in memory has its own copy of W.
 """
 
 from collections.abc import Sequence
@@ -143,10 +149,23 @@ def flora(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FLoRA with `period` local steps of `optimiser`: sgd or adamw.
+    """Build FLoRA: federated LoRA that merges the clients' stacked adapters into the base model.
 
-    `ranks` are dealt to the clients in turn, and are at most that of the model's adapters, which
-    None gives to all.
+    The model must have LoRA adapters. Clients start every round with new adapters, and may have
+    different ranks.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        ranks: LoRA ranks, assigned to the clients cyclically. No rank may exceed the rank of the
+            model's adapters. None gives every client the rank of the model's adapters.
+        optimiser: The clients' optimizer, `"sgd"` or `"adamw"`. Its state is reset in every round.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD. Must be 0 with AdamW.
+        nesterov: Whether the clients' SGD uses Nesterov momentum. Must be False with AdamW.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     if ranks is not None and (not isinstance(ranks, Sequence) or not ranks):
         raise ValueError(f"ranks must be a list or None, got {ranks!r}; for example [2,4,8]")

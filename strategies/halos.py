@@ -1,21 +1,28 @@
-"""HALoS: asynchronous DiLoCo inside regions, and again between them and a global server.
+"""HALoS: hierarchical asynchronous DiLoCo, with regional servers under a global server.
 
-The server of a region applies each update on arrival. After `global_every` of them it sends how far
-it has moved since its last merge, and goes on. The global server applies that on arrival and
-answers with its model, which the region merges into its own. Both use Delayed Nesterov momentum.
-The global model is evaluated.
+A regional server applies each client update when it arrives. After `global_every` updates, the
+regional server sends the change of its model since its last merge to the global server, and
+continues without waiting. The global server applies that change on arrival and replies with the
+global model, which the regional server merges into the regional model. Both kinds of server use
+Delayed Nesterov momentum. The global model is evaluated.
 
     Kim, Li, Gandham, Baldonado, Gangidi, Balaji, Wang, Akella. HALoS: Hierarchical Asynchronous
     Local SGD over Slow Networks for Geo-Distributed Large Language Model Training. 2025.
     https://arxiv.org/abs/2506.04531
 
-Name in the authors' script -> name here: K -> global_every, ALPHA -> merge, LLR, LBETA, LMUD ->
-region_lr, region_momentum, region_buffer, GLR, GBETA, GMUD -> outer_lr, outer_momentum,
-outer_buffer. As there, a step size is the factor of a single update, and updates that a region
-applies between its message and the answer are in no message.
+Name in the authors' script -> name here: K -> global_every, ALPHA -> merge, LLR -> region_lr,
+LBETA -> region_momentum, LMUD -> region_buffer, GLR -> outer_lr, GBETA -> outer_momentum, GMUD ->
+outer_buffer.
 
-Differences from the authors' code: a client keeps its data, and a schedule of `lr` counts its own
-steps. Speeds are the means of the clock.
+As in the authors' script, a server's learning rate multiplies a single update. Updates that a
+regional server applies between sending its message and receiving the reply are not included in any
+message, also as in that script.
+
+Differences from the authors' code:
+
+- A client keeps its data.
+- A schedule of `lr` counts each client's own steps.
+- A client's speed is its mean speed under the simulated clock.
 """
 
 from collections.abc import Sequence
@@ -157,11 +164,37 @@ def halos(
     nesterov: bool = False,
     decayed: Decayed = "matrices",
 ) -> Strategy:
-    """Return HALoS; one round of the run is K arrivals of clients.
+    """Build HALoS: asynchronous DiLoCo within regions, and between regions and a global server.
 
-    `regions` is their number, each a block of consecutive clients, or the region of each client. A
-    server's momentum changes with every `region_buffer` or `outer_buffer` arrivals. The defaults
-    are the authors' for four regions of four clients. The rest is as in `async_diloco`.
+    One round of the run is as many client updates as there are clients. The defaults, except for
+    `regions`, are the authors' settings for four regions of four clients.
+
+    Args:
+        lr: Learning rate of the clients' AdamW, or a schedule of it.
+        period: Number of local steps per client update, or a schedule of them.
+        regions: Number of regions, each a block of consecutive clients, or a list with the region
+            of each client.
+        global_every: Number of client updates that a regional server applies between a merge and
+            its next message to the global server.
+        merge: Weight of the global model when a regional server merges it into the regional model,
+            in [0, 1]. 1 replaces the regional model.
+        region_lr: Learning rate of the regional servers, which multiplies each client update.
+        region_momentum: Delayed Nesterov momentum of the regional servers.
+        region_buffer: Number of client updates between two updates of a regional server's momentum
+            buffer. 1 gives plain Nesterov momentum.
+        outer_lr: Learning rate of the global server, which multiplies each regional update.
+        outer_momentum: Delayed Nesterov momentum of the global server.
+        outer_buffer: Number of regional updates between two updates of the global server's momentum
+            buffer. 1 gives plain Nesterov momentum.
+        by_speed: Whether each client's number of local steps is proportional to its speed. The
+            fastest client then takes `period` steps.
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moments, each in [0, 1).
+        momentum: Must be 0. The clients' momentum is the first of `betas`; the servers have
+            `region_momentum` and `outer_momentum`.
+        nesterov: Must be False: the clients use AdamW.
+        decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
+            biases and normalization gains.
     """
     reason = "AdamW's is the first of betas, the servers' are region_momentum and outer_momentum"
     check_without("halos", reason, momentum=momentum, nesterov=nesterov)

@@ -1,18 +1,23 @@
-"""Hierarchical FedAvg: means inside regions in every round, and across them in every R-th.
+"""Hierarchical FedAvg: aggregate within regions in every round, and across regions less often.
 
-Clients reach the server of their region over a near link. Only these servers use the far link to
-the global one, and seldom. Between two global means no region waits for another.
+Clients reach their regional (edge) server over a nearby link. Only the regional servers use the
+long-distance link to the global server, once every `global_every` rounds. Between two global
+aggregations, no region waits for another region.
 
     Liu, Zhang, Song, Letaief. Client-Edge-Cloud Hierarchical Federated Learning. 2020.
     https://arxiv.org/abs/1905.06641
 
-Paper symbol -> name here: kappa_1 -> period, kappa_2 -> global_every, L -> regions. With one
-region, or with global_every = 1, it is FedAvg.
+Paper symbol -> name here: kappa_1 -> period, kappa_2 -> global_every, L -> regions.
 
-Differences from the paper, in which all clients take part: a cohort is drawn from all regions
-together, and a region weighs as its share of the cohorts since the last global mean. A round
-without any update does not count. The last global mean is evaluated, since nobody holds a later
-one; with one region its model is.
+With one region, or with global_every = 1, the method is FedAvg.
+
+Differences from the paper, in which all clients participate in every round:
+
+- The cohort is sampled from all regions together. A region's aggregation weight is its share of the
+  cohorts since the last global aggregation.
+- A round in which no update arrives does not count toward `global_every`.
+- The model of the last global aggregation is evaluated, because no server holds a newer global
+  model. With one region, that region's model is evaluated.
 """
 
 from collections.abc import Sequence
@@ -115,9 +120,21 @@ def hierarchical_fedavg(
     weights: Weights = "examples",
     nesterov: bool = False,
 ) -> Strategy:
-    """Return FedAvg inside regions, whose models are averaged after every `global_every` rounds.
+    """Build hierarchical FedAvg: FedAvg within regions, with periodic averaging across regions.
 
-    `regions` is their number, each a block of consecutive clients, or the region of each client.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        regions: Number of regions, each a block of consecutive clients, or a list with the region
+            of each client.
+        global_every: Number of rounds between two global aggregations of the regional models. 1
+            gives FedAvg.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        momentum: Momentum of the clients' SGD.
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        nesterov: Whether the clients use Nesterov momentum.
     """
     flat = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     mixing = MeansOfRegions(cast(Any, regions), global_every, WeightedMean(weights))

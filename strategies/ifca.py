@@ -1,18 +1,20 @@
-"""IFCA: several models on the server, of which each client trains the one that suits it best.
+"""IFCA: clustered federated learning, in which each client trains the best of several models.
 
-It is for clients that fall into groups with a task each, where nobody knows the groups. In every
-round a client receives all models, takes the one with the smallest loss on its training examples,
-and sends its change and its choice. The server averages the changes of each model.
+IFCA is for clients that form unknown clusters, each with its own task. In every round a client
+receives all of the server's models and trains the model with the lowest loss on its training
+examples. The client sends its update and its choice of model. The server averages the updates of
+each model separately.
 
     Ghosh, Chung, Yin, Ramchandran. An Efficient Framework for Clustered Federated Learning. 2020.
     https://arxiv.org/abs/2006.04088
 
 Paper symbol -> name here: k -> clusters, theta_j -> anchor[j], s_ij -> `Round.choices`.
-Differences from the paper: models that begin at random often end with all clients in one cluster.
-By default all begin at the initial model, and the server groups the changes of the first round by
-their direction: the mean of each group makes one model. That round needs enough steps to tell the
-groups apart, the more so if the classes of clients in a group differ. `spread` draws the models at
-random.
+
+Differences from the paper: randomly initialized models often end with all clients in one cluster.
+By default, therefore, all models start from the same initial model. The server clusters the updates
+of the first round by their direction, and the mean update of each cluster gives one model. The
+first round needs enough local steps to separate the clusters, especially if clients in the same
+cluster hold different classes. Set `spread` to initialize the models randomly instead.
 """
 
 from dataclasses import dataclass
@@ -143,11 +145,24 @@ def ifca(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return IFCA with `period` local steps, or `epochs` passes over each client's own data.
+    """Build IFCA: clustered federated learning with several models on the server.
 
-    `clusters` is the number of models. `spread` > 0 lets them begin at random: normal noise, drawn
-    from `seed`, of that size relative to each number of the initial model. None makes them of the
-    first round's changes.
+    In every round, each client trains the model that has the lowest loss on its training examples.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        clusters: Number of models on the server. 1 gives FedAvg.
+        spread: Scale of a random initialization, > 0. Every model but the first starts with
+            Gaussian noise whose standard deviation is `spread` times the magnitude of each initial
+            parameter. None forms the models by clustering the updates of the first round.
+        seed: Seed of the random initialization. It has no effect if `spread` is None.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -1,18 +1,24 @@
-"""K-GT: gradient tracking with local steps, on any graph.
+"""K-GT: decentralized gradient tracking with local steps, on any communication graph.
 
-Every client adds a correction to its gradients. After a round the correction moves by the
-difference between the mean direction of the client's neighbours and its own. The corrections sum to
-zero, and with full batches constant steps reach the minimum however much the clients differ.
+Every client adds a correction to its gradients. After a round, the correction changes by the
+difference between the mean update direction of the client's neighbors and the client's own update
+direction. The corrections sum to zero. With full-batch gradients, the method reaches the minimum at
+a constant learning rate, however heterogeneous the clients' data are.
 
     Liu, Lin, Koloskova, Stich. Decentralized Gradient Tracking with Local Steps. 2025.
     https://arxiv.org/abs/2301.01313
 
-Paper symbol -> name here: K -> period, eta_c -> lr, eta_s -> server_lr, c_i -> control,
-z_i -> reports, W -> graph. A message has two vectors, the model and z_i.
+Paper symbol -> name here: K -> period, eta_c -> lr, eta_s -> server_lr, c_i -> control, z_i ->
+reports, W -> graph.
 
-Differences from the paper: corrections start at 0; its theorem starts them at the mean of the first
-gradients less the client's own, which takes a mean over all. With momentum, K eta_c is the sum of
-the effective step sizes and buffers start every round at zero, as in `vrl_sgd`.
+A message carries two vectors: the model and z_i.
+
+Differences from the paper:
+
+- The corrections start at 0. The paper's theorem initializes each correction to the mean of all
+  clients' first gradients minus the client's own first gradient, which needs a global average.
+- With momentum, K eta_c is the sum of the effective learning rates, and the momentum buffers are
+  reset in every round, as in `vrl_sgd`.
 """
 
 from dataclasses import dataclass
@@ -87,7 +93,19 @@ def k_gt(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return K-GT over `graph`; `server_lr` scales the change of a round before it is mixed."""
+    """Build K-GT: decentralized gradient tracking with local steps.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        graph: Communication graph: a name such as `"ring"`, a mixing matrix, the path of a matrix
+            file, a networkx graph or a `Graph`.
+        server_lr: Factor, > 0, that scales a client's update before the gossip averaging (eta_s in
+            the paper). 1 averages the models as they are.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     graph = as_graph(graph)
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

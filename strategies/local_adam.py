@@ -1,17 +1,21 @@
-"""Local Adam: local steps of Adam, whose two moments are averaged with the models.
+"""Local Adam: clients take local Adam steps, and Adam's moments are averaged with the models.
 
-All clients begin a round with the same model and the same moments. A message is three times as long
-as that of local SGD.
+All clients start a round with the same model and the same first and second moments. A message is
+therefore three times as large as in local SGD.
 
     Cheng, Glasgow. Convergence of Distributed Adaptive Optimization with Local Updates. 2025.
     https://arxiv.org/abs/2409.13155
 
-Paper symbol -> name here: eta -> lr, K -> period, beta_1 and beta_2 -> betas. The momentum is the
-first of `betas`, so `momentum` and `nesterov` are refused.
+Paper symbol -> name here: eta -> lr, K -> period, beta_1 and beta_2 -> betas.
 
-Differences from the paper: by default a step is that of `torch.optim.AdamW`, with bias correction
-and with `eps` outside of the root. Gradients are clipped only by the run's `clip_norm`, and by
-their norm. The default of `eps` is that of `des_loc`, which needs a larger one than torch's 1e-8.
+The momentum is the first of `betas`, so setting `momentum` or `nesterov` raises an error.
+
+Differences from the paper:
+
+- By default a step is that of `torch.optim.AdamW`, with bias correction and with `eps` outside the
+  square root.
+- Gradients are clipped only if the run sets `clip_norm`, and then by their norm.
+- The default `eps` is the same as in `des_loc`, which needs a larger value than PyTorch's 1e-8.
 """
 
 from dataclasses import dataclass
@@ -52,11 +56,22 @@ def local_adam(
     nesterov: bool = False,
     bias_correction: bool = True,
 ) -> Strategy:
-    """Return Local Adam with `period` local steps per round.
+    """Build Local Adam: local Adam steps, with both moments averaged along with the models.
 
-    `betas` are the decay rates of the moments, in [0, 1), and `eps` is added to the root of the
-    second. `weight_decay` is decoupled; `decayed="matrices"` keeps it from biases and gains.
-    `bias_correction=False` takes the paper's step, which also has `eps` squared inside the root.
+    Args:
+        lr: Learning rate of the clients' Adam, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        betas: Decay rates of Adam's first and second moments, each in [0, 1).
+        eps: Term added to the square root of the second moment for numerical stability.
+        weight_decay: Decoupled weight decay, as in AdamW.
+        decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
+            biases and normalization gains.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Must be 0. The clients' momentum is the first of `betas`.
+        nesterov: Must be False: the clients use Adam.
+        bias_correction: Whether to use Adam's bias correction, as PyTorch does. False uses the
+            paper's step, which also moves `eps`, squared, inside the square root.
     """
     reason = "Adam's is the first of betas. Set that"
     check_without("local_adam", reason, momentum=momentum, nesterov=nesterov)

@@ -1,9 +1,12 @@
-"""Every client trains alone, and nothing is sent: what a federated method must be better than.
+"""Local-only training: the baseline in which every client trains alone and sends nothing.
 
-A client goes on from its own model in each round in which it takes part. The result are the columns
-of the clients' own examples (`evaluate.clients=true`). Those of the test set are of the mean of all
-models, which nobody uses. The simulated seconds include the latency of empty messages. On Flower's
-nodes the server keeps the models for their clients, so there they travel, uncounted.
+A federated method should beat this baseline. In each round in which a client participates, the
+client continues from its own model. The meaningful results are the metrics on the clients' own
+examples (`evaluate.clients=true`). The test-set metrics describe the mean of all clients' models,
+which no client uses.
+
+The simulated time includes the latency of empty messages. On Flower nodes the server stores the
+clients' models, so the models are transmitted there, but these bytes are not counted.
 
     Yu, Bagdasaryan, Shmatikov. Salvaging Federated Learning by Local Adaptation. 2020.
     https://arxiv.org/abs/2002.04758 (compares with local training)
@@ -61,7 +64,18 @@ def local_only(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return training without communication; `period` steps are a round, or `epochs` passes."""
+    """Build the local-only baseline: every client trains its own model without communication.
+
+    Evaluate it on the clients' own examples, with `evaluate.clients=true`.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        momentum: Momentum of the clients' SGD. The momentum buffers are kept between rounds.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),

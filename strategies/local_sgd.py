@@ -1,7 +1,7 @@
 """Local SGD: average the models every `period` steps instead of the gradients at every step.
 
-All clients start from one model, take `period` SGD steps on their own data, and continue from the
-mean of their models. This needs 1 / period of the communication of mini-batch SGD.
+All clients start from the same model, take `period` SGD steps on their own data, and continue from
+the mean of their models. This needs 1 / period of the communication of mini-batch SGD.
 
     Stich. Local SGD Converges Fast and Communicates Little. 2019.
     https://arxiv.org/abs/1805.09767
@@ -9,9 +9,9 @@ mean of their models. This needs 1 / period of the communication of mini-batch S
 
 Paper symbol -> name here: H (or tau, k) -> period, eta -> lr, a -> average_shift.
 
-With `average_shift` the run's result is the weighted average of all local iterates of Stich's
-theorem, w_t = (a + t)^2; training itself is the same. The theorem's step sizes are
-`fedlocal.slots.inner.stich_rate`.
+With `average_shift`, the run's result is the weighted average of all local iterates that Stich's
+theorem analyzes, with the weights w_t = (a + t)^2. Training itself is unchanged. The theorem's
+learning-rate schedule is `fedlocal.slots.inner.stich_rate`.
 """
 
 from fedlocal.slots import Period, Rate
@@ -32,9 +32,21 @@ def local_sgd(
     weights: Weights = "uniform",
     average_shift: float | None = None,
 ) -> Strategy:
-    """Return local SGD with step size `lr` and `period` local steps per round.
+    """Build local SGD: clients take several SGD steps, and then their models are averaged.
 
-    `average_shift` is a >= 0, counted in local steps; None evaluates the last iterate.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        buffers: What happens to the momentum buffers at a synchronization: `"keep"` leaves them on
+            each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        average_shift: Shift a >= 0, in local steps. If it is given, the evaluated model is the
+            average of all local iterates, where step t has the weight (a + t)^2. This requires
+            `weights="uniform"`. None evaluates the last iterate.
 
     >>> local_sgd(lr=0.05, period=10).period
     ConstantPeriod(period=10)

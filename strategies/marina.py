@@ -1,19 +1,29 @@
-"""MARINA: clients send the compressed change of their gradient, and now and then all of it.
+"""MARINA: clients send compressed gradient differences, and occasionally their full gradients.
 
-With probability p, by one coin for all, g becomes the mean of the gradients over all examples.
-Otherwise it grows by the mean of C(gradient at the model - gradient at the model before), both on
-the same mini-batch. The model steps along g. With mini-batches this is the paper's VR-MARINA.
+The server keeps a gradient estimate g and steps the model along g. In each round, one coin flip
+shared by all clients decides how g is updated:
+
+- With probability p, g becomes the mean of the clients' full-batch gradients.
+- Otherwise, g increases by the mean of C(gradient at the current model - gradient at the previous
+  model), where C is the compressor and both gradients use the same mini-batch.
+
+With mini-batches this is the paper's VR-MARINA.
 
     Gorbunov, Burlachenko, Li, Richtarik. MARINA: Faster Non-Convex Distributed Learning with
     Compression. 2021. https://arxiv.org/abs/2102.07845
 
 Paper symbol -> name here: gamma -> lr, p -> probability, Q -> uplink, c_k -> the correction's
-control, -g -> the state of the mixing. The first round is a full one. The paper has no momentum,
-and it is refused. Weight decay is part of the gradient.
+control, -g -> the state of the aggregation (`mixing`).
 
-Differences from the paper: in a full round a client sends its gradient less the sum of its earlier
-messages, which has the same length and gives the same g. The simulation computes both kinds of
-gradient in every round, and the clock counts one local step.
+The first round uses full gradients. The paper has no momentum, so setting `momentum` raises an
+error. Weight decay is part of the gradient.
+
+Differences from the paper:
+
+- In a full-gradient round, a client sends its gradient minus the sum of its earlier messages. This
+  message has the same size and gives the same g.
+- The simulation computes both kinds of gradient in every round, and the simulated clock counts one
+  local step.
 """
 
 from dataclasses import dataclass, replace
@@ -129,9 +139,19 @@ def marina(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return MARINA with an unbiased `uplink`.
+    """Build MARINA: clients send compressed gradient differences, and sometimes full gradients.
 
-    `probability` is that of a full round; by default 1 / (1 + omega), for random-k its ratio.
+    A round has one step, and all clients must participate.
+
+    Args:
+        lr: Learning rate, or a schedule of it.
+        uplink: Compressor of the gradient differences. It must be unbiased.
+        probability: Probability of a round with uncompressed full-batch gradients, in (0, 1]. None
+            uses 1 / (1 + omega), where omega is the compressor's relative variance; for random-k
+            this equals the fraction of coordinates sent.
+        momentum: Must be 0: the method has no momentum.
+        nesterov: Must be False: the method does not support Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     check_without("marina", "diana has one", momentum=momentum, nesterov=nesterov)
     check_share("probability", probability)

@@ -1,20 +1,27 @@
-"""Mime and MimeLite: local steps that mimic a centralised optimiser with momentum.
+"""Mime and MimeLite: local steps that mimic a centralized optimizer with momentum.
 
-The server computes the momentum from full-batch gradients of the clients, and it is constant during
-local steps. Mime also replaces each mini-batch gradient by its change since the round's start plus
-the cohort's mean gradient there. This removes most of the gradient noise and of the client drift.
+The server computes the momentum from the clients' full-batch gradients, and the momentum stays
+fixed during the local steps. Mime also applies variance reduction: it replaces each mini-batch
+gradient g(y) by d = g(y) - g(x) + c, where x is the model at the start of the round and c is the
+cohort's mean gradient at x. This removes most of the gradient noise and most of the client drift.
+MimeLite uses d = g(y).
 
     Karimireddy, Jaggi, Kale, Mohri, Reddi, Stich, Suresh. Mime: Mimicking Centralized Stochastic
     Algorithms in Federated Learning. 2020. https://arxiv.org/abs/2008.03606
 
 Paper symbol -> name here: beta -> momentum, s -> `ServerStatistics.momentum`, c -> mean, eta -> lr,
 x -> start, y_i -> x.
-The step is the paper's, y <- y - lr ((1 - beta) d + beta s) and s <- beta s + (1 - beta) c; fedjax
-uses PyTorch's form, which is this one with lr / (1 - beta). Weights are example counts as in
-fedjax. Mime needs c before the first local step, so its round has two exchanges: model down,
-gradients up; then model and (s, c) down, changes up. MimeLite uploads gradients with the changes.
-Weight decay is part of every gradient, hence of s. The momentum is the server's; it has no Nesterov
-form, so `nesterov` is refused.
+
+The update rule is the paper's: y <- y - lr ((1 - beta) d + beta s) and s <- beta s + (1 - beta) c.
+FedJAX uses PyTorch's form of momentum, which equals this rule with the learning rate lr / (1 -
+beta). By default clients are weighted by their numbers of examples, as in FedJAX.
+
+Mime needs c before the first local step, so its round has two exchanges. First the server sends the
+model and the clients return gradients. Then the server sends the model with s and c, and the
+clients return updates. MimeLite has one exchange, and uploads the gradients with the updates.
+
+Weight decay is part of every gradient, and therefore of s. The server's momentum has no Nesterov
+form, so setting `nesterov` raises an error.
 """
 
 from dataclasses import dataclass
@@ -133,9 +140,21 @@ def mime(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return Mime with `period` local steps per round, or MimeLite if `lite`.
+    """Build Mime or MimeLite: local steps that use a fixed momentum computed by the server.
 
-    `momentum`, in [0, 1), is the server's. `server_lr` scales the mean change; 1 takes the mean.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        momentum: Coefficient of the server's momentum, in [0, 1). The clients apply the server's
+            momentum buffer in every local step without updating it.
+        lite: Whether to use MimeLite, which omits Mime's variance reduction. MimeLite needs one
+            exchange per round and one gradient per step; Mime needs two of each.
+        server_lr: Learning rate of the server, which scales the mean client update. 1 applies the
+            mean update unchanged.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        nesterov: Must be False: the method does not support Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     reason = "its momentum is constant during local steps. Leave it out, or take slowmo"
     check_without("mime", reason, nesterov=nesterov)

@@ -1,7 +1,7 @@
-"""Mini-batch SGD: synchronise after every step, the baseline of all other strategies.
+"""Mini-batch SGD: the baseline that synchronizes the clients after every step.
 
-One step on each client followed by the mean of the models equals one step along the mean gradient.
-So this is local SGD with period 1.
+One step on each client, followed by averaging the models, equals one step along the mean gradient.
+Mini-batch SGD is therefore local SGD with period 1.
 
     Dekel et al. Optimal Distributed Online Prediction Using Mini-Batches. 2012.
     https://arxiv.org/abs/1012.1367
@@ -21,5 +21,14 @@ def minibatch_sgd(
     weight_decay: float = 0.0,
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return mini-batch SGD over all clients' batches with step size `lr`."""
+    """Build synchronous mini-batch SGD: each round is one step along the clients' mean gradient.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+    """
     return local_sgd(lr, 1, momentum, nesterov, weight_decay, "keep", weights)

@@ -1,14 +1,16 @@
-"""MoFedSAM: sharpness-aware local steps with the momentum of the server.
+"""MoFedSAM: sharpness-aware (SAM) local steps combined with the server's momentum.
 
-The gradient of `fedsam` is mixed with the direction of the server's last step, as in `fedcm`. That
-direction tells each client of the flat minima of the others.
+Each local step uses a weighted mean of the SAM gradient of `fedsam` and the direction of the
+server's last step, as in `fedcm`. The server's direction gives each client information about the
+flat minima of the other clients.
 
     Qu, Li, Duan, Liu, Tang, Lu. Generalized Federated Learning via Sharpness Aware Minimization.
     2022. https://arxiv.org/abs/2206.02618
 
-Paper symbol -> name here: rho -> rho, beta -> alpha, as in FedCM, Delta -> direction. The server
-takes the mean of the models. Weight decay is part of the loss, hence of both gradients and of the
-direction. `momentum` is one of the local steps besides.
+Paper symbol -> name here: rho -> rho, beta -> alpha (as in FedCM), Delta -> direction.
+
+The server averages the models. Weight decay is part of the loss, and therefore of both gradients
+and of the server's direction. `momentum` is a separate, additional momentum of the clients' SGD.
 """
 
 from fedlocal.slots import Period, Rate
@@ -32,10 +34,20 @@ def mofedsam(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return MoFedSAM with `period` local steps, or `epochs` passes over each client's own data.
+    """Build MoFedSAM: sharpness-aware (SAM) local steps with the server momentum of FedCM.
 
-    `rho` >= 0 is the distance to the point uphill, and 0 is FedCM. `alpha`, in (0, 1], is the
-    weight of the gradient there, and 1 is FedSAM.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        rho: Radius of the SAM perturbation, >= 0. 0 gives FedCM.
+        alpha: Weight of the SAM gradient in a local step, in (0, 1]. The direction of the server's
+            last step has the weight 1 - `alpha`. 1 gives FedSAM.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD, in addition to the server's direction.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),

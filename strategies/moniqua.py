@@ -1,15 +1,20 @@
-"""Moniqua: decentralised SGD in which neighbours send only the lower digits of their models.
+"""Moniqua: decentralized SGD in which clients send their models modulo a range, quantized.
 
-Neighbours' models are close, so each knows the upper digits of the other's from its own. A client
-sends its model modulo a range, quantised. Nobody keeps a copy or a residual.
+The models of neighboring clients are close, so a client can infer the high-order digits of a
+neighbor's parameters from its own parameters. A client therefore sends only the low-order digits:
+its model modulo a range, quantized. No client stores a copy of a neighbor's model or an
+error-feedback residual.
 
     Lu, De Sa. Moniqua: Modulo Quantized Communication in Decentralized SGD. ICML 2020.
     https://arxiv.org/abs/2002.11787
 
 Paper symbol -> name here: alpha -> lr, theta -> theta, B_theta -> span, W -> graph, gamma of the
-slack matrix -> gossip_step. delta is 2^-bits, and half of that with rounding="nearest".
-All clients round with the same random numbers. As in the paper, models are mixed as they were
-before the step. Neighbours that differ by more than theta may misread each other; a run warns.
+slack matrix -> gossip_step. The quantization error delta is 2^-bits, or half of that with
+rounding="nearest".
+
+All clients use the same random numbers for stochastic rounding. As in the paper, gossip averages
+the models as they were before the gradient step. Neighbors whose parameters differ by more than
+theta may decode each other's models incorrectly, and the run warns when that happens.
 """
 
 import warnings
@@ -105,9 +110,20 @@ def moniqua(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return Moniqua with `bits` for each scalar; `theta` bounds how far neighbours differ in one.
+    """Build Moniqua: decentralized SGD with modulo-quantized messages and one step per round.
 
-    `gossip_step` is in (0, 1]; very few bits need a small one.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        graph: Undirected communication graph: a name such as `"ring"`, a mixing matrix, the path of
+            a matrix file, a networkx graph or a `Graph`.
+        theta: Assumed upper bound, > 0, on the difference between two neighbors in any single
+            parameter. A larger difference may be decoded incorrectly, which causes a warning.
+        bits: Number of bits sent per parameter, at most 16. One bit requires `rounding="nearest"`.
+        rounding: Rounding of the quantizer, `"stochastic"` or `"nearest"`.
+        gossip_step: Step size of the gossip averaging, in (0, 1]. Very few bits need a small value.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),

@@ -1,18 +1,26 @@
-"""MuLoCo: DiLoCo with Muon on the clients, whose changes travel in two bits a scalar.
+"""MuLoCo: DiLoCo with Muon as the clients' optimizer and updates quantized to two bits.
 
-Muon's orthogonalised steps give changes that lose little to a coarse quantiser. Each client keeps
-what was lost in a decaying residual. The server takes DiLoCo's Nesterov step.
+Muon's orthogonalized steps produce updates that lose little under coarse quantization. Each client
+keeps the quantization error in a decaying error-feedback residual. The server takes DiLoCo's
+Nesterov momentum step.
 
     Thérien, Huang, Defazio, Rish, Belilovsky. MuLoCo: Muon is a practical inner optimizer for
     DiLoCo. 2025. https://arxiv.org/abs/2505.23725
 
-Paper symbol -> name here: H -> period, beta -> error_decay, E -> the uplink's residual,
-C -> uplink. `momentum` and `nesterov` are Muon's; `betas` are those of the AdamW that steps vectors
-and embeddings.
+Paper symbol -> name here: H -> period, beta -> error_decay, E -> the uplink's residual, C ->
+uplink.
 
-Differences from the authors' code: it multiplies a change by the outer step size also as it enters
-the residual. It leaves the output layer to AdamW; name that in `exclude` unless it is tied to an
-embedding. Its second quantisation, of the mean, is left out; `downlink` compresses the outer step.
+`momentum` and `nesterov` configure Muon. `betas` configures the AdamW that updates vectors and
+embeddings.
+
+Differences from the authors' code:
+
+- The authors' code also multiplies an update by the outer learning rate when the update enters the
+  residual. This implementation does not.
+- The authors' code trains the output layer with AdamW. To do the same, list the output layer in
+  `exclude`, unless it is tied to an embedding.
+- The authors' second quantization, of the mean update, is omitted. `downlink` compresses the outer
+  step instead.
 """
 
 from collections.abc import Sequence
@@ -49,10 +57,35 @@ def muloco(
     weights: Weights = "uniform",
     decayed: Decayed = "all",
 ) -> Strategy:
-    """Return MuLoCo; `uplink` is wrapped in error feedback that decays by `error_decay`.
+    """Build MuLoCo: DiLoCo with Muon on the clients and quantized updates with error feedback.
 
-    `exclude` are patterns of matrices that are left to AdamW. Muon's steps are as long as AdamW's,
-    so the other arguments are those of `diloco`.
+    Muon updates the matrices, and AdamW updates the vectors and embeddings. Muon's steps are scaled
+    to the size of AdamW's steps, so the hyperparameters mean the same as in `diloco`.
+
+    Args:
+        lr: Learning rate of the clients' Muon and AdamW, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        outer_lr: Learning rate of the server's (outer) optimizer, or a schedule of it, which counts
+            a round as one step.
+        outer_momentum: Nesterov momentum of the server's (outer) optimizer.
+        error_decay: Factor in [0, 1] by which the error-feedback residual is multiplied in each
+            round. 1 is plain error feedback.
+        uplink: Compressor of the clients' updates, which is wrapped in error feedback. The default
+            quantizes each layer to two bits per value.
+        downlink: Compressor of the server's broadcast.
+        momentum: Momentum of Muon.
+        nesterov: Whether Muon uses Nesterov momentum.
+        exclude: Name patterns of parameters or modules that AdamW updates instead of Muon, such as
+            the output layer.
+        weight_decay: Decoupled weight decay of Muon and AdamW.
+        betas: Decay rates of AdamW's first and second moments, each in [0, 1).
+        buffers: What happens to the optimizer's moments at a synchronization: `"keep"` leaves them
+            on each client, `"reset"` sets them to zero, and `"average"` averages them with the
+            models.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
+            biases and normalization gains.
     """
     inner = Muon(
         lr,

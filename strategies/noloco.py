@@ -1,17 +1,20 @@
-"""NoLoCo: DiLoCo without a server; in each round every client meets one other, drawn at random.
+"""NoLoCo: DiLoCo without a server, in which clients synchronize in random pairs.
 
-The outer momentum of a client takes the mean change of the pair, and a pull to the pair's mean
-model, which keeps all models together. Their mean is evaluated.
+In each round every client is paired with one other client at random. A client's outer momentum
+accumulates the mean update of the pair, plus a pull toward the pair's mean model. The pull keeps
+all models close together. The mean of all clients' models is evaluated.
 
     Kolehmainen, Blagoev, Donaghy, Ersoy, Nies. NoLoCo: No-all-reduce Low Communication Training
     Method for Large Models. 2025. https://arxiv.org/abs/2506.10911
 
-Paper symbol -> name here: phi_i -> a row of the anchor, Delta_i -> changes, delta_i -> velocity,
+Paper symbol -> name here: phi_i -> row i of `anchor`, Delta_i -> changes, delta_i -> velocity,
 alpha -> outer_momentum, beta -> outer_lr, gamma -> pull.
 
-Differences from the paper: there are no stages of a pipeline, and so no random routes between them.
-A message counts as one vector, beta Delta + gamma phi, which is all that the partner needs. With an
-odd K one client in each round steps by itself.
+Differences from the paper:
+
+- There is no pipeline parallelism, and therefore no random routing between pipeline stages.
+- A message is counted as one vector, beta Delta + gamma phi, which is all that the partner needs.
+- With an odd number of clients, one client in each round takes its outer step alone.
 """
 
 from dataclasses import dataclass, replace
@@ -72,9 +75,23 @@ def noloco(
     nesterov: bool = False,
     decayed: Decayed = "all",
 ) -> Strategy:
-    """Return NoLoCo; `pull` is the share of the way to the pair's mean, and `seed` draws the pairs.
+    """Build NoLoCo: DiLoCo without a server, in which clients synchronize in random pairs.
 
-    The other arguments are those of `diloco`.
+    Args:
+        lr: Learning rate of the clients' AdamW, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        outer_lr: Learning rate of the outer step, which multiplies the pair's mean update.
+        outer_momentum: Momentum of each client's outer step, in [0, 1).
+        pull: Strength, > 0, of the pull toward the pair's mean model, as a fraction of the distance
+            to that model.
+        seed: Seed of the random pairing.
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moments, each in [0, 1).
+        momentum: Must be 0. The inner momentum is the first of `betas`, and the outer momentum is
+            `outer_momentum`.
+        nesterov: Must be False: the clients use AdamW.
+        decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
+            biases and normalization gains.
     """
     reason = "AdamW's is the first of betas, the outer one is outer_momentum. Set one of these"
     check_without("noloco", reason, momentum=momentum, nesterov=nesterov)

@@ -1,6 +1,6 @@
-"""One-shot averaging: every client trains alone to the end, then the models are averaged once.
+"""One-shot averaging: every client trains alone, and the models are averaged once at the end.
 
-Clients do not communicate before that, so a run needs one upload per client.
+The clients do not communicate during training, so a run needs one upload per client.
 
     Zinkevich, Weimer, Smola, Li. Parallelized Stochastic Gradient Descent. 2010.
     Zhang, Duchi, Wainwright. Communication-Efficient Algorithms for Statistical Optimization.
@@ -24,6 +24,18 @@ def one_shot(
     weight_decay: float = 0.0,
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return one round of `period` local steps; the run ends after it whatever its `rounds`."""
+    """Build one-shot averaging: a single round of local SGD, followed by one aggregation.
+
+    The run ends after this round, whatever its `rounds` setting is.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps in the single round, or a schedule that gives this number.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+    """
     long = local_sgd(lr, period, momentum, nesterov, weight_decay, "keep", weights)
     return replace(long, rounds=1)

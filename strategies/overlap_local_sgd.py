@@ -1,22 +1,28 @@
-"""Overlap Local-SGD: clients are pulled to an anchor model that is averaged while they compute.
+"""Overlap Local-SGD: local SGD that overlaps communication with computation via an anchor model.
 
-At a synchronisation every client moves by the share alpha towards the mean of one synchronisation
-ago, which has arrived in the meantime, and the next averaging starts. Communication is hidden
-behind computation as long as it takes less time.
+The anchor model is the global model, and it is averaged in the background while the clients
+compute. At a synchronization, every client moves the fraction alpha of the way toward the average
+from the previous synchronization, which has arrived in the meantime. Then the next averaging
+starts. Communication is fully hidden as long as it takes less time than computation.
 
     Wang, Liang, Joshi. Overlap Local-SGD: An Algorithmic Approach to Hide Communication Delays in
     Distributed SGD. 2020. https://arxiv.org/abs/2002.09539
 
-Paper symbol -> name here: alpha -> alpha, beta -> momentum (of the anchor), z -> anchor,
-v -> velocity, tau -> period, x_i after its local steps -> own. The clients' momentum is
+Paper symbol -> name here: alpha -> alpha, beta -> momentum (of the anchor model), z -> anchor, v ->
+velocity, tau -> period, x_i after its local steps -> own. The clients' momentum is
 `local_momentum`.
 
-A message encodes the model at the round's start, x_i after the pull, so it can leave at once.
-Differences from the paper: the first message leaves before the first local step; it encodes x_0 and
-moves nothing. The velocity is in model units, as in the paper's rule. The authors' code keeps it in
-gradient units, which is the same until the step size changes, and its first synchronisation comes
-one step later. Messages encode the difference between a model and the server's copy of it, so a
-lossy uplink needs no error feedback; feedback would add the error twice and is refused.
+A message encodes the client's model at the start of the round, x_i after the pull toward the anchor
+model, so the message can be sent immediately.
+
+Differences from the paper:
+
+- The first message is sent before the first local step. It encodes x_0 and has no effect. In the
+  authors' code the first synchronization comes one step later.
+- The velocity is in model units, as in the paper's rule. The authors' code keeps the velocity in
+  gradient units, which is equivalent until the learning rate changes.
+- A message encodes the difference between a client's model and the server's copy of that model, so
+  a lossy uplink needs no error feedback. Error feedback would add the error twice, and is rejected.
 """
 
 from dataclasses import dataclass
@@ -112,9 +118,21 @@ def overlap_local_sgd(
     weight_decay: float = 0.0,
     uplink: Compressor = Identity(),
 ) -> Strategy:
-    """Return Overlap Local-SGD with `period` local steps per round.
+    """Build Overlap Local-SGD: local SGD whose communication overlaps with computation.
 
-    `alpha`, in [0, 1], is the share of the pull to the anchor; `momentum` is the anchor's.
+    In each round, clients are pulled toward an anchor model: a global model that is one round old.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        alpha: Fraction of the distance to the anchor model that a client moves at a
+            synchronization, in [0, 1]. 0 never synchronizes, and 1 discards the local steps.
+        momentum: Momentum of the anchor model, in [0, 1).
+        local_momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum. It has no effect if `local_momentum` is
+            0.
+        weight_decay: Weight decay of the clients' optimizer.
+        uplink: Compressor of the clients' messages. It must not have error feedback.
     """
     return Strategy(
         inner=sgd(lr, "keep", local_momentum, nesterov and local_momentum != 0, weight_decay),

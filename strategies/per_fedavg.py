@@ -1,23 +1,28 @@
-"""Per-FedAvg: a shared model that is good after a local step of each client.
+"""Per-FedAvg: meta-learn (MAML) a global model that each client can personalize in one step.
 
-A local step of the shared model w looks ahead: u = w - alpha g(w), and w moves along the gradient
-of f_i(w - alpha grad f_i(w)). That is (I - alpha Hessian) g(u). The first-order form leaves out the
-Hessian; the other one estimates its product with g(u) by a difference of two gradients. Clients are
-evaluated after `tuning_steps` local steps of size alpha.
+A local step of the global model w first looks ahead to u = w - alpha g(w). Then w moves along the
+gradient of f_i(w - alpha grad f_i(w)), which is (I - alpha Hessian) g(u). The first-order form
+omits the Hessian. The difference form estimates the product of the Hessian and g(u) by a finite
+difference of two gradients. Each client is evaluated after `tuning_steps` local steps with the
+learning rate alpha.
 
-Each step draws two mini-batches without a common example, one for g(w) and one for g(u). On a
-single one the look-ahead would fit the very examples that it is judged by, and w may end far from
-any good model. A client of fewer than two batches gives half of its examples to each.
+Each step draws two disjoint mini-batches, one for g(w) and one for g(u). With a single mini-batch,
+the look-ahead would fit the same examples that it is scored on, and w could end far from any good
+model. A client with fewer examples than two mini-batches uses half of its examples for each
+gradient.
 
-The first-order form climbs where the curvature of f_i is above 1 / alpha. Steps of size beta can
-lead to curvatures of up to 2 / beta, so alpha is best at most beta / 2.
+The first-order form increases the loss in directions where the curvature of f_i exceeds 1 / alpha.
+Training with the learning rate beta can reach curvatures of up to 2 / beta, so alpha should be at
+most beta / 2.
 
     Fallah, Mokhtari, Ozdaglar. Personalized Federated Learning with Theoretical Guarantees: A
     Model-Agnostic Meta-Learning Approach. NeurIPS 2020. https://arxiv.org/abs/2002.07948
 
 Paper symbol -> name here: alpha -> own_lr, beta -> lr, delta -> delta.
-Difference from the paper: it draws a third mini-batch for the Hessian, which here is of the first.
-A step then follows the gradient of f(w - alpha g(w)), with f on the second.
+
+Differences from the paper: the paper draws a third mini-batch for the Hessian, and this
+implementation reuses the first mini-batch. A step therefore follows the gradient of
+`f(w - alpha g(w))`, with f evaluated on the second mini-batch.
 """
 
 from dataclasses import dataclass, replace
@@ -79,12 +84,28 @@ def per_fedavg(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return Per-FedAvg with `period` local steps, or `epochs` passes over each client's own data.
+    """Build Per-FedAvg: FedAvg that meta-learns (MAML) a model for clients to personalize.
 
-    A step reads two mini-batches, and a pass has as many steps as one of FedAvg.
+    Each local step reads two mini-batches. An epoch has as many steps as in FedAvg.
 
-    `own_lr` is the size of a client's step from the shared model; None takes `lr`. With
-    form="difference" the Hessian counts, by gradients at a distance of `delta` times the gradient.
+    Args:
+        lr: Learning rate of the clients' steps on the global model (beta in the paper), or a
+            schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        own_lr: Learning rate of the look-ahead step and of the fine-tuning before an evaluation
+            (alpha in the paper). With the first-order form it should be at most `lr` / 2. None uses
+            `lr`.
+        form: `"first_order"` omits the Hessian from the meta-gradient. `"difference"` estimates the
+            Hessian term by a finite difference, which costs two more gradients per step.
+        tuning_steps: Number of fine-tuning steps that a client takes before it is evaluated.
+        delta: Size of the finite difference, > 0: the two gradients are taken at plus and minus
+            `delta` times the look-ahead gradient. Only `form="difference"` uses it.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     return replace(shared, companion=LookAhead(tuning_steps, own_lr, form, delta, weight_decay))

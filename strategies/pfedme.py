@@ -1,19 +1,27 @@
-"""pFedMe: each client has a model near the shared one, which follows the clients' models.
+"""pFedMe: personalized models that are regularized toward the global model (Moreau envelopes).
 
-In each local step a client first looks for its own model theta, which minimises
-f_i(theta) + lambda / 2 |theta - w|^2, by a few gradient steps on the mini-batch. Then its copy w of
-the shared model takes a step along lambda (w - theta), the gradient of that minimum.
+In each local step, a client first approximates its personalized model theta, the minimizer of
+f_i(theta) + lambda / 2 |theta - w|^2, by a few gradient steps on the mini-batch. Then the client's
+copy w of the global model takes a step along lambda (w - theta), which is the gradient of that
+minimum with respect to w.
 
     Dinh, Tran, Nguyen. Personalized Federated Learning with Moreau Envelopes. 2020.
     https://arxiv.org/abs/2006.08848
 
 Paper symbol -> name here: lambda -> pull, K -> own_steps, eta -> lr, beta -> server_lr, theta ->
-state. Steps of size s towards theta converge if s (lambda + L) < 2, where L is the curvature of
-f_i. By default s = 1 / (lambda + 1 / eta), which does so wherever steps of size eta on f_i do. The
-authors set s by hand, beside a far smaller eta: `lr=0.005 own_lr=0.09`. As in their code, the
-first search of a round begins at the received model, and each later one where the last one ended.
-There all clients train in every round, and a cohort of them is averaged; here only the cohort
-trains. `weight_decay` (0.001 in that code) is part of f_i, and `momentum` is that of w.
+state.
+
+The steps on theta converge if their learning rate s satisfies s (lambda + L) < 2, where L is the
+curvature of f_i. The default, s = 1 / (lambda + 1 / eta), converges wherever gradient descent on
+f_i with the learning rate eta converges. The authors set s manually and use a much smaller eta:
+`lr=0.005 own_lr=0.09`.
+
+As in the authors' code, theta starts each round at the received global model, and each later local
+step continues from the previous theta. `weight_decay` (0.001 in the authors' code) is part of f_i,
+and `momentum` applies to w.
+
+Differences from the authors' code: there, all clients train in every round and only a sampled
+cohort is averaged. Here only the cohort trains.
 """
 
 from dataclasses import dataclass, replace
@@ -84,11 +92,24 @@ def pfedme(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return pFedMe with `period` local steps, or `epochs` passes over each client's own data.
+    """Build pFedMe: each client trains a personalized model that stays near the global model.
 
-    `pull` > 0 draws a client's own model to the shared one. `own_steps` steps of size `own_lr`
-    look for it in each local step; None takes 1 / (pull + 1 / lr). The server moves by `server_lr`
-    times the mean change.
+    Args:
+        lr: Learning rate of the clients' steps on the global model, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        pull: Weight, > 0, of the proximal term that pulls a personalized model toward the global
+            model (lambda in the paper).
+        own_steps: Number of gradient steps on the personalized model within each local step.
+        own_lr: Learning rate of the personalized model. `own_lr * pull` must be below 2. None uses
+            1 / (`pull` + 1 / `lr`).
+        server_lr: Learning rate of the server, which scales the mean client update. 1 applies the
+            mean update unchanged.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Momentum of the clients' steps on the global model.
+        nesterov: Whether the clients' steps on the global model use Nesterov momentum.
+        weight_decay: Weight decay of the personalized models.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     own = NearbyModel(pull, own_steps, own_lr, weight_decay)

@@ -1,16 +1,18 @@
-"""Post-local SGD: synchronise at every step in the first phase, then run local SGD.
+"""Post-local SGD: synchronize after every step in a first phase, and then switch to local SGD.
 
-At the high step sizes of the first phase local steps cost accuracy. In the second phase they save
-communication and lead to wider minima.
+At the high learning rates of the first phase, local steps reduce accuracy. In the second phase,
+local steps save communication and lead to flatter minima.
 
     Lin, Stich, Patel, Jaggi. Don't Use Large Mini-Batches, Use Local SGD. 2020.
     https://arxiv.org/abs/1808.07217
 
-The switch is given in rounds: the first `switch_round` rounds have one local step each. In both
-phases models are averaged after local steps and momentum stays on the clients, as in the authors'
-code. Ortiz et al. 2021 (https://arxiv.org/abs/2110.08133) average gradients in the first phase, so
-that all buffers are equal at the switch; buffers="average" gives that. Without momentum the two are
-the same.
+The switch is specified in rounds: each of the first `switch_round` rounds has one local step. In
+both phases the models are averaged after the local steps and the momentum buffers stay on the
+clients, as in the authors' code.
+
+Ortiz et al. 2021 (https://arxiv.org/abs/2110.08133) average the gradients in the first phase, so
+that all momentum buffers are equal at the switch. Set buffers="average" for that variant. Without
+momentum the two variants are identical.
 """
 
 from fedlocal.slots import Rate
@@ -30,7 +32,20 @@ def post_local_sgd(
     buffers: Buffers = "keep",
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return local SGD with period 1 for `switch_round` rounds, then `period` local steps."""
+    """Build post-local SGD: mini-batch SGD in a first phase, and local SGD afterward.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round after the switch.
+        switch_round: Number of rounds in the first phase, each of which has one local step.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        buffers: What happens to the momentum buffers at a synchronization: `"keep"` leaves them on
+            each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+    """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),
         period=SwitchPeriod(before=1, after=period, at=switch_round),

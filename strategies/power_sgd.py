@@ -1,7 +1,7 @@
-"""PowerSGD: low-rank gradient compression with error feedback, and momentum on the server.
+"""PowerSGD: low-rank gradient compression with error feedback and server momentum.
 
-The gradient of a layer is sent as the product of two thin matrices. One step of power iteration per
-round, warm-started from the last round, finds them at low cost.
+A client sends the gradient of each layer as the product of two thin matrices. One step of power
+iteration per round, warm-started from the previous round, finds these matrices cheaply.
 
     Vogels, Karimireddy, Jaggi. PowerSGD: Practical Low-Rank Gradient Compression for Distributed
     Optimization. 2019. https://arxiv.org/abs/1905.13727
@@ -9,13 +9,16 @@ round, warm-started from the last round, finds them at low cost.
 Paper symbol -> name here: r -> rank, Q -> the compressor's state, e_w -> the uplink's residual,
 lambda -> momentum, gamma -> lr.
 
-Differences from the paper: each client compresses its own vector (see `PowerSGD`), and its residual
-is the error of its own message; the authors' code subtracts the mean of all messages. Momentum is
-by default Nesterov's as in PyTorch, g + lambda m, where the paper steps along g + m. Residual and
-momentum are in model units, so a drop of lr does not rescale them. With period > 1 the change of
-the local steps is compressed. The broadcast is an uncompressed model unless the run's
-`downlink` compresses it. Clients have no momentum of their own: as in the paper it acts on the
-decompressed mean.
+The clients have no momentum of their own: as in the paper, momentum acts on the decompressed mean.
+
+Differences from the paper:
+
+- Each client compresses its own vector (see `PowerSGD`), and the client's residual is the error of
+  its own message. The authors' code subtracts the mean of all messages instead.
+- The default momentum is PyTorch's Nesterov momentum, g + lambda m. The paper steps along g + m.
+- The residual and the momentum are in model units, so lowering `lr` does not rescale them.
+- With period > 1, the update from all local steps of the round is compressed.
+- The server broadcasts the uncompressed model, unless the run's `downlink` compresses it.
 """
 
 from fedlocal.slots import Compressor, Period, Rate
@@ -36,7 +39,19 @@ def power_sgd(
     nesterov: bool = True,
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return PowerSGD; `uplink` is wrapped in error feedback, `momentum` is the server's."""
+    """Build PowerSGD: low-rank compression of updates, with error feedback and server momentum.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them. The paper uses 1.
+        uplink: Compressor of the clients' updates, which is wrapped in error feedback. The default
+            is PowerSGD of rank 2.
+        momentum: Momentum of the server's optimizer. The clients have no momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        nesterov: Whether the server uses Nesterov momentum.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+    """
     return Strategy(
         inner=SGD(lr, weight_decay=weight_decay),
         period=period_of(period),

@@ -1,14 +1,17 @@
-"""q-FFL: clients with a high loss count more, so that the accuracy varies less between clients.
+"""q-FFL: fair federated learning that gives clients with a high loss more weight.
 
-It minimises the sum of F_k^(q+1) / (q + 1) over the clients, where F_k is the loss of client k.
-Each client reports F_k at the model that it receives, and the server scales the change of the
-client with it (q-FedAvg). The length of the server's step follows from the losses and the changes.
+The aim is an accuracy that varies less between clients. q-FFL minimizes the sum of F_k^(q+1) / (q +
+1) over the clients, where F_k is the loss of client k. Each client reports its loss F_k at the
+global model that it receives, and the server weights the client's update by F_k^q (q-FedAvg). The
+server derives the size of its step from the losses and the updates.
 
     Li, Sanjabi, Beirami, Smith. Fair Resource Allocation in Federated Learning. 2020.
     https://arxiv.org/abs/1905.10497 (algorithm 2)
 
 Paper symbol -> name here: q -> q, L -> 1 / lr, F_k(w^t) -> `Round.losses`, Delta w_k -> -received.
-With q = 0 it is FedAvg with equal weights; with a large q the worst clients decide alone.
+
+With q = 0 the method is FedAvg with uniform weights. With a large q, only the clients with the
+highest losses determine the step.
 """
 
 from dataclasses import dataclass
@@ -79,9 +82,17 @@ def qffl(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return q-FedAvg with `period` local steps, or `epochs` passes over each client's own data.
+    """Build q-FedAvg, the q-FFL algorithm that gives clients with a high loss more weight.
 
-    `q` >= 0 is the fairness; the paper tries 0.001 to 5, for each data set.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        q: Fairness exponent, >= 0: a client's update is weighted by its loss to the power `q`. 0
+            gives FedAvg with uniform weights. The paper tries 0.001 to 5 for each dataset.
+        epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -1,15 +1,19 @@
-"""QG-DSGDm: decentralised SGD with quasi-global momentum.
+"""QG-DSGDm: decentralized SGD with quasi-global momentum.
 
-A momentum of a client's own gradients leads it away from the others. This one follows the moves of
-its model, which include the mixing, and so comes near the global direction without a message.
+On non-IID data, a momentum of a client's own gradients drives the client away from the other
+clients. Quasi-global momentum instead accumulates the changes of the client's model, which include
+the gossip averaging. This momentum approximates the global direction without extra communication.
 
     Lin, Karimireddy, Stich, Jaggi. Quasi-Global Momentum: Accelerating Decentralized Deep Learning
     on Heterogeneous Data. ICML 2021. https://arxiv.org/abs/2102.04761
 
 Paper symbol -> name here: eta -> lr, beta and mu -> momentum, m-hat -> velocity, W -> graph.
-`nesterov` gives QG-DSGDm-N.
-Differences from the paper: mu is always beta, as in its experiments. Personal parameters step
-without momentum.
+Setting `nesterov` gives QG-DSGDm-N.
+
+Differences from the paper:
+
+- mu always equals beta, as in the paper's experiments.
+- Personalized parameters are updated without momentum.
 """
 
 from dataclasses import dataclass
@@ -61,7 +65,17 @@ def qg_dsgdm(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return QG-DSGDm over `graph`; with a momentum of 0 it is `d_psgd`."""
+    """Build QG-DSGDm: decentralized SGD with quasi-global momentum and one step per round.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        graph: Communication graph: a name such as `"ring"`, a mixing matrix, the path of a matrix
+            file, a networkx graph or a `Graph`.
+        momentum: Quasi-global momentum, in [0, 1), which accumulates the changes of a client's
+            model instead of its gradients. 0 gives `d_psgd`.
+        nesterov: Whether to use the Nesterov variant, QG-DSGDm-N.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, weight_decay=weight_decay),
         period=period_of(1),

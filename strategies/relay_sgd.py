@@ -1,16 +1,21 @@
-"""RelaySGD: decentralised SGD on a tree, in which models are passed on and not diluted.
+"""RelaySGD: decentralized SGD on a tree that relays models instead of averaging them by gossip.
 
-A client sends each neighbour the sum of its own model and of what its other neighbours last sent.
-So every client takes the plain mean of all models, each as old as its way is long.
+A client sends each neighbor the sum of its own model and the last messages from its other
+neighbors. Every client therefore computes the uniform mean of all clients' models, in which each
+model is delayed according to its distance in the tree.
 
     Vogels, He, Koloskova, Karimireddy, Lin, Stich, Jaggi. RelaySum for Decentralized Deep Learning
     on Heterogeneous Data. NeurIPS 2021. https://arxiv.org/abs/2110.04175
 
-Paper symbol -> name here: gamma -> lr, m_(i->j) -> messages, the spanning tree -> graph, whose
-weights are not read.
-Differences from the paper: a client that has not been heard of yet counts with the initial model,
-as in the authors' code; their algorithm divides by the number of those heard of. So no count is
-sent. There is one tree, where the paper's experiments send half of the model over each of two.
+Paper symbol -> name here: gamma -> lr, m_(i->j) -> messages, the spanning tree -> graph. The edge
+weights of the graph are ignored.
+
+Differences from the paper:
+
+- Until the first model of a distant client arrives, the initial model takes its place, as in the
+  authors' code. The paper's algorithm instead divides by the number of models received. Messages
+  therefore carry no count here.
+- There is one tree. The paper's experiments use two trees and send half of the model over each.
 """
 
 from dataclasses import dataclass
@@ -94,7 +99,19 @@ def relay_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return RelaySGD over `graph`, a tree; a deeper one needs a larger `lr` for the same pace."""
+    """Build RelaySGD: decentralized SGD that relays sums of models over a tree.
+
+    A round has one local step. A deeper tree needs a larger `lr` to make the same progress.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        graph: Communication graph, which must be a tree: `"binary_tree"`, `"chain"`, `"star"`, a
+            matrix, the path of a matrix file, a networkx graph or a `Graph`. Edge weights are
+            ignored.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(1),

@@ -1,18 +1,26 @@
-"""Scaffnew: corrected local steps, and a common coin that decides when to average.
+"""Scaffnew (ProxSkip): local steps with control variates, and communication at random times.
 
-Each client steps along g_i - h_i. After every step all average with probability p, and each adds
-p / gamma times its distance from the mean to h_i. This is ProxSkip on the consensus problem. With
-p = 1 / sqrt(condition number) it needs the root of the rounds of gradient descent.
+Each client steps along g_i - h_i, where h_i is its control variate. After every step, one coin flip
+shared by all clients decides, with probability p, whether the models are averaged. If they are,
+each client adds p / gamma times the difference between the mean model and its own model to h_i.
+This is ProxSkip applied to the consensus problem. With p = 1 / sqrt(condition number), Scaffnew
+needs the square root of the number of rounds that gradient descent needs.
 
     Mishchenko, Malinovsky, Stich, Richtarik. ProxSkip: Yes! Local Gradient Steps Provably Lead to
     Communication Acceleration! Finally! 2022. https://arxiv.org/abs/2202.09357
 
-Paper symbol -> name here: gamma -> lr, 1 / p -> period, h_i -> drift, x_hat_i -> local,
-gamma / p -> step_sum. It is `vrl_sgd` with random periods, which divides by their mean and not by
-the steps that were taken. The h_i begin at zero.
+Paper symbol -> name here: gamma -> lr, 1 / p -> period, h_i -> drift, x_hat_i -> local, gamma /
+p -> step_sum.
 
-Differences from the paper: a run has a number of rounds, so that of its steps is random. Under a
-schedule gamma is the mean step size of the round. The paper has no momentum, and it is refused.
+Scaffnew is `vrl_sgd` with a random number of local steps per round, except that the update of h_i
+divides by the expected number of steps and not by the actual number. The h_i start at zero.
+
+Differences from the paper:
+
+- A run has a fixed number of rounds, so its total number of steps is random.
+- With a learning-rate schedule, gamma is the mean learning rate of the round.
+
+The paper has no momentum, so setting `momentum` raises an error.
 """
 
 from dataclasses import dataclass
@@ -75,9 +83,19 @@ def scaffnew(
     weight_decay: float = 0.0,
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return Scaffnew with `period` = 1 / p local steps per round on average.
+    """Build Scaffnew (ProxSkip): local steps with control variates and rounds of random length.
 
-    `seed` is that of the coin; on the command line it is the run's.
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Expected number of local steps per round, which need not be an integer. After each
+            step the clients communicate with probability 1 / `period`.
+        seed: Seed of the coin flips that decide when to communicate. On the command line it
+            defaults to the run's seed.
+        momentum: Must be 0: the method has no momentum.
+        nesterov: Must be False: the method does not support Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
     """
     check_without("scaffnew", "vrl_sgd has one", momentum=momentum, nesterov=nesterov)
     return Strategy(

@@ -1,17 +1,21 @@
-"""SCALLION: SCAFFOLD whose clients send only the compressed change of their control variate.
+"""SCALLION: SCAFFOLD in which clients send only the compressed change of their control variate.
 
-Local steps go along g - c_i + c. A client sends d_i = C(alpha (its mean gradient - c_i)) and adds
-it to c_i. The server steps along c + the mean of the d_i, and adds their share to c. It allows
-partial participation, and is `scaffold` with alpha = 1 and without compression.
+Local steps follow g - c_i + c. A client sends d_i = C(alpha (its mean gradient - c_i)), where C is
+the compressor, and adds d_i to its control variate c_i. The server steps along c plus the mean of
+the d_i, and adds that mean, scaled by the fraction of participating clients, to c. SCALLION
+supports partial participation. With alpha = 1 and no compression it is `scaffold`.
 
     Huang, Li, Li. Stochastic Controlled Averaging for Federated Learning with Communication
     Compression. 2024. https://arxiv.org/abs/2308.08165
 
 Paper symbol -> name here: eta_l -> lr, eta_g -> server_lr, K -> period, C_i -> uplink, c_i -> the
-correction's state, c -> its control. They begin at zero. The paper has no momentum, and it is
-refused. Weight decay is part of the gradient.
+correction's state, c -> the correction's control.
 
-Differences from the paper: it tunes alpha; the default here is 1 / (1 + omega).
+The control variates start at zero. The paper has no momentum, so setting `momentum` raises an
+error. Weight decay is part of the gradient.
+
+Differences from the paper: the paper tunes alpha. The default here is 1 / (1 + omega), where omega
+is the compressor's relative variance.
 """
 
 from dataclasses import dataclass
@@ -94,7 +98,19 @@ def scallion(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return SCALLION with an unbiased `uplink`; `alpha` is 1 / (1 + omega) unless it is given."""
+    """Build SCALLION: SCAFFOLD whose clients send only compressed control-variate changes.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        uplink: Compressor of the clients' messages. It must be unbiased.
+        alpha: Factor in (0, 1] that scales the change of a control variate before compression. None
+            uses 1 / (1 + omega), where omega is the compressor's relative variance.
+        server_lr: Learning rate of the server, which scales the step of the global model.
+        momentum: Must be 0: the method has no momentum.
+        nesterov: Must be False: the method does not support Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     check_without("scallion", "scaffold has one", momentum=momentum, nesterov=nesterov)
     link = Increments(unbiased("scallion", uplink), alpha)
     return Strategy(

@@ -1,17 +1,21 @@
-"""SGP: stochastic gradient push, decentralised SGD over directed graphs.
+"""SGP: stochastic gradient push, which is decentralized SGD over directed graphs.
 
-On a directed graph plain averaging is biased towards the clients with the most outgoing links. In
-push-sum every client also passes on a weight, in the same shares as its model. The model divided by
-its weight is unbiased.
+On a directed graph, plain gossip averaging is biased toward the clients with the most outgoing
+links. In push-sum, every client also passes on a scalar weight, split in the same proportions as
+its model. The model divided by this weight is unbiased.
 
     Assran, Loizou, Ballas, Rabbat. Stochastic Gradient Push for Distributed Deep Learning. 2019.
     https://arxiv.org/abs/1811.10792
 
 Paper symbol -> name here: x_i -> numerators, w_i -> weights, z_i = x_i / w_i -> anchor, P -> graph,
 gamma -> lr.
-Differences from the paper: the numerator moves by the same vector as z does in the local steps. For
-period 1 that is the paper's rule; for longer periods the steps are taken on z with step size lr,
-whatever the weight. The weights are not sent: both ends know them from the graph.
+
+Differences from the paper:
+
+- The local steps change the numerator x_i by the same vector as z_i. For period 1 this is the
+  paper's rule. For longer periods the steps are taken on z_i with the learning rate `lr`,
+  regardless of the weight w_i.
+- The weights are not sent, because sender and receiver can both compute them from the graph.
 """
 
 from dataclasses import dataclass
@@ -90,7 +94,18 @@ def sgp(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return SGP; `graph` may be directed, and the columns of its matrix must sum to 1."""
+    """Build SGP (stochastic gradient push): decentralized SGD with push-sum averaging.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        graph: Communication graph, which may be directed: a name such as `"ring"`, a mixing matrix,
+            the path of a matrix file, a networkx graph or a `Graph`. Each column of its matrix must
+            sum to 1, and the diagonal must be positive.
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),

@@ -1,7 +1,8 @@
-"""signSGD with majority vote: clients send signs, and each coordinate moves by the majority sign.
+"""signSGD with majority vote: clients send gradient signs, and the server follows the majority.
 
-The uplink carries one bit per scalar, the broadcast three values. The vote bounds the influence of
-a client with very large gradients. With momentum this is Signum.
+The uplink carries one bit per parameter, and the broadcast carries one of three values per
+parameter. The vote bounds the influence of a client with very large gradients. With momentum the
+method is Signum.
 
     Bernstein, Wang, Azizzadenesheli, Anandkumar. signSGD: Compressed Optimisation for Non-Convex
     Problems. 2018. https://arxiv.org/abs/1802.04434
@@ -10,15 +11,20 @@ a client with very large gradients. With momentum this is Signum.
 
 Paper symbol -> name here: eta -> lr, beta -> momentum, sign(m) -> the signs of the message.
 
-The method has one local step. x moves by lr along the majority sign, whatever the size of a
-client's step, so the factor 1 - beta of the papers' momentum changes nothing. A tie moves nothing.
-The move is -lr, 0 or lr in every coordinate, which TernGrad's two bits encode exactly. Weight decay
-is part of the gradient whose sign is sent.
+A round has one local step. Each parameter moves by `lr` according to the majority sign, whatever
+the size of a client's step, so the factor 1 - beta in the papers' momentum has no effect. A tied
+vote leaves the parameter unchanged. Every coordinate of the server's step is therefore -lr, 0 or
+lr, which TernGrad encodes exactly in two bits. Weight decay is part of the gradient whose sign is
+sent.
 
-Differences from the papers: the message also holds the mean magnitude of the client's step, one
-float, which the vote ignores. One bit cannot encode zero, so the sign of a zero gradient is random.
-In the authors' code it is always the same, which moves weights that no client's data affect, and
-outvotes the few clients whose data affect them. With uplink=identity a zero gradient abstains.
+Differences from the papers:
+
+- A message also contains one float, the mean magnitude of the client's step, which the vote
+  ignores.
+- One bit cannot encode zero, so a zero gradient is sent with a random sign. The authors' code
+  always sends the same sign for zero. That moves parameters that no client's data affect, and
+  outvotes the few clients whose data do affect a parameter. With uplink=identity, a zero gradient
+  abstains from the vote.
 """
 
 from dataclasses import dataclass
@@ -54,7 +60,20 @@ def sign_sgd(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return signSGD with step size `lr`: a majority vote over the signs of decoded uploads."""
+    """Build signSGD with majority vote, or Signum if `momentum` is set.
+
+    A round has one local step. The server votes on the signs of the clients' decoded updates.
+
+    Args:
+        lr: Learning rate, or a schedule of it: the distance that each parameter moves in a round,
+            unless its vote is tied.
+        momentum: Momentum of the clients' SGD. A value above 0 gives Signum.
+        uplink: Compressor of the clients' updates. The default sends one sign bit per parameter.
+        downlink: Compressor of the server's broadcast. The default, TernGrad, encodes the result of
+            the vote exactly.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+    """
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=ConstantPeriod(1),

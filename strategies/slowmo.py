@@ -1,12 +1,15 @@
-"""SlowMo: a slow momentum step on top of local SGD.
+"""SlowMo: local SGD with a slow momentum step on the server after every round.
 
-The server divides the change of the mean model over a round by the round's step size, and uses the
-result as the gradient of an outer momentum step. This recovers accuracy lost with long periods.
+The server divides the change of the mean model over a round by the round's learning rate, and uses
+the result as the gradient of an outer momentum step. This recovers accuracy that is lost with many
+local steps per round.
 
     Wang, Tantia, Ballas, Rabbat. SlowMo. 2020. https://arxiv.org/abs/1910.00643
 
 Paper symbol -> name here: alpha -> slow_lr, beta -> slow_momentum, u_t -> slow, gamma_t -> lr.
-The base optimiser's buffers are reset at every round, as the paper does with a Nesterov base.
+
+By default the clients' momentum buffers are reset in every round, as the paper does when its base
+optimizer uses Nesterov momentum.
 """
 
 from fedlocal.slots import Period, Rate
@@ -28,9 +31,20 @@ def slowmo(
     buffers: Buffers = "reset",
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return SlowMo on local SGD with `period` local steps per round.
+    """Build SlowMo: local SGD with a slow momentum step on the server after every round.
 
-    `slow_lr` scales the outer step (1 is usual); `slow_momentum` is in [0, 1).
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        slow_lr: Learning rate of the slow (outer) momentum step, > 0. The usual value is 1.
+        slow_momentum: Momentum of the slow (outer) step, in [0, 1).
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        buffers: What happens to the momentum buffers at a synchronization: `"keep"` leaves them on
+            each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

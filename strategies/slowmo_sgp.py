@@ -1,14 +1,19 @@
-"""SlowMo over SGP: push-sum after every step, and a slow momentum step after every `period`.
+"""SlowMo over SGP: push-sum gossip after every step, and a periodic slow momentum step.
 
-Gossip keeps the models near each other between two exact means. A round is one step.
+A round is one local step. Every `period` rounds, the clients compute the exact mean of their models
+and take SlowMo's outer momentum step. In between, gossip keeps the models close together.
 
     Wang, Tantia, Ballas, Rabbat. SlowMo. 2020. https://arxiv.org/abs/1910.00643
 
 Paper symbol -> name here: tau -> period, alpha -> slow_lr, beta -> slow_momentum, gamma_t -> lr,
 x_(t,0) -> start.
-Differences from the paper: the exact mean is that of the numerators, after which all weights are 1.
-Gossip does not change it, so the last step of a period has none; that round counts one upload and
-one broadcast for each client. Where lr changes within a period, gamma_t is its mean.
+
+Differences from the paper:
+
+- The exact mean is the mean of the push-sum numerators, and afterward all push-sum weights are 1.
+- Gossip does not change that mean, so the last step of a period skips gossip. That round counts one
+  upload and one broadcast for each client.
+- If the learning rate changes within a period, gamma_t is its mean over the period.
 """
 
 from dataclasses import dataclass, replace
@@ -123,7 +128,23 @@ def slowmo_sgp(
     weight_decay: float = 0.0,
     buffers: Literal["reset", "keep"] = "reset",
 ) -> Strategy:
-    """Return SlowMo over SGP; `buffers` says whether the momentum restarts in each period."""
+    """Build SlowMo over SGP: push-sum gossip after every step, with periodic slow momentum steps.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of steps between two exact averages, each of which is followed by a slow
+            momentum step. A round is one step.
+        graph: Communication graph, which may be directed: a name such as `"ring"`, a mixing matrix,
+            the path of a matrix file, a networkx graph or a `Graph`. Each column of its matrix must
+            sum to 1, and the diagonal must be positive.
+        slow_lr: Learning rate of the slow (outer) momentum step, > 0. The usual value is 1.
+        slow_momentum: Momentum of the slow (outer) step, in [0, 1).
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        buffers: `"reset"` sets the clients' momentum buffers to zero at the start of each period,
+            and `"keep"` keeps them.
+    """
     if buffers not in ("reset", "keep"):
         raise ValueError(f"buffers must be reset or keep, got {buffers!r}")
     graph = as_graph(graph)

@@ -1,17 +1,22 @@
-"""SparseLoCo: DiLoCo that sends a few percent of its change, in two bits a value.
+"""SparseLoCo: DiLoCo whose clients send a few percent of their update, at two bits per value.
 
-Each client adds its change to a decaying residual, and sends the largest values of every chunk of
-it. What stays behind plays the part of DiLoCo's outer momentum, so the server has none.
+Each client adds its update to a decaying error-feedback residual, and sends the values of largest
+magnitude from every chunk of the residual. The unsent remainder takes the role of DiLoCo's outer
+momentum, so the server has no momentum.
 
     Sarfi, Thérien, Lidin, Belilovsky. Communication Efficient LLM Pre-training with SparseLoCo.
     2025. https://arxiv.org/abs/2508.15706
 
 Paper symbol -> name here: H -> period, alpha -> outer_lr, beta -> error_decay, e_r -> the uplink's
-residual, Q(Top-k) -> uplink. The inner momentum is the first of `betas`.
+residual, Q(Top-k) -> uplink. The clients' momentum is the first of `betas`.
 
-Differences from the paper: its workers gather each other's messages; here a server sends the whole
-change, unless `downlink` compresses it. Positions are not entropy coded. By default the mean is
-over all clients, as in the paper's rule, and much shorter than that of the authors' code.
+Differences from the paper:
+
+- The paper's workers all-gather each other's messages. Here a server broadcasts the dense update,
+  unless `downlink` compresses it.
+- The indices of the sent values are not entropy coded.
+- By default each coordinate is averaged over all clients, as in the paper's rule. The resulting
+  update is much smaller than in the authors' code, which averages over the coordinate's senders.
 """
 
 from dataclasses import replace
@@ -47,10 +52,32 @@ def sparse_loco(
     decayed: Decayed = "all",
     mean_over: MeanOver = "clients",
 ) -> Strategy:
-    """Return SparseLoCo; `uplink` is wrapped in error feedback that decays by `error_decay`.
+    """Build SparseLoCo: DiLoCo with sparse, quantized updates and decaying error feedback.
 
-    `mean_over="senders"` averages a coordinate over the clients that sent it, as the authors' code.
-    The other arguments are those of `diloco`.
+    Args:
+        lr: Learning rate of the clients' AdamW, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        outer_lr: Learning rate of the server's (outer) optimizer, or a schedule of it, which counts
+            a round as one step.
+        error_decay: Factor in [0, 1] by which the error-feedback residual is multiplied in each
+            round. 1 is plain error feedback.
+        uplink: Compressor of the clients' updates, which is wrapped in error feedback. The default
+            sends the largest 1/32 of each chunk, at two bits per value.
+        downlink: Compressor of the server's broadcast.
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moments, each in [0, 1).
+        buffers: What happens to AdamW's moments at a synchronization: `"keep"` leaves them on each
+            client, `"reset"` sets them to zero, and `"average"` averages them with the models.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Must be 0. The clients' momentum is the first of `betas`, and `error_decay` acts
+            as the server's momentum.
+        nesterov: Must be False: the clients use AdamW.
+        decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
+            biases and normalization gains.
+        mean_over: `"clients"` averages each coordinate over all clients, as in the paper's rule.
+            `"senders"` averages each coordinate over the clients that sent it, as in the authors'
+            code.
     """
     reason = "AdamW's is the first of betas, and error_decay acts as the server's. Set one of these"
     check_without("sparse_loco", reason, momentum=momentum, nesterov=nesterov)

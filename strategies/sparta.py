@@ -1,13 +1,18 @@
-"""SPARTA: after every step the clients average a few random coordinates of their models.
+"""SPARTA: after every step, the clients average a small random subset of their parameters.
 
-All take the same coordinates, so no index is sent, and the rest of each model stays where it is.
-The models differ, but stay close; their mean is evaluated.
+All clients select the same coordinates, so no indices are sent. The other coordinates of each model
+are left unchanged. The clients' models differ but stay close together, and their mean is evaluated.
 
     Beton, Reed, Howes, Cheema, Baioumy. Improving the Efficiency of Distributed Training using
     Sparse Parameter Averaging. 2025. https://openreview.net/forum?id=stFPf3gzq1
 
-Paper symbol -> name here: p -> ratio. Differences from the authors' code: it takes each coordinate
-with the probability p, here exactly ceil(p P) are taken; and it may add DiLoCo on top.
+Paper symbol -> name here: p -> ratio.
+
+Differences from the authors' code:
+
+- The authors' code selects each coordinate with probability p. This implementation selects exactly
+  ceil(p P) of the P coordinates.
+- The authors' code can add DiLoCo on top of SPARTA. This implementation cannot.
 """
 
 from dataclasses import replace
@@ -35,7 +40,21 @@ def sparta(
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
 ) -> Strategy:
-    """Return SPARTA, which averages the share `ratio` of the model after `period` AdamW steps."""
+    """Build SPARTA: clients train with AdamW and average a random subset of their parameters.
+
+    Args:
+        lr: Learning rate of the clients' AdamW, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        ratio: Fraction of the parameters that is averaged in each round.
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moments, each in [0, 1).
+        momentum: Must be 0. The clients' momentum is the first of `betas`.
+        nesterov: Must be False: the clients use AdamW.
+        decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
+            biases and normalization gains.
+        uplink: Compressor of the clients' messages, applied to the selected parameters.
+        downlink: Compressor of the server's broadcast, applied to the selected parameters.
+    """
     check_without("sparta", "AdamW's is the first of betas", momentum=momentum, nesterov=nesterov)
     mean = diloco(lr, period, 1.0, 0.0, weight_decay, betas, decayed=decayed)
     mixing = PartialMean(mask=RandomMask(ratio), evaluates_anchor=False)

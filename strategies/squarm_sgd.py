@@ -1,13 +1,16 @@
 """SQuARM-SGD: SPARQ-SGD with Nesterov momentum on every client.
 
-As in SPARQ-SGD clients take local steps, and then send compressed differences to their neighbours
-if they have moved far enough. Each client keeps its own momentum, which is not mixed.
+As in SPARQ-SGD, clients take local steps and then send compressed model differences to their
+neighbors if their models have changed enough. Each client keeps its own momentum buffer, which is
+not averaged.
 
     Singh, Data, George, Diggavi. SQuARM-SGD: Communication-Efficient Momentum SGD for
     Decentralized Optimization. 2021. https://arxiv.org/abs/2005.07041
 
-Paper symbol -> name here: beta -> momentum, v_i -> velocity, the others as in `sparq_sgd`.
-Differences from the paper: those of `sparq_sgd`.
+Paper symbol -> name here: beta -> momentum, v_i -> velocity. The other symbols are the same as in
+`sparq_sgd`.
+
+Differences from the paper: the same as for `sparq_sgd`.
 """
 
 from fedlocal.slots import Compressor, Period, Rate
@@ -30,7 +33,25 @@ def squarm_sgd(
     weight_decay: float = 0.0,
     nesterov: bool = True,
 ) -> Strategy:
-    """Return SQuARM-SGD with `period` local steps between two synchronisations."""
+    """Build SQuARM-SGD: decentralized momentum SGD with event-triggered, compressed gossip.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        graph: Undirected communication graph that is the same in every round: a name such as
+            `"ring"`, a mixing matrix, the path of a matrix file, a networkx graph or a `Graph`.
+        gossip_step: Step size of the gossip averaging, in (0, 1]; stronger compression needs a
+            smaller value. `"theory"` uses the value from the SPARQ-SGD paper's theorem.
+        compressor: Compressor of the messages between neighbors. It must not have error feedback.
+        momentum: Momentum of the clients' SGD.
+        threshold: Threshold of the event trigger. A client sends only if the squared distance
+            between its model and its neighbors' copy of that model exceeds
+            `threshold * t**threshold_exponent * lr**2`, where t counts local steps.
+        threshold_exponent: Exponent with which the threshold grows over the local steps, in [0, 1).
+            0 keeps the threshold constant.
+        weight_decay: Weight decay of the clients' optimizer.
+        nesterov: Whether the clients use Nesterov momentum.
+    """
     trigger = threshold, threshold_exponent
     base = weight_decay, momentum, nesterov and momentum != 0
     return sparq_sgd(lr, period, graph, gossip_step, compressor, *trigger, *base)

@@ -1,17 +1,20 @@
-"""Streaming DiLoCo: DiLoCo on one fragment of the model at a time, while clients go on computing.
+"""Streaming DiLoCo: synchronize one model fragment at a time while the clients keep training.
 
-Each fragment is synchronised every H steps, but at another time, so a message is 1/P of the model.
-Its result may arrive some steps later, and is then merged into what the client has by that time.
+The model is split into P fragments. Each fragment is synchronized every H steps, at staggered
+times, so a message is 1/P of the model. The synchronized fragment may arrive some steps later, and
+is then merged with the values that the client has reached by that time.
 
     Douillard et al. Streaming DiLoCo with overlapping communication: Towards a Distributed Free
     Lunch. 2025. https://arxiv.org/abs/2501.18512
 
-Paper symbol -> name here: H -> period, P -> fragments, tau -> delay, alpha -> mix. A round is one
-fragment: H / P steps, of which the last `delay` come after the upload. The server's model is
-evaluated. The paper's messages of four bits are `uplink=fp4`.
+Paper symbol -> name here: H -> period, P -> fragments, tau -> delay, alpha -> mix.
 
-Difference from the paper: its fragments are whole layers. Here they are equally long, and may end
-within a tensor; `stripes` deals pieces of the model in turn, like its strided pattern.
+A round synchronizes one fragment and has H / P steps, of which the last `delay` steps come after
+the upload. The global model is evaluated. For the paper's four-bit messages, set `uplink=fp4`.
+
+Differences from the paper: the paper's fragments consist of whole layers. Here all fragments have
+the same size, and a fragment may end inside a tensor. `stripes` assigns slices of the model to the
+fragments cyclically, like the paper's strided pattern.
 """
 
 from dataclasses import replace
@@ -47,13 +50,40 @@ def streaming_diloco(
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
 ) -> Strategy:
-    """Return Streaming DiLoCo, which synchronises each of `fragments` every `period` local steps.
+    """Build Streaming DiLoCo: DiLoCo that synchronizes one fragment of the model per round.
 
-    A fragment returns `delay` steps after it has left, and the client keeps the share `mix` of its
-    own value. The other arguments are those of `diloco`, which it is with 1, 0 and 0.
+    With `fragments=1`, `delay=0` and `mix=0`, the method is `diloco`.
+
+    Args:
+        lr: Learning rate of the clients' AdamW, or a schedule of it.
+        period: Number of local steps between two synchronizations of the same fragment. A round has
+            `period` / `fragments` steps.
+        fragments: Number of equally large fragments that the model is split into.
+        delay: Number of local steps that a client takes between sending a fragment and receiving
+            the synchronized fragment. It must be at most `period` / `fragments`, and below
+            `period`.
+        mix: Weight of the client's own values when the synchronized fragment is merged. 0 replaces
+            the client's values.
+        stripes: Number of slices of the model in each fragment. The slices are assigned to the
+            fragments cyclically; 1 gives contiguous fragments.
+        outer_lr: Learning rate of the server's (outer) optimizer, or a schedule of it, which counts
+            a round as one step.
+        outer_momentum: Nesterov momentum of the server's (outer) optimizer.
+        weight_decay: Decoupled weight decay of the clients' AdamW.
+        betas: Decay rates of AdamW's first and second moments, each in [0, 1).
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
+        momentum: Must be 0. The clients' momentum is the first of `betas`, and the server's
+            momentum is `outer_momentum`.
+        nesterov: Must be False: the clients use AdamW.
+        decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
+            biases and normalization gains.
+        uplink: Compressor of the clients' updates, applied to the round's fragment.
+        downlink: Compressor of the server's broadcast, applied to the round's fragment.
 
     Raises:
-        ValueError: A fragment would not be back before the next one leaves.
+        ValueError: `delay` is so long that a fragment would not return before the next fragment is
+            sent.
     """
     reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
     check_without("streaming_diloco", reason, momentum=momentum, nesterov=nesterov)

@@ -1,26 +1,32 @@
-"""VRL-SGD: local SGD with a correction of each client's gradient drift.
+"""VRL-SGD: variance-reduced local SGD, which corrects each client's gradient drift.
 
-Each client estimates the difference Delta_i between its own gradient and the mean gradient, and
-subtracts it from every local gradient. Clients with different data then follow the same direction
-between two synchronisations.
+Each client estimates its drift Delta_i, the difference between its own gradient and the mean
+gradient, and subtracts Delta_i from every local gradient. Clients with non-IID data then follow the
+same direction between two synchronizations.
 
     Liang, Shen, Liu, Pan, Chen, Cheng. Variance Reduced Local SGD with Lower Communication
     Complexity. 2019. https://arxiv.org/abs/1912.12844
 
 Paper symbol -> name here: Delta_i -> drift, x_i -> local, x_hat -> start, k * gamma -> step_sum.
-Every vector is flat, [P].
+Every vector is flat, with shape [P].
 
-The update of Delta_i at the end of a round needs the new mean, so it is applied at the start of the
-next round. `warmup` (VRL-SGD-W) makes the first round one step long, which sets the drift to the
-difference of the first gradients.
+The update of Delta_i at the end of a round needs the new global model, so the update is applied at
+the start of the next round. `warmup` (VRL-SGD-W) makes the first round one step long, which
+initializes Delta_i to the difference between the client's first gradient and the mean first
+gradient.
 
-With momentum, k gamma is the sum of the effective step sizes (`InnerOptimiser.effective`): the
-distance that a constant gradient of 1 moves a client from empty buffers. k gamma itself would make
-drifts too large by up to 1 / (1 - momentum), and two quadratics diverge. Buffers must be equal at a
-round's start, so that they cancel in the difference to the mean. "reset" starts them at zero and
-"average" sends them along, as the authors' code does. "keep" is refused, since drifts and buffers
-would then amplify each other. Weight decay is part of the gradient, so the fixed point is the
-optimum of the regularised mean loss.
+With momentum, k gamma is replaced by the sum of the effective learning rates
+(`InnerOptimiser.effective`). This sum is the distance that a constant gradient of 1 moves a client
+whose momentum buffer starts at zero. Dividing by k gamma itself would make the drifts too large by
+a factor of up to 1 / (1 - momentum), and training would diverge even on two quadratic losses.
+
+All clients must start a round with equal momentum buffers, so that the buffers cancel in the
+difference from the mean. buffers="reset" sets the buffers to zero, and buffers="average" sends and
+averages them with the models, as the authors' code does. buffers="keep" is rejected, because the
+drifts and the buffers would amplify each other.
+
+Weight decay is part of the gradient, so the fixed point is the optimum of the regularized mean
+loss.
 """
 
 from dataclasses import dataclass
@@ -95,7 +101,21 @@ def vrl_sgd(
     buffers: Buffers = "reset",
     weights: Weights = "uniform",
 ) -> Strategy:
-    """Return VRL-SGD with `period` local steps per round; `warmup` makes the first round one step.
+    """Build VRL-SGD: local SGD in which each client subtracts its estimated gradient drift.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round.
+        warmup: Whether the first round has a single step, which initializes the drift estimates
+            from the first gradients (VRL-SGD-W).
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        buffers: What happens to the momentum buffers at a synchronization: `"reset"` sets them to
+            zero, and `"average"` averages them with the models. `"keep"` is rejected if there is
+            momentum.
+        weights: Aggregation weights: `"examples"` weights each client by its number of training
+            examples, and `"uniform"` weights all clients equally.
 
     >>> strategy = vrl_sgd(lr=0.05, period=10, warmup=True)
     >>> strategy.correction, strategy.period

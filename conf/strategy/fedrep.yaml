@@ -1,5 +1,6 @@
 # @package _global_
-# FedRep: the last layer stays with its client, and is trained first in each round.
+# FedRep: the last layer is personalized (it stays on its client). In each round a client trains the
+# last layer first, and then the shared layers.
 # https://arxiv.org/abs/2102.07078
 defaults:
   - fedavg@strategy

@@ -1,9 +1,9 @@
 _target_: strategies.fedsam
 lr: ${lr}
 period: ${H}
-rho: 0.05           # distance to the point whose gradient is taken; 0 is FedAvg
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+rho: 0.05           # radius of the sharpness-aware perturbation; 0 gives FedAvg
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights: examples or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -1,7 +1,7 @@
 _target_: strategies.fedsmoo
 lr: ${lr}
 period: ${H}
-rho: 0.1            # distance to the point uphill; 0 is feddyn
+rho: 0.1            # radius of the sharpness-aware perturbation; 0 gives feddyn
 alpha: 0.1          # weight of the proximal term, as in feddyn
 momentum: 0.0
 nesterov: false

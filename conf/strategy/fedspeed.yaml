@@ -1,9 +1,9 @@
 _target_: strategies.fedspeed
 lr: ${lr}
 period: ${H}
-rho: 0.1            # distance to the point uphill; 0 is feddyn
+rho: 0.1            # radius of the sharpness-aware perturbation; 0 gives feddyn
 alpha: 0.1          # weight of the proximal term, as in feddyn
-share: 1.0          # weight of the gradient uphill; the rest is that of the plain one
+share: 1.0          # weight of the perturbed gradient; the plain gradient has 1 - share
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

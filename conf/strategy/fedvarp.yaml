@@ -1,8 +1,8 @@
 _target_: strategies.fedvarp
 lr: ${lr}
 period: ${H}
-server_lr: 1.0
-epochs: null        # passes over each client's own data; overrides period
+server_lr: 1.0      # learning rate of the server
+epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

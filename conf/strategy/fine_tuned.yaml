@@ -1,10 +1,11 @@
 _target_: strategies.fine_tuned
 lr: ${lr}
 period: ${H}
-tuning_steps: 10    # local steps of each client before it is evaluated
-own_lr: null        # their step size; null: those of the local steps, with their momentum
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+tuning_steps: 10    # fine-tuning steps that each client takes before it is evaluated
+own_lr: null        # learning rate of the fine-tuning; null uses lr. The momentum is the same as in
+                    # the local steps
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights: examples or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

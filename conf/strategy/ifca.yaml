@@ -1,12 +1,12 @@
 _target_: strategies.ifca
 lr: ${lr}
 period: ${H}
-clusters: 2         # models on the server; 1 is FedAvg
-spread: null        # null: the models begin as means of alike changes of the first round; a number,
-                    # such as 0.1: at random, that far from the initial model relative to its size
-seed: ${seed}       # of the random begin
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+clusters: 2         # number of models on the server; 1 gives FedAvg
+spread: null        # null: form the models by clustering the first round's updates. A number, such
+                    # as 0.1: add random noise of that relative size to the initial model
+seed: ${seed}       # seed of the random initialization
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights: examples or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -1,11 +1,11 @@
 _target_: strategies.local_adam
-lr: 0.001           # lr of Adam, not that of the other strategies
+lr: 0.001           # learning rate of Adam; independent of the top-level lr
 period: ${H}
 betas: [0.9, 0.999]
-eps: 1.0e-4         # that of des_loc; torch has 1e-8
+eps: 1.0e-4         # the same as in des_loc; PyTorch's default is 1e-8
 weight_decay: 0.0
-decayed: all        # or matrices: no weight decay of biases and gains
-weights: uniform    # or examples
-momentum: 0.0       # refused, like nesterov: see betas
+decayed: all        # all, or matrices: no weight decay on biases and normalization gains
+weights: uniform    # aggregation weights: uniform or examples
+momentum: 0.0       # must be 0, and nesterov must be false; use betas
 nesterov: false
-bias_correction: true   # false: the paper's step, which also has eps inside the root
+bias_correction: true   # false uses the paper's step, which also has eps inside the square root

@@ -1,7 +1,7 @@
 _target_: strategies.local_only
 lr: ${lr}
-period: ${H}        # a round without messages
-epochs: null        # passes over each client's own data; overrides period
-momentum: 0.0       # kept between rounds
+period: ${H}        # local steps per round; a round sends no messages
+epochs: null        # local epochs per round; overrides period unless null
+momentum: 0.0       # the momentum buffers are kept between rounds
 nesterov: false
 weight_decay: 0.0

@@ -4,6 +4,7 @@ period: ${H}
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-buffers: keep       # keep, reset or average the momentum at a synchronisation
-weights: uniform    # or examples
-average_shift: null # a >= 0: evaluate the average of all local iterates, weights (a + t)^2
+buffers: keep       # keep, reset or average the momentum buffers at a synchronization
+weights: uniform    # aggregation weights: uniform or examples
+average_shift: null # a >= 0: evaluate the average of all local iterates with weights (a + t)^2;
+                    # null evaluates the last iterate

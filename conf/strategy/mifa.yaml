@@ -1,7 +1,7 @@
 _target_: strategies.mifa
 lr: ${lr}
 period: ${H}
-epochs: null        # passes over each client's own data; overrides period
+epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

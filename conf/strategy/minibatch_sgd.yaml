@@ -1,9 +1,9 @@
 # @package _global_
-rounds: ${steps}   # one local step each
+rounds: ${steps}   # one local step per round
 strategy:
   _target_: strategies.minibatch_sgd
   lr: ${lr}
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0
-  weights: uniform    # or examples
+  weights: uniform    # aggregation weights: uniform or examples

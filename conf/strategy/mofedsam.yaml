@@ -1,10 +1,10 @@
 _target_: strategies.mofedsam
 lr: ${lr}
 period: ${H}
-rho: 0.05           # distance to the point uphill; 0 is fedcm
-alpha: 0.1          # weight of the gradient there beside the server's direction; 1 is fedsam
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
+rho: 0.05           # radius of the sharpness-aware perturbation; 0 gives fedcm
+alpha: 0.1          # weight of the gradient; the server's direction has 1 - alpha; 1 gives fedsam
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights: examples or uniform
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -1,13 +1,13 @@
 # @package _global_
-rounds: ${steps}   # one local step each
+rounds: ${steps}   # one local step per round
 strategy:
   _target_: strategies.moniqua
   lr: ${lr}
-  graph: ring         # or another undirected graph, see d_pasgd
-  theta: 2.0          # bound of the difference between neighbours in any parameter
-  bits: 8             # for each scalar
-  rounding: stochastic   # or nearest, which allows one bit
-  gossip_step: 1.0    # in (0, 1], small for very few bits
+  graph: ring         # any undirected graph; see d_pasgd
+  theta: 2.0          # upper bound on the difference between neighbors in any parameter
+  bits: 8             # bits sent per parameter
+  rounding: stochastic   # stochastic or nearest; only nearest allows bits=1
+  gossip_step: 1.0    # gossip step size in (0, 1]; very few bits need a small value
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0

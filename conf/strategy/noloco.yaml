@@ -1,12 +1,12 @@
 _target_: strategies.noloco
-lr: 0.001           # lr of AdamW, not that of the other strategies
+lr: 0.001           # learning rate of AdamW; independent of the top-level lr
 period: ${H}
 outer_lr: 0.7
 outer_momentum: 0.5
-pull: 0.7           # share of the way to the mean model of the pair
-seed: ${seed}       # of the pairs
+pull: 0.7           # fraction of the distance by which a model is pulled toward the pair's mean
+seed: ${seed}       # seed of the random pairing
 weight_decay: 0.1
-decayed: all        # or matrices: no weight decay of biases and gains
+decayed: all        # all, or matrices: no weight decay on biases and normalization gains
 betas: [0.9, 0.95]
-momentum: 0.0       # refused, like nesterov: see betas and outer_momentum
+momentum: 0.0       # must be 0, and nesterov must be false; use betas and outer_momentum
 nesterov: false

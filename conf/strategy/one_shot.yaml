@@ -1,7 +1,7 @@
 _target_: strategies.one_shot
 lr: ${lr}
-period: ${mul:${H},${rounds}}   # the number of local steps of the other strategies in a whole run
+period: ${mul:${H},${rounds}}   # as many local steps as other strategies take in a whole run
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # or examples
+weights: uniform    # aggregation weights: uniform or examples

@@ -1,9 +1,9 @@
 _target_: strategies.overlap_local_sgd
 lr: ${lr}
 period: ${H}
-alpha: 0.6            # pull to the anchor; 0 never synchronises, 1 never leaves the start
-momentum: 0.0         # on the anchor
-local_momentum: 0.0
+alpha: 0.6            # pull toward the anchor model; 0 never synchronizes, 1 discards local steps
+momentum: 0.0         # momentum of the anchor model
+local_momentum: 0.0   # momentum of the clients' SGD
 nesterov: true
 weight_decay: 0.0
-uplink: ${uplink}     # lossy compressors with error_feedback=false
+uplink: ${uplink}     # a lossy compressor needs error_feedback=false

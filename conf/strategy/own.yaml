@@ -1,5 +1,7 @@
-# Your own method: strategy=own strategy._target_=mine.method for mine.py in the working directory.
-# Called with lr and period, returns a fedlocal.slots.Strategy; +strategy.mu=0.1 adds keywords.
+# A custom strategy. For a function `method` in mine.py in the working directory, run with
+# strategy=own strategy._target_=mine.method
+# The function is called with lr and period, and must return a fedlocal.slots.Strategy.
+# Pass further keyword arguments with a plus sign, such as +strategy.mu=0.1.
 _target_: ???
 lr: ${lr}
 period: ${H}

@@ -1,12 +1,13 @@
 _target_: strategies.pfedme
-lr: ${lr}           # of the shared model; the paper uses 0.005
+lr: ${lr}           # learning rate of the global model; the paper uses 0.005
 period: ${H}
-pull: 15.0          # of the shared model on each client's own
-own_steps: 5        # steps of the own model in each local step: so many more gradients
-own_lr: null        # their size; null: 1 / (pull + 1 / lr); the authors use 0.09
-server_lr: 1.0      # 1 takes the mean; more goes beyond it
-epochs: null        # passes over each client's own data; overrides period
-weights: examples   # or uniform
-momentum: 0.0       # of the shared model
+pull: 15.0          # weight of the proximal term between personalized and global model
+own_steps: 5        # steps on the personalized model per local step; each costs one more gradient
+own_lr: null        # learning rate of the personalized model; null uses 1 / (pull + 1 / lr); the
+                    # authors use 0.09
+server_lr: 1.0      # learning rate of the server; 1 averages the models, more extrapolates
+epochs: null        # local epochs per round; overrides period unless null
+weights: examples   # aggregation weights: examples or uniform
+momentum: 0.0       # applies to the steps on the global model
 nesterov: false
-weight_decay: 0.0   # of the own models
+weight_decay: 0.0   # applies to the personalized models

@@ -1,5 +1,6 @@
 # @package _global_
-# One model on all clients' examples: each step follows their mean gradient, weighted by examples.
+# Centralized baseline: one model is trained on the examples of all clients. Each step follows the
+# mean of the clients' gradients, weighted by their numbers of examples.
 # This is mini-batch SGD: https://arxiv.org/abs/1012.1367
 defaults:
   - minibatch_sgd

@@ -1,12 +1,14 @@
 # @package _global_
-rounds: ${ceil_div:${mul:${steps},${add:1,${H}}},${mul:2,${H}}}   # half of the steps in rounds of one
+# enough rounds to take half of the steps in the first phase, at one step per round
+rounds: ${ceil_div:${mul:${steps},${add:1,${H}}},${mul:2,${H}}}
 strategy:
   _target_: strategies.post_local_sgd
   lr: ${lr}
   period: ${H}
-  switch_round: ${floor_div:${mul:${rounds},${H}},${add:1,${H}}}   # one local step per round before it
+  # rounds in the first phase, each with one local step
+  switch_round: ${floor_div:${mul:${rounds},${H}},${add:1,${H}}}
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0
-  buffers: keep       # keep, reset or average the momentum at a synchronisation
-  weights: uniform    # or examples
+  buffers: keep       # keep, reset or average the momentum buffers at a synchronization
+  weights: uniform    # aggregation weights: uniform or examples

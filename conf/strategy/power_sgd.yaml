@@ -4,9 +4,9 @@ defaults:
 
 _target_: strategies.power_sgd
 lr: ${lr}
-period: ${H}        # paper: 1
+period: ${H}        # the paper uses 1
 uplink: ${uplink}
-momentum: 0.9       # on the server
+momentum: 0.9       # momentum of the server; the clients have none
 weight_decay: 0.0
 nesterov: true
-weights: uniform    # or examples
+weights: uniform    # aggregation weights: uniform or examples

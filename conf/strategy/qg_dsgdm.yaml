@@ -1,9 +1,9 @@
 # @package _global_
-rounds: ${steps}   # one local step each
+rounds: ${steps}   # one local step per round
 strategy:
   _target_: strategies.qg_dsgdm
   lr: ${lr}
-  graph: ring         # or another graph, see d_pasgd
-  momentum: 0.9
+  graph: ring         # communication graph; see d_pasgd
+  momentum: 0.9       # quasi-global momentum; 0 gives d_psgd
   nesterov: false
   weight_decay: 0.0

@@ -7,7 +7,7 @@ lr: ${lr}
 period: ${H}
 uplink: ${uplink}
 momentum: 0.0
-buffers: keep
+buffers: keep       # keep, reset or average the momentum buffers at a synchronization
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # or examples
+weights: uniform    # aggregation weights: uniform or examples

@@ -1,9 +1,9 @@
-# The number of rounds is fixed, so a run takes `steps` local steps on average.
+# The number of rounds is fixed, so a run takes `steps` local steps only on average.
 _target_: strategies.scaffnew
 lr: ${lr}
-period: ${H}        # the mean, 1 / p; need not be whole
-seed: ${seed}       # of the coin
-momentum: 0.0       # refused, like nesterov
+period: ${H}        # expected local steps per round, 1 / p; need not be an integer
+seed: ${seed}       # seed of the coin flips that decide when to communicate
+momentum: 0.0       # must be 0, and nesterov must be false
 nesterov: false
 weight_decay: 0.0
-weights: uniform    # or examples
+weights: uniform    # aggregation weights: uniform or examples

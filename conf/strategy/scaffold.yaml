@@ -1,8 +1,9 @@
 _target_: strategies.scaffold
 lr: ${lr}
 period: ${H}
-server_lr: 1.0
-option: II          # or I: control variates from a pass over all data, also uploaded
+server_lr: 1.0      # learning rate of the server
+option: II          # II derives the control variates from the updates; I computes them in a pass
+                    # over all of a client's data and also uploads them
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0

@@ -5,9 +5,11 @@ defaults:
 _target_: strategies.scallion
 lr: ${lr}
 period: ${H}
-uplink: ${uplink}   # unbiased: qsgd, randomk, natural or terngrad; without error feedback
-alpha: null         # factor of a message; null: 1 / (1 + omega)
-server_lr: 1.0
-momentum: 0.0       # refused, like nesterov
+uplink: ${uplink}   # an unbiased compressor (qsgd, randomk, natural or terngrad), without error
+                    # feedback
+alpha: null         # scales a message before compression; null uses 1 / (1 + omega), where omega is
+                    # the compressor's relative variance
+server_lr: 1.0      # learning rate of the server
+momentum: 0.0       # must be 0, and nesterov must be false
 nesterov: false
 weight_decay: 0.0

@@ -1,10 +1,10 @@
 _target_: strategies.slowmo
 lr: ${lr}
 period: ${H}
-slow_lr: 1.0
-slow_momentum: 0.5
+slow_lr: 1.0        # learning rate of the server's slow momentum step
+slow_momentum: 0.5  # momentum of the server's step
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-buffers: reset
-weights: uniform    # or examples
+buffers: reset      # keep, reset or average the clients' momentum buffers at a synchronization
+weights: uniform    # aggregation weights: uniform or examples

@@ -2,13 +2,13 @@
 rounds: ${ceil_div:${steps},${strategy.period}}
 strategy:
   _target_: strategies.sparta
-  lr: 0.001           # lr of AdamW, not that of the other strategies
-  period: 1           # local steps between two exchanges, whatever H is
-  ratio: 0.005        # share of the coordinates in an exchange
+  lr: 0.001           # learning rate of AdamW; independent of the top-level lr
+  period: 1           # local steps per round; independent of H
+  ratio: 0.005        # fraction of the parameters that is averaged in each round
   weight_decay: 0.1
-  decayed: all        # or matrices: no weight decay of biases and gains
+  decayed: all        # all, or matrices: no weight decay on biases and normalization gains
   betas: [0.9, 0.95]
-  momentum: 0.0       # refused, like nesterov: see betas
+  momentum: 0.0       # must be 0, and nesterov must be false; use betas
   nesterov: false
   uplink: ${uplink}
   downlink: ${downlink}

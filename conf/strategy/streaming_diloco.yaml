@@ -1,20 +1,21 @@
 # @package _global_
-rounds: ${ceil_div:${mul:${steps},${strategy.fragments}},${H}}   # one fragment each
+# each round synchronizes one fragment
+rounds: ${ceil_div:${mul:${steps},${strategy.fragments}},${H}}
 strategy:
   _target_: strategies.streaming_diloco
-  lr: 0.001           # lr of AdamW, not that of the other strategies
-  period: ${H}        # local steps between two synchronisations of the same fragment
-  fragments: 2
-  delay: 1            # local steps while a fragment travels; at most H / fragments
-  mix: 0.5            # share of its own value that a client keeps
-  stripes: 1          # pieces of the model in each fragment
+  lr: 0.001           # learning rate of AdamW; independent of the top-level lr
+  period: ${H}        # local steps between two synchronizations of the same fragment
+  fragments: 2        # number of equally large fragments of the model
+  delay: 1            # local steps while a fragment is in transit; at most H / fragments
+  mix: 0.5            # weight of a client's own values when a fragment is merged
+  stripes: 1          # slices of the model in each fragment; 1 gives contiguous fragments
   outer_lr: 0.7
   outer_momentum: 0.9
   weight_decay: 0.1
-  decayed: all        # or matrices: no weight decay of biases and gains
+  decayed: all        # all, or matrices: no weight decay on biases and normalization gains
   betas: [0.9, 0.95]
-  weights: uniform    # or examples
-  momentum: 0.0       # refused, like nesterov: see betas and outer_momentum
+  weights: uniform    # aggregation weights: uniform or examples
+  momentum: 0.0       # must be 0, and nesterov must be false; use betas and outer_momentum
   nesterov: false
   uplink: ${uplink}
   downlink: ${downlink}

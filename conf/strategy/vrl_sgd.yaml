@@ -1,9 +1,9 @@
 _target_: strategies.vrl_sgd
 lr: ${lr}
 period: ${H}
-warmup: false       # true: VRL-SGD-W
+warmup: false       # true selects VRL-SGD-W, whose first round has a single step
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-buffers: reset      # or average; keep is refused
-weights: uniform    # or examples
+buffers: reset      # reset or average the momentum buffers; keep is rejected with momentum
+weights: uniform    # aggregation weights: uniform or examples
