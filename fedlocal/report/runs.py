@@ -93,6 +93,9 @@ class Group(NamedTuple):
 def read_runs(folders: list[Path]) -> list[FinishedRun]:
     """Read all finished runs in or below the folders, in order of their paths.
 
+    Args:
+        folders: Run folders or sweep folders. They are searched recursively for `summary.json`.
+
     Raises:
         ValueError: There is no summary.json in or below the folders.
     """
@@ -128,6 +131,9 @@ def unfinished_notes(folders: list[Path]) -> list[str]:
 
 def read_rows(folder: Path) -> list[dict[str, Any]]:
     """Read the rows of a run's metrics.csv; None stands where a cell is empty.
+
+    Args:
+        folder: The run folder that contains `metrics.csv`.
 
     Raises:
         FileNotFoundError: There is none.

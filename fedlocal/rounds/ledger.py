@@ -111,6 +111,9 @@ def save_ledger(ledger: Ledger, path: Path) -> None:
 def load_ledger(path: Path) -> Ledger:
     """Read a ledger written by `save_ledger`.
 
+    Args:
+        path: Path of the file, usually `ledger.npz` in a run folder.
+
     Raises:
         ValueError: The file has another layout.
     """

@@ -11,6 +11,12 @@ def several(
 ) -> list[Service]:
     """Return the trackers that are named, each once.
 
+    Args:
+        use: Names of the trackers to use: "wandb", "tensorboard" or "mlflow".
+        wandb: The Weights & Biases tracker.
+        tensorboard: The TensorBoard tracker.
+        mlflow: The MLflow tracker.
+
     Raises:
         ValueError: A name is unknown.
     """

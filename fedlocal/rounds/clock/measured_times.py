@@ -58,6 +58,10 @@ class Trace(Law):
 def read_trace(path: str) -> Trace:
     """Read a trace from a .csv (a line per round) or .npy file.
 
+    Args:
+        path: A `.csv` or `.npy` file of measured step times, with one row per round and one column
+            per client. Rows and columns repeat if the run has more rounds or clients.
+
     Raises:
         ValueError: Not a table of times, or one with numbers of rows or columns. OSError: No such
             file.

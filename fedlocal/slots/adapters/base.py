@@ -62,7 +62,15 @@ class Adapters(Component):
 def local_optimiser(
     optimiser: Optimiser, lr: float | Rate, momentum: float, nesterov: bool, weight_decay: float
 ) -> Buffered:
-    """Return SGD or AdamW with buffers that begin every round at zero."""
+    """Return SGD or AdamW with buffers that begin every round at zero.
+
+    Args:
+        optimiser: The client optimizer, "sgd" or "adamw".
+        lr: Learning rate, a number or a schedule.
+        momentum: Momentum of SGD, in [0, 1). It must be 0 with AdamW.
+        nesterov: Whether SGD uses Nesterov momentum. It must be False with AdamW.
+        weight_decay: Weight decay: an L2 term with SGD, and decoupled with AdamW.
+    """
     if optimiser not in get_args(Optimiser):
         raise ValueError(f"optimiser must be sgd or adamw, got {optimiser!r}")
     if optimiser == "sgd":

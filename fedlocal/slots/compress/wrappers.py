@@ -211,6 +211,9 @@ class QuantisedTopK(Compressor):
 def error_feedback(compressor: Compressor) -> Compressor:
     """Wrap a compressor in error feedback, unless it has it already.
 
+    Args:
+        compressor: The compressor to wrap.
+
     >>> error_feedback(TopK(0.1))
     ErrorFeedback(compressor=TopK(ratio=0.1))
     """
@@ -220,6 +223,10 @@ def error_feedback(compressor: Compressor) -> Compressor:
 
 def decayed_feedback(compressor: Compressor, decay: float) -> DecayedFeedback:
     """Wrap a compressor in error feedback with a method's decay, in place of the plain one.
+
+    Args:
+        compressor: The compressor to wrap. An outer `ErrorFeedback` is replaced.
+        decay: Factor by which the residual is multiplied before each message, in [0, 1].
 
     >>> decayed_feedback(ErrorFeedback(TopK(0.1)), 0.9)
     DecayedFeedback(compressor=TopK(ratio=0.1), decay=0.9)
@@ -246,6 +253,12 @@ def link(
 
     Methods that are defined with error feedback add it where `error_feedback` is None.
     A `decay` brings error feedback whose residual is multiplied by it before each message.
+
+    Args:
+        compressor: The compressor of the messages.
+        error_feedback: Whether to add error feedback. None leaves the choice to the method.
+        per_layer: Whether to compress each layer separately.
+        decay: Decay of the error feedback's residual, in [0, 1]; None means no decay.
 
     Raises:
         ValueError: There is a decay, and error feedback is switched off.
@@ -305,6 +318,10 @@ class Contractive(Around):
 def contraction(compressor: Compressor, size: int) -> float:
     """Return delta with E|v - C(v)|^2 <= (1 - delta) |v|^2 for all v [size], C `Contractive`.
 
+    Args:
+        compressor: The compressor whose error is bounded.
+        size: Length of the vectors that are compressed.
+
     >>> from fedlocal.slots.compress import TopK
     >>> contraction(TopK(0.25), 8)
     0.25
@@ -332,7 +349,11 @@ def contraction(compressor: Compressor, size: int) -> float:
 
 
 def has_error_feedback(compressor: Compressor) -> bool:
-    """Return whether the compressor contains error feedback."""
+    """Return whether the compressor contains error feedback.
+
+    Args:
+        compressor: The compressor to inspect, including the compressors that it wraps.
+    """
     inside = getattr(compressor, "compressor", None)
     return isinstance(compressor, ErrorFeedback) or (
         inside is not None and has_error_feedback(inside)

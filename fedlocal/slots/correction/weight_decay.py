@@ -39,7 +39,12 @@ class WeightDecay(Correction):
 
 
 def with_decay(weight_decay: float, *parts: Correction) -> Correction:
-    """Return the corrections of a loss with weight decay; a single one without it as it is."""
+    """Return the corrections of a loss with weight decay; a single one without it as it is.
+
+    Args:
+        weight_decay: Factor of the L2 term that is added to the gradient; 0 adds no term.
+        *parts: Gradient corrections, chained in this order after the weight decay.
+    """
     decay = WeightDecay(weight_decay)
     chosen = (decay, *parts) if weight_decay else parts
     return chosen[0] if len(chosen) == 1 else Chain(*chosen)
@@ -47,6 +52,9 @@ def with_decay(weight_decay: float, *parts: Correction) -> Correction:
 
 def decay_of(correction: Correction) -> float:
     """Return the weight decay that a correction has in place of the inner optimiser.
+
+    Args:
+        correction: The gradient correction to inspect.
 
     >>> decay_of(WeightDecay(0.1)), decay_of(Correction())
     (0.1, 0.0)

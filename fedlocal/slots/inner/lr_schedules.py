@@ -36,7 +36,13 @@ class StepRate(Rate):
 
 
 def step_rate(lr: float, at: Sequence[int], factor: float = 0.1) -> StepRate:
-    """Return a step schedule: `lr` is multiplied by `factor` at each round of `at`, from 0."""
+    """Return a step schedule: `lr` is multiplied by `factor` at each round of `at`, from 0.
+
+    Args:
+        lr: Initial learning rate.
+        at: Rounds at which the learning rate drops, counted from 0.
+        factor: Factor by which the learning rate is multiplied at each of these rounds.
+    """
     return StepRate(lr, dict.fromkeys(at, factor))
 
 
@@ -127,6 +133,12 @@ def stich_rate(strong_convexity: float, shift: float, by_round: bool = False) ->
     """Return eta_t = 4 / (mu (a + t)), for local SGD on mu-strongly convex losses.
 
     The theorem requires a shift a > max(16 kappa, H).
+
+    Args:
+        strong_convexity: The strong convexity constant mu of the loss, > 0.
+        shift: The shift a, in local steps, > 0.
+        by_round: Whether the learning rate stays constant within a round, at the value of the
+            round's first step.
 
     Reference: Stich. Local SGD Converges Fast and Communicates Little. 2019.
     https://arxiv.org/abs/1805.09767

@@ -78,6 +78,14 @@ def sgd(
 
     `Momentum(momentum=0)` takes the same steps, but a third more time per round and one more vector
     per client.
+
+    Args:
+        lr: Learning rate, a number or a schedule.
+        buffers: What happens to the momentum between rounds: "keep" leaves it on the client,
+            "reset" sets it to zero, and "average" averages it with the model.
+        momentum: Momentum factor, in [0, 1).
+        nesterov: Whether to use Nesterov momentum.
+        weight_decay: Factor of the L2 term that is added to every gradient.
     """
     check_momentum("momentum", momentum)
     check_nesterov("momentum of local steps", momentum, nesterov)

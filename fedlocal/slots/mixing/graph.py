@@ -213,6 +213,10 @@ def _eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | Non
 def describe(graph: Graph, num_clients: int) -> str:
     """Describe a graph in a line; without a formula a large one has no spectral gap in it.
 
+    Args:
+        graph: The communication graph.
+        num_clients: Number of clients, which are the nodes of the graph.
+
     >>> describe(as_graph("ring"), 8)
     'ring of 8: spectral gap 0.195, each client talks to 2'
     """

@@ -73,7 +73,12 @@ class ConstantPeriod(Period):
 
 
 def check_period(name: str, value: int) -> None:
-    """Raise ValueError unless value is a whole number >= 1."""
+    """Raise ValueError unless value is a whole number >= 1.
+
+    Args:
+        name: Name of the argument, for the error message.
+        value: The number of local steps to check.
+    """
     check_number(name, value)
     if not isfinite(value) or value != int(value) or value < 1:
         raise ValueError(f"{name} must be a whole number of local steps >= 1, got {value}")

@@ -164,7 +164,12 @@ class FixedTime(Period):
 
 
 def period_of(period: int | Period, epochs: float | None = None) -> Period:
-    """Return the period of a strategy: `epochs` if given, else `period`; a number is constant."""
+    """Return the period of a strategy: `epochs` if given, else `period`; a number is constant.
+
+    Args:
+        period: Local steps per round, a number or a schedule.
+        epochs: Local epochs per round. If given, `period` is ignored.
+    """
     if epochs is not None:
         return Epochs(epochs)
     return period if isinstance(period, Period) else ConstantPeriod(period)

@@ -206,6 +206,10 @@ def _equal_weights(clients: IntArray) -> FloatArray:
 def cohort_size(num_clients: int, participation: float) -> int:
     """Return the number of clients in a cohort, max(floor(participation K), 1).
 
+    Args:
+        num_clients: Total number of clients, K.
+        participation: Fraction of the clients that is sampled in each round, in (0, 1].
+
     >>> cohort_size(100, 0.29)
     29
     """
@@ -215,6 +219,11 @@ def cohort_size(num_clients: int, participation: float) -> int:
 
 def smallest(keys: NDArray[np.generic], clients: IntArray, count: int) -> IntArray:
     """Return the sorted ids of the `count` clients with the smallest keys, of equal ones the first.
+
+    Args:
+        keys: One sort key for each entry of `clients`.
+        clients: Ids of the candidate clients.
+        count: Number of clients to select.
 
     >>> smallest(np.array([0.5, 0.1, 0.3]), np.array([2, 4, 7]), 2)
     array([4, 7])

@@ -51,6 +51,10 @@ def fashion_mnist(root: str | Path, download: bool = False) -> Dataset:
 
     The files are in `root/FashionMNIST/raw/`.
     Source: Xiao, Rasul, Vollgraf. 2017. https://arxiv.org/abs/1708.07747
+
+    Args:
+        root: Folder that contains `FashionMNIST/raw/`.
+        download: Whether to download the files with torchvision if they are missing.
     """
     return _load("fashion_mnist", "FashionMNIST", root, download, mean=0.2860, std=0.3530)
 
@@ -60,6 +64,10 @@ def kmnist(root: str | Path, download: bool = False) -> Dataset:
 
     The files are in `root/KMNIST/raw/`.
     Source: Clanuwat et al. 2018. https://arxiv.org/abs/1812.01718
+
+    Args:
+        root: Folder that contains `KMNIST/raw/`.
+        download: Whether to download the files with torchvision if they are missing.
     """
     return _load("kmnist", "KMNIST", root, download, mean=0.1918, std=0.3483)
 
@@ -168,6 +176,10 @@ def cifar100(root: str | Path, download: bool = False) -> Dataset:
     """CIFAR-100 with its 100 fine labels; otherwise as `cifar10`.
 
     `root` holds `cifar-100-python/`, the unpacked cifar-100-python.tar.gz.
+
+    Args:
+        root: Folder that contains `cifar-100-python/`.
+        download: Whether to download the files with torchvision if they are missing.
     """
     mean, std = (0.5071, 0.4865, 0.4409), (0.2673, 0.2564, 0.2762)
     return _cifar("cifar100", "CIFAR100", "cifar-100-python", root, download, 100, mean, std)
