@@ -1,5 +1,5 @@
 # @package _global_
-# Parts of Hydra. They stand before the experiment, which may choose others.
+# Hydra's own components. They come before the experiment, so an experiment can override them.
 defaults:
   - override /hydra/sweeper: grid
   - override /hydra/launcher: local

@@ -1,5 +1,5 @@
 _target_: fedlocal.rounds.attacks.ALIE
-clients: null   # ids of the dishonest clients, for example [0, 1]
-share: null     # or their share of all clients; with neither a fifth
+clients: null   # ids of the Byzantine clients, such as [0, 1]
+share: null     # or the fraction of the clients that is Byzantine; 0.2 if neither key is set
 from_round: 0   # first round of the attack
-z: 1.5          # distance from the honest mean in standard deviations; null: the paper's
+z: 1.5          # distance from the honest mean in standard deviations; null: the paper's formula

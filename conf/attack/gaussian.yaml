@@ -1,6 +1,6 @@
 _target_: fedlocal.rounds.attacks.Gaussian
-clients: null   # ids of the dishonest clients, for example [0, 1]
-share: null     # or their share of all clients; with neither a fifth
+clients: null   # ids of the Byzantine clients, such as [0, 1]
+share: null     # or the fraction of the clients that is Byzantine; 0.2 if neither key is set
 from_round: 0   # first round of the attack
-mean: 0.0       # they send normal random numbers with this mean
-std: 1.0        # and this standard deviation
+mean: 0.0       # mean of the Gaussian noise that the attackers send
+std: 1.0        # standard deviation of that noise

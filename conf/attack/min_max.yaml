@@ -1,5 +1,7 @@
 _target_: fedlocal.rounds.attacks.MinMax
-clients: null   # ids of the dishonest clients, for example [0, 1]
-share: null     # or their share of all clients; with neither a fifth
+clients: null   # ids of the Byzantine clients, such as [0, 1]
+share: null     # or the fraction of the clients that is Byzantine; 0.2 if neither key is set
 from_round: 0   # first round of the attack
-direction: unit # against the honest mean; or deviation, sign
+# Perturb against the honest mean's unit vector (unit), its signs (sign) or the coordinates'
+# standard deviations (deviation).
+direction: unit

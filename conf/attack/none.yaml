@@ -1,8 +1,9 @@
-# All clients are honest. Columns over clients leave out those that an attack would have, so that a
-# sweep compares the same ones. The other settings are those of the attacks.
+# All clients are honest. Metrics over clients still exclude the clients that an attack would
+# control, so that a sweep over attack compares the same clients. The keys of the attacks are listed
+# so that such a sweep can set them.
 _target_: fedlocal.rounds.attacks.no_attack
-clients: null   # ids of the clients that are left out, for example [0, 1]
-share: null     # or their share of all clients; with neither a fifth
+clients: null   # ids of the excluded clients, such as [0, 1]
+share: null     # or the fraction of the clients that is excluded; 0.2 if neither key is set
 from_round: 0
 z: null
 target: null

@@ -1,4 +1,4 @@
-# Your own attack: attack=own attack._target_=mine.Attack for mine.py in the working directory.
-# A class that inherits from
-# fedlocal.rounds.attacks.UpdateAttack or DataAttack; +attack.size=3 adds keywords.
+# Custom attack: attack=own attack._target_=mine.Attack, with mine.py in the working directory. The
+# class inherits from fedlocal.UpdateAttack or fedlocal.DataAttack. Pass keyword arguments as
+# +attack.size=3.
 _target_: ???

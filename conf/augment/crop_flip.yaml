@@ -1,3 +1,3 @@
 _target_: fedlocal.objective.augment.CropFlip
-padding: 4   # pixels on each side, before a random crop
-flip: true   # mirror an image with probability 1/2
+padding: 4   # pixels of padding on each side, added before the random crop
+flip: true   # flip each image horizontally with probability 1/2

@@ -1,3 +1,5 @@
 _target_: fedlocal.objective.augment.ResizedCrop
-least_area: 0.08   # smallest share of the image's area; for small images larger, for example 0.25
-flip: true         # mirror an image with probability 1/2
+# Smallest crop, as a fraction of the image's area; for small images use a larger value, such as
+# 0.25.
+least_area: 0.08
+flip: true         # flip each image horizontally with probability 1/2

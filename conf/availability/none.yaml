@@ -1,4 +1,5 @@
-# Clients can always be invited. The settings are those of the others, for sweeps.
+# Every client is always available. The keys of the other options are listed so that a sweep over
+# availability can set them.
 _target_: fedlocal.config.components.nothing
 wait_seconds: 1.0
 day_seconds: null

@@ -1,4 +1,4 @@
-# Your own availability: availability=own availability._target_=mine.Shifts for mine.py in the working directory.
-# A class that
-# inherits from fedlocal.rounds.extensions.availability.Availability; +availability.size=3 adds keywords.
+# Custom client availability: availability=own availability._target_=mine.Shifts, with mine.py in
+# the working directory. The class inherits from fedlocal.Availability. Pass keyword arguments as
+# +availability.size=3.
 _target_: ???

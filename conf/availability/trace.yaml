@@ -1,3 +1,6 @@
 _target_: fedlocal.rounds.extensions.availability_trace.read_trace
-path: ???             # table with the columns client, start and end, in seconds; or FedScale's form
-repeat_seconds: null  # time after which it begins again; null: the file's own, a table has none
+# Table with the columns client, start and end (in seconds), or a trace in FedScale's format.
+path: ???
+# Time after which the trace repeats; null takes the period from the file, and a table has no
+# period.
+repeat_seconds: null

@@ -1,8 +1,14 @@
 _target_: fedlocal.rounds.clock.Clock
 _convert_: all
 law: constant
-seconds_per_step: 0.01      # here and below: a list assigns client i the entry i modulo its length
-seconds_per_example: null   # added for each; null: more than batch_size take longer in proportion
-latency_seconds: 0.05       # each way
+# Time of a local step; for the times and the bandwidth, a list gives client i the entry i modulo
+# the length of the list.
+seconds_per_step: 0.01
+# Time that each example adds to a step; with null, a step on more than batch_size examples takes
+# proportionally longer.
+seconds_per_example: null
+latency_seconds: 0.05       # latency in each direction
 bandwidth_bytes: 1.25e+6    # bytes per second of a client's link (10 Mbit/s)
-spread: 0.0                 # constant speed factor of a client: exp(spread * standard normal)
+# Each client's step time is multiplied by exp(spread * z), with a standard normal z drawn once per
+# run.
+spread: 0.0

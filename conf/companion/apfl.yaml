@@ -1,7 +1,7 @@
-# The mixtures of strategy=apfl beside another method.
+# Adds the personalized models of strategy=apfl to another strategy.
 _target_: strategies.apfl
-alpha: 0.25    # share of a client's own model in its mixture; 0 is the shared one
-learns: false  # true: each client learns its alpha, from this one on
-momentum: null   # null, here and below: that of the method's local steps
+alpha: 0.25    # weight of the client's local model in the mixture; 0 gives the global model
+learns: false  # true lets each client learn its alpha, starting from the value above
+momentum: null   # null, here and below, uses the value of the strategy's client optimizer
 nesterov: null
 weight_decay: null

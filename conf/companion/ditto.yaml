@@ -1,8 +1,9 @@
-# The own models of strategy=ditto beside another method.
+# Adds the personalized models of strategy=ditto to another strategy.
 _target_: strategies.ditto
-pull: 1.0      # of the received model on each client's own; 0 trains alone, and momentum
-               # begins each round at zero
-own_lr: null   # step size of the clients' own models; null: that of the method
-momentum: null   # null, here and below: that of the method's local steps
+# Strength with which each personalized model is pulled toward the global model; with 0, each client
+# trains alone, and momentum restarts at zero in every round.
+pull: 1.0
+own_lr: null   # learning rate of the personalized models; null uses the strategy's
+momentum: null   # null, here and below, uses the value of the strategy's client optimizer
 nesterov: null
 weight_decay: null

@@ -1,4 +1,4 @@
-# Local steps of each client before it is evaluated, as in strategy=fine_tuned.
+# Fine-tunes the model on each client before the client is evaluated, as in strategy=fine_tuned.
 _target_: strategies.fine_tuned
-tuning_steps: 10   # their number
-own_lr: null       # their step size; null: those of the method
+tuning_steps: 10   # number of fine-tuning steps
+own_lr: null       # learning rate of the fine-tuning steps; null uses the strategy's

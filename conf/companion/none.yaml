@@ -1,4 +1,5 @@
-# No models beside the shared one. The settings are those of the others, for sweeps.
+# No personalized models. The keys of the other options are listed so that a sweep over companion
+# can set them.
 _target_: fedlocal.config.components.nothing
 pull: 1.0
 own_lr: null

@@ -1,3 +1,4 @@
-# Your own: companion=own companion._target_=mine.Own for mine.py in the working directory.
-# A class that inherits from fedlocal.slots.Companion; +companion.size=3 adds keywords.
+# Custom personalized model: companion=own companion._target_=mine.Own, with mine.py in the working
+# directory. The class inherits from fedlocal.slots.Companion. Pass keyword arguments as
+# +companion.size=3.
 _target_: ???

@@ -1,4 +1,5 @@
-# The corrections of the method alone. The settings are those of the others, for sweeps.
+# Adds no gradient correction to those of the strategy. The keys of the other options are listed so
+# that a sweep over correction can set them.
 _target_: fedlocal.config.components.nothing
 mu: null
 rho: null

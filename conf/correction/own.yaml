@@ -1,3 +1,4 @@
-# Your own: correction=own correction._target_=mine.Correction for mine.py in the working directory.
-# A class that inherits from fedlocal.slots.Correction; +correction.size=3 adds keywords.
+# Custom gradient correction: correction=own correction._target_=mine.Correction, with mine.py in
+# the working directory. The class inherits from fedlocal.slots.Correction. Pass keyword arguments
+# as +correction.size=3.
 _target_: ???

@@ -1,2 +1,2 @@
 _target_: fedlocal.slots.correction.Proximal
-mu: 0.1           # weight of the term that pulls local steps back to the received model
+mu: 0.1           # weight of the proximal term, which pulls the local model toward the global model

@@ -1,2 +1,3 @@
 _target_: fedlocal.slots.correction.SharpnessAware
-rho: 0.05         # distance to the worst point near the model, whose gradient is taken
+# SAM radius: the gradient is taken at the worst-case point at this distance from the model.
+rho: 0.05

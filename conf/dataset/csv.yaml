@@ -1,27 +1,34 @@
 # @package _global_
-# As many clients as `dataset.client` names; else 8, or as many as there are examples.
+# K=null takes the number of clients from the values of `dataset.client`. Without `dataset.client`,
+# K is 8, or the number of examples if there are fewer.
 K: null
 
 dataset:
   _target_: fedlocal.data.csv
-  path: ???             # a table (.csv .tsv .txt .data .gz .xlsx .parquet), or a folder of one per client
-  target: null          # column to predict, by name or number; null: target, label, class, y or the last
-  client: null          # column that names the client of each row; chooses partition=natural
-  drop: []              # columns that are no inputs
-  keep: []              # columns that are inputs though they look like ids
-  missing: []           # values that stand for a missing one: [-999], or in one column [chol:0]
-  units: []             # conversions: ["weight: 1 lb = 0.4536 kg"]
-  indicators: false     # true adds inputs that mark missing numbers
-  positive: null        # of two classes the event; null: the later one in the alphabet
-  group: null           # column whose rows stay together in every split, such as the patient
-  split_by: null        # column of dates: the latest rows are tested on
-  test_from: null       # date from which they are; null: test_fraction decides
-  task: auto            # classes or numbers
-  test: null            # file with test examples
-  test_fraction: 0.2    # share of each class and client; unused with a test file
-  seed: 0               # seed of the split
-  header: null          # whether the first line names the columns; null: its cells decide
-  encoding: null        # of text that is not UTF-8; null: cp1252 where its letters are western
-  decimal: null         # decimal sign; null: the numbers decide
-  preparation: null     # file with ranges, categories and classes that are public knowledge; null: fitted
-  reading: 2            # 1: as earlier versions read files, which their runs keep
+  # A table (.csv .tsv .txt .data .gz .xlsx .parquet), or a folder with one table per client.
+  path: ???
+  # Name or number of the column to predict; null takes the column named target, label, class or y,
+  # or else the last column.
+  target: null
+  client: null          # column that names the client of each row; selects partition=natural
+  drop: []              # columns to exclude from the inputs
+  keep: []              # columns to keep as inputs even though they look like ids
+  missing: []           # codes for missing values: [-999] in all columns, [chol:0] in one column
+  units: []             # unit conversions, such as ["weight: 1 lb = 0.4536 kg"]
+  indicators: false     # true adds input columns that indicate missing numbers
+  positive: null        # positive class of a binary task; null takes the alphabetically later class
+  group: null           # column, such as a patient id, whose rows stay together in every split
+  split_by: null        # date column for a temporal split: the latest rows are the test set
+  test_from: null       # first date of the test set; null derives the date from test_fraction
+  task: auto            # classes (classification), numbers (regression) or auto
+  test: null            # file of test examples
+  test_fraction: 0.2    # fraction of each class and client held out; unused with a test file
+  seed: 0               # seed of the train/test split
+  header: null          # whether the first line names the columns; null infers this from its cells
+  # Encoding of text that is not UTF-8; null assumes cp1252 if the letters are Western European.
+  encoding: null
+  decimal: null         # decimal separator; null infers it from the numbers
+  # Preprocessing file with publicly known ranges, categories and classes; null fits them on the
+  # data.
+  preparation: null
+  reading: 2            # parser version; runs of earlier versions keep 1 (docs/formats.md)

@@ -1,21 +1,22 @@
 # @package _global_
-# As many clients as `dataset.client` names; else 8, or as many as there are examples.
+# K=null takes the number of clients from the values of `dataset.client`. Without `dataset.client`,
+# K is 8, or the number of examples if there are fewer.
 K: null
 
 dataset:
   _target_: fedlocal.data.huggingface
-  path: ???             # folder written by save_to_disk of the package datasets
-  target: null          # column to predict; null: the types of the columns tell it
-  client: null          # column that names the client of each row, chooses partition=natural
-  drop: []              # columns that are no inputs
-  size: null            # height and width of pictures; null: as they are
-  length: 50            # words of a text
-  min_count: 2          # rarer words map to one unknown word
+  path: ???             # folder written by save_to_disk of Hugging Face's datasets package
+  target: null          # column to predict; null infers it from the column types
+  client: null          # column that names the client of each row; selects partition=natural
+  drop: []              # columns to exclude from the inputs
+  size: null            # height and width to which images are resized; null keeps their size
+  length: 50            # words per text
+  min_count: 2          # words that occur less often map to a single unknown token
   max_words: 20000
-  test_fraction: 0.2    # unused where there are splits
+  test_fraction: 0.2    # unused if the dataset has its own splits
   seed: 0               # seed of the train/test split
-  preparation: null     # public text or list of words: defines the vocabulary of texts
-  reading: 4            # 2, 3: as earlier versions read folders, which their runs keep
-  train_split: null     # name of the split to train on; null: the names of the splits tell it
-  test_split: null      # the same, to test on
-  validation_split: null  # the same, to validate on
+  preparation: null     # public text or word list that defines the vocabulary
+  reading: 4            # parser version; runs of earlier versions keep 2 or 3 (docs/formats.md)
+  train_split: null     # name of the training split; null infers it from the split names
+  test_split: null      # name of the test split; null infers it from the split names
+  validation_split: null  # name of the validation split; null infers it from the split names

@@ -3,6 +3,10 @@ path: ???
 size: 32
 test_fraction: 0.2 # unused if path/train and path/test exist
 seed: 0 # seed of the train/test split
-background: null # [red,green,blue], 0 to 255, behind transparent pixels; null refuses such images
-clients: null # true: CLIENT/CLASS/picture, chooses partition=natural; null: false, and says if it may be either
-reading: 3 # 1, 2: as earlier versions read files, which their runs keep
+# Background color of transparent pixels, [red,green,blue] from 0 to 255; null rejects images with
+# transparency.
+background: null
+# true reads the layout CLIENT/CLASS/image and selects partition=natural; null acts like false, but
+# warns if the folder could have either layout.
+clients: null
+reading: 3 # parser version; runs of earlier versions keep 1 or 2 (docs/formats.md)

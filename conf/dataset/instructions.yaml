@@ -4,21 +4,26 @@ defaults:
   - override /partition@_global_.partition: iid
   - override /model@_global_.model: gpt
 
-# As many clients as `dataset.client` names; else 8, or as many as there are examples.
+# K=null takes the number of clients from the values of `dataset.client`. Without `dataset.client`,
+# K is 8, or the number of examples if there are fewer.
 K: null
 
 dataset:
   _target_: fedlocal.data.instructions
-  path: ???           # JSON lines with messages, or with instruction and output; also Dolly, ShareGPT, prompt/completion
-  tokenizer: ${oc.select:model.name,null}   # a name on Hugging Face, or a folder
-  context: 256        # tokens of an example; longer ones lose their end, shorter ones are padded
-  client: null        # key that names the client of each example; chooses partition=natural
-  test: null          # file to test on
-  test_fraction: 0.1  # without such a file: share of each client's examples
-  seed: 0             # seed of the split
-  template: null      # plain, or a file of Jinja; null: the tokenizer's, or plain if it has none
-  test_windows: 256   # at most so many examples are tested on, evenly spaced; null: all
-  fields:             # the file's own name for each key; null: the usual names
+  # JSON Lines file with the key messages, or the keys instruction and output; the Dolly, ShareGPT
+  # and prompt/completion formats also work.
+  path: ???
+  tokenizer: ${oc.select:model.name,null}   # Hugging Face name, or a folder
+  context: 256  # tokens per example; longer examples are truncated, shorter examples are padded
+  client: null        # key that names the client of each example; selects partition=natural
+  test: null          # file of test examples
+  test_fraction: 0.1  # without a test file, the fraction of each client's examples held out
+  seed: 0             # seed of the train/test split
+  # Chat template: plain, or a Jinja file; null takes the tokenizer's template, or plain if the
+  # tokenizer has none.
+  template: null
+  test_windows: 256   # maximum number of test examples, evenly spaced; null uses all
+  fields:             # the names of these keys in your file; null uses the standard names
     messages: null
     role: null
     content: null
@@ -26,9 +31,9 @@ dataset:
     instruction: null
     input: null
     output: null
-  reading: 2          # 1: as fedlocal 0.4 read files, which runs that it began keep
+  reading: 2          # parser version; runs of fedlocal 0.4 keep 1 (docs/formats.md)
 
-# A conversation is many examples' work.
+# A conversation costs as much to evaluate as many ordinary examples, so evaluate less.
 evaluate:
   every: ${ceil_div:${rounds},20}
   train_examples: 256

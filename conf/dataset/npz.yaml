@@ -1,6 +1,6 @@
-# fedlocal.data.extract_features writes such a file with features of images.
+# fedlocal.data.extract_features writes image features in this format.
 _target_: fedlocal.data.npz
 path: ???         # .npz file, or folder with x_train.npy, y_train.npy, ...
 num_classes: null # null: the largest label plus 1
-task: null        # classification or regression; null: integer types are classes
-reading: 3        # 1, 2: as earlier versions read files, which their runs keep
+task: null        # classification or regression; null treats integer dtypes as classes
+reading: 3        # parser version; runs of earlier versions keep 1 or 2 (docs/formats.md)

@@ -1,22 +1,22 @@
-# Deployment only: SuperNode i is client i and starts with --data.
+# For deployments only: SuperNode i is client i, and is started with --data.
 defaults:
   - _self_
   - override /partition@_global_.partition: natural
 
 _target_: fedlocal.data.on_nodes
 num_clients: ${K}
-columns: null       # on the server: columns.json of `fedlocal-deploy describe`, for tables
-preparation: null   # on the server: public knowledge in place of columns.json
-input_shape: null   # shape of one input, for example [8,8]; null: columns tells it
-num_classes: null   # null for regression, or where columns tells it
-test: null          # on the server: a table, a .npz or a folder of images
-# As for dataset=csv; they add to what columns.json says.
+columns: null       # for tables: the server's columns.json, from `fedlocal-deploy describe`
+preparation: null   # the server's file of public knowledge, in place of columns.json
+input_shape: null   # shape of one input, such as [8,8]; null takes it from columns.json
+num_classes: null   # null for regression, or to take the number from columns.json
+test: null          # the server's test data: a table, an .npz file or a folder of images
+# These keys work as in dataset=csv, and add to the settings in columns.json.
 group: null
 missing: []
 units: []
 positive: null
 indicators: false
-# Set by the server when the SuperNodes are connected, and by each SuperNode.
+# Internal keys. The server sets them once the SuperNodes are connected, as does each SuperNode.
 sizes: null
 tested: null
 own: null

@@ -5,10 +5,12 @@ defaults:
 
 _target_: fedlocal.data.text
 path: ???             # a text file, UTF-8, plain or .gz
-sequence_length: 80   # characters of one input
-stride: 10            # characters between windows; with 1 every character is a target
-test_fraction: 0.2    # share at the end of each speaker's text
-speakers: true        # a line NAME: starts a speech; false: no speakers, for partition=iid, ...
-vocabulary: null      # all characters in order; null: those of the text
-reading: 3            # lower: as earlier versions read files, which runs that they began keep
-preparation: null     # public text, whose characters are the vocabulary; or a run's vocabulary.json
+sequence_length: 80   # characters per input
+stride: 10  # characters between the starts of two windows; 1 makes every character a target
+test_fraction: 0.2    # fraction at the end of each speaker's text that is held out
+# true: a line "NAME:" starts a speech; false: the text has no speakers, so use a partition such as
+# partition=iid.
+speakers: true
+vocabulary: null      # all characters, in order; null takes the characters of the text
+reading: 3            # parser version; runs of earlier versions keep a lower one (docs/formats.md)
+preparation: null     # public text whose characters are the vocabulary, or a run's vocabulary.json

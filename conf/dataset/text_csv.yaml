@@ -3,15 +3,18 @@ defaults:
   - override /model@_global_.model: text_cnn
 
 _target_: fedlocal.data.text_csv
-path: ???             # CSV or .xlsx of texts and their classes; or folder with train.csv and test.csv
-target: null          # column of the class; null: label, class, ..., or else the first
+path: ???  # CSV or .xlsx file of texts and classes, or a folder with train.csv and test.csv
+# Class column; null takes a column with a name such as label or class, or else the first column.
+target: null
 length: 50            # words per example
-min_count: 2          # rarer words map to one unknown word
+min_count: 2          # words that occur less often map to a single unknown token
 max_words: 20000
-word_vectors: null    # GloVe's text, or .npz with words and vectors: defines the vocabulary
+word_vectors: null    # GloVe text file, or .npz file with words and vectors; defines the vocabulary
 first_class: 1        # lowest class number
 test_fraction: 0.2    # unused for a folder
 seed: 0               # seed of the train/test split
-reading: 5            # lower: as earlier versions read files, which runs that they began keep
-preparation: null     # public text, list of words or a run's vocabulary.json: defines the vocabulary
-encoding: null        # such as cp1250; null: UTF-8, UTF-16, or cp1252 with western letters
+reading: 5            # parser version; runs of earlier versions keep a lower one (docs/formats.md)
+preparation: null  # public text, word list or a run's vocabulary.json that defines the vocabulary
+# Text encoding, such as cp1250; null detects UTF-8, UTF-16, or cp1252 with Western European
+# letters.
+encoding: null

@@ -5,6 +5,6 @@ defaults:
 
 _target_: fedlocal.data.tiny_shakespeare
 path: ???             # input.txt, plain or .gz
-sequence_length: 80   # characters of one input
-stride: 10            # characters between windows; LEAF has 1
-test_fraction: 0.2    # share at the end of each speaker's text
+sequence_length: 80   # characters per input
+stride: 10            # characters between the starts of two windows; LEAF uses 1
+test_fraction: 0.2    # fraction at the end of each speaker's text that is held out

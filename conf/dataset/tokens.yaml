@@ -6,18 +6,23 @@ defaults:
 
 dataset:
   _target_: fedlocal.data.tokens
-  path: ???           # .bin of uint16, .npy, or text; or a folder with a file for each client (K=null)
-  context: 64         # tokens of a window, each with the next one as its target
-  test: null          # file to test on; null: the files with test, or else val, in their names
-  test_fraction: 0.1  # without such a file: share at the end of each file
-  tokenizer: null     # characters, bytes, a name on Hugging Face, a tokenizer.json or a run's vocabulary.json; null: characters
-  vocabulary: null    # number of different tokens; null: the tokenizer's, or the largest token plus 1
-  max_tokens: null    # of each file, from its start; null: all
-  test_windows: 256   # at most so many are tested on, evenly spaced; null: all
-  num_clients: ${K}   # consecutive parts of a single file
-  reading: 2          # 1: as fedlocal 0.4 read files, which runs that it began keep
+  # A .bin file of uint16, an .npy file or a text file; or a folder with one file per client (with
+  # K=null).
+  path: ???
+  context: 64         # tokens per window; the target of each token is the next token
+  # File of test data; null takes the files with "test" in their names, or else those with "val".
+  test: null
+  test_fraction: 0.1  # without a test file, the fraction at the end of each file that is held out
+  # Characters, bytes, a Hugging Face name, a tokenizer.json or a run's vocabulary.json; null means
+  # characters.
+  tokenizer: null
+  vocabulary: null  # vocabulary size; null takes the tokenizer's size, or the largest token plus 1
+  max_tokens: null    # read at most this many tokens from the start of each file; null reads all
+  test_windows: 256   # maximum number of test windows, evenly spaced; null uses all
+  num_clients: ${K}   # a single file is cut into this many consecutive parts
+  reading: 2          # parser version; runs of fedlocal 0.4 keep 1 (docs/formats.md)
 
-# A window is many examples' work.
+# A window costs as much to evaluate as many ordinary examples, so evaluate less.
 evaluate:
   every: ${ceil_div:${rounds},20}
   train_examples: 256

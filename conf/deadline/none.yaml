@@ -1,3 +1,3 @@
 _target_: fedlocal.rounds.extensions.deadline.Deadline
-seconds: null   # a round waits for all members
+seconds: null   # no time limit: a round waits for all sampled clients
 late: partial

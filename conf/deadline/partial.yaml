@@ -1,3 +1,5 @@
 _target_: fedlocal.rounds.extensions.deadline.Deadline
-seconds: 0.25   # simulated seconds from the broadcast to the last answer
-late: partial   # as many local steps as leave time for the upload; no answer if that is none
+seconds: 0.25   # time limit in simulated seconds, from the broadcast to the last upload
+# A slow client takes as many local steps as leave time for its upload, and sends no update if no
+# step fits.
+late: partial

@@ -1,9 +1,9 @@
 _target_: fedlocal.slots.compress.link
 error_feedback: true
-per_layer: false   # chunks are cut from each layer
+per_layer: false   # the compressor itself cuts each layer into chunks
 compressor:
   _target_: fedlocal.slots.compress.ChunkedTopK
-  ratio: 0.03125   # 128 of 64 x 64
+  ratio: 0.03125   # fraction of the values to keep: 128 in a chunk of 64 x 64
   chunk: 64
   quantiser:
     _target_: fedlocal.slots.compress.BinMeans

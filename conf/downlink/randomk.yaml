@@ -1,5 +1,5 @@
 _target_: fedlocal.slots.compress.link
-error_feedback: null   # true or false; null: as the method has it
+error_feedback: null   # true or false; null uses the strategy's default
 per_layer: false
 compressor:
   _target_: fedlocal.slots.compress.RandomK

@@ -1,6 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=adacomm: loss by simulated time. https://arxiv.org/abs/1810.08313
-# A synchronisation takes as long as 4 local steps, and a run with a constant period 40 s.
+# Compares the training loss of AdaComm and local SGD over simulated time. A synchronization takes
+# as long as 4 local steps, and a run with a constant period takes 40 simulated seconds.
+#   fedlocal -m experiment=adacomm
+# https://arxiv.org/abs/1810.08313
 defaults:
   - override /model: logistic
   - override /hydra/launcher: stacked

@@ -1,5 +1,6 @@
 # @package _global_
-# fedlocal -m experiment=async_speedup: simulated time to a loss where some clients are slow.
+# Measures the simulated time to reach a target loss when some clients are slow (stragglers).
+#   fedlocal -m experiment=async_speedup
 # https://arxiv.org/abs/1805.09767 (algorithm 2)
 defaults:
   - override /partition: iid

@@ -1,6 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=byzantine: robust rules, with and without buckets, where 5 of 25 clients are
-# dishonest. https://arxiv.org/abs/2006.09365
+# Compares robust aggregation rules, with and without bucketing, when 5 of 25 clients are Byzantine.
+#   fedlocal -m experiment=byzantine
+# https://arxiv.org/abs/2006.09365
 defaults:
   - override /strategy: minibatch_sgd
   - override /attack: none

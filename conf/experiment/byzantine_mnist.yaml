@@ -1,7 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=byzantine_mnist dataset.root=DIR: the table of robust rules on MNIST in
-# https://arxiv.org/abs/2006.09365, where 5 of 25 clients copy an honest one. A run takes 15 minutes to
-# an hour on a core.
+# The setting of the paper's table of robust aggregation rules on MNIST, in which 5 of 25 clients
+# copy an honest client. One run takes 15 minutes to an hour on one core.
+#   fedlocal -m experiment=byzantine_mnist dataset.root=DIR
+# https://arxiv.org/abs/2006.09365
 defaults:
   - override /strategy: minibatch_sgd
   - override /dataset: mnist

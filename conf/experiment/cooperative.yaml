@@ -1,5 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=cooperative: loss by period and graph. https://arxiv.org/abs/1808.07576
+# Compares the loss for different numbers of local steps and communication graphs.
+#   fedlocal -m experiment=cooperative
+# https://arxiv.org/abs/1808.07576
 defaults:
   - override /strategy: d_pasgd
   - override /hydra/launcher: stacked

@@ -1,6 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=diloco_gpt dataset.path=input.txt: a small GPT over slow links, by AdamW
-# at every step and by DiLoCo's line. https://arxiv.org/abs/2311.08105
+# Trains a small GPT over slow links, with AdamW synchronized at every step and with the DiLoCo
+# family of methods.
+#   fedlocal -m experiment=diloco_gpt dataset.path=input.txt
+# https://arxiv.org/abs/2311.08105
 defaults:
   - override /dataset: tokens
   - override /rate: warmup_cosine

@@ -1,5 +1,6 @@
 # @package _global_
-# fedlocal -m experiment=double_compression: accuracy against the bytes of both directions.
+# Compares accuracy against the bytes communicated in both directions.
+#   fedlocal -m experiment=double_compression
 # https://arxiv.org/abs/1905.05957 and https://arxiv.org/abs/1906.02367
 K: 8
 H: 5

@@ -1,6 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=dp_curve: accuracy against epsilon, for few and for many clients with the same
-# data. https://arxiv.org/abs/1710.06963
+# Measures accuracy against the privacy budget epsilon, with the same data split over few clients
+# and over many clients.
+#   fedlocal -m experiment=dp_curve
+# https://arxiv.org/abs/1710.06963
 defaults:
   - override /partition: iid
   - override /model: logistic

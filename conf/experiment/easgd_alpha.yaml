@@ -1,6 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=easgd_alpha: elastic averaging by its coupling. With K=8 the clients and
-# their centre agree soonest at 2 / (K + 2) = 0.2. https://arxiv.org/abs/1808.07576
+# Varies the coupling strength alpha of elastic averaging (EASGD). With K=8, the clients and the
+# center variable reach consensus fastest at alpha = 2 / (K + 2) = 0.2.
+#   fedlocal -m experiment=easgd_alpha
+# https://arxiv.org/abs/1808.07576
 defaults:
   - override /strategy: easgd
   - override /hydra/launcher: stacked

@@ -1,6 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=error_feedback: compressed messages with and without the error of the last
-# one. https://arxiv.org/abs/1901.09847 and https://arxiv.org/abs/1905.05957
+# Compares compression with and without error feedback.
+#   fedlocal -m experiment=error_feedback
+# https://arxiv.org/abs/1901.09847 and https://arxiv.org/abs/1905.05957
 defaults:
   - override /uplink: topk
   - override /downlink: topk
@@ -8,7 +9,7 @@ defaults:
 
 K: 8
 H: 5
-# Momentum multiplies the length of a step by 1 / (1 - momentum).
+# Momentum scales a step by 1 / (1 - momentum), and this learning rate compensates for that.
 lr: ${mul:0.1,${add:1,${mul:-1,${strategy.momentum}}}}
 steps: 2000
 downlink: {error_feedback: "${uplink.error_feedback}"}

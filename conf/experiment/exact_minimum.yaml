@@ -1,5 +1,6 @@
 # @package _global_
-# fedlocal -m experiment=exact_minimum: who reaches the minimum of clients with unequal curvature.
+# Shows which methods converge to the exact minimum when the clients' losses differ in curvature.
+#   fedlocal -m experiment=exact_minimum
 # https://arxiv.org/abs/2301.01313 and https://arxiv.org/abs/2202.09357
 defaults:
   - override /dataset: quadratic

@@ -1,6 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=family_table: every method with its own best step size.
-# docs/experiments/build.py chooses the step size by the accuracy on validation examples.
+# Compares the methods listed below, each at its best learning rate. docs/experiments/build.py
+# chooses the learning rate by validation accuracy.
+#   fedlocal -m experiment=family_table
 defaults:
   - override /hydra/launcher: stacked
 
@@ -12,7 +13,7 @@ evaluate: {every: 5}
 goal: {target: 0.9, stop: false}
 checkpoint: {every: 1000}
 hydra:
-  launcher: {jobs_at_once: 45}   # those of a method
+  launcher: {jobs_at_once: 45}   # all jobs of one method
   sweeper:
     params:
       strategy: >-

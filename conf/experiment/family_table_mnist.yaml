@@ -1,6 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=family_table_mnist dataset.root=DIR: every method with its own best step
-# size, as in family_table, on MNIST; without mime, whose gradients of all examples take too long.
+# Repeats experiment=family_table on MNIST, with each method at its best learning rate. It omits
+# mime, whose full-batch gradients take too long.
+#   fedlocal -m experiment=family_table_mnist dataset.root=DIR
 defaults:
   - override /dataset: mnist
   - override /hydra/launcher: stacked
@@ -13,7 +14,7 @@ dataset: {validation_fraction: 0.05}
 evaluate: {every: 20, train_examples: 1000}
 checkpoint: {every: 1000}
 hydra:
-  launcher: {jobs_at_once: 30}   # those of a method
+  launcher: {jobs_at_once: 30}   # all jobs of one method
   sweeper:
     params:
       strategy: >-

@@ -1,6 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=fl_simulator_cifar10 dataset.root=DIR: the setting of FL-Simulator's table,
-# 100 clients of which 10 take part. https://github.com/woodenchild95/FL-Simulator
+# The setting of FL-Simulator's CIFAR-10 table: 100 clients, of which 10 are sampled per round.
+#   fedlocal -m experiment=fl_simulator_cifar10 dataset.root=DIR
+# https://github.com/woodenchild95/FL-Simulator
 defaults:
   - override /dataset: cifar10
   - override /model: resnet18_gn

@@ -1,6 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=gossip: accuracy by bytes without a server, on a ring.
-# https://arxiv.org/abs/1902.00340, https://arxiv.org/abs/1910.14280, https://arxiv.org/abs/2005.07041
+# Compares accuracy against communicated bytes for decentralized methods on a ring.
+#   fedlocal -m experiment=gossip
+# https://arxiv.org/abs/1902.00340, https://arxiv.org/abs/1910.14280,
+# https://arxiv.org/abs/2005.07041
 defaults:
   - override /partition: iid
 

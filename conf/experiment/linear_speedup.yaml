@@ -1,7 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=linear_speedup: local steps to a loss by the number of clients.
+# Measures how the local steps needed to reach a target loss depend on the number of clients.
+# docs/experiments/build.py chooses the learning rate that needs the fewest steps.
+#   fedlocal -m experiment=linear_speedup
 # https://arxiv.org/abs/1805.09767 and https://arxiv.org/abs/1912.12844
-# docs/experiments/build.py chooses the step size that needs the fewest steps.
 defaults:
   - override /partition: label_blocks
   - override /model: logistic

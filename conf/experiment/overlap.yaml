@@ -1,5 +1,6 @@
 # @package _global_
-# fedlocal -m experiment=overlap: messages that travel while clients compute.
+# Compares local SGD with methods that overlap communication and computation.
+#   fedlocal -m experiment=overlap
 # https://arxiv.org/abs/2002.09539 and https://arxiv.org/abs/1906.12043
 K: 8
 H: 10

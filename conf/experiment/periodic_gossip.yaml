@@ -1,6 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=periodic_gossip: loss by the clock where neighbours exchange models every H
-# steps. https://arxiv.org/abs/1808.07576
+# Compares the loss over simulated time when neighbors exchange models every H steps.
+#   fedlocal -m experiment=periodic_gossip
+# https://arxiv.org/abs/1808.07576
 defaults:
   - override /strategy: d_pasgd
   - override /hydra/launcher: stacked

@@ -1,5 +1,6 @@
 # @package _global_
-# The table of papers on models for each client: how well each is served on its own test examples.
+# The usual table of papers on personalized federated learning: each client is evaluated on its own
+# test examples.
 #   fedlocal -m experiment=personal partition.alpha=0.1,1
 #   fedlocal -m experiment=personal partition=classes_per_client
 defaults:

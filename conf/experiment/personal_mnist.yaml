@@ -1,6 +1,6 @@
 # @package _global_
-# fedlocal -m experiment=personal_mnist dataset.root=DIR: the best methods of experiment=personal on
-# MNIST, with a convolutional network.
+# Runs the best methods of experiment=personal on MNIST, with a convolutional network.
+#   fedlocal -m experiment=personal_mnist dataset.root=DIR
 defaults:
   - override /strategy: fedavg
   - override /dataset: mnist

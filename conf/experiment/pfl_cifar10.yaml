@@ -1,6 +1,8 @@
 # @package _global_
-# fedlocal experiment=pfl_cifar10 dataset.root=DIR: the setting of pfl-research's benchmark, 1000
-# clients of 50 images, of which 50 take part. https://arxiv.org/abs/2404.06430
+# The setting of pfl-research's CIFAR-10 benchmark: 1000 clients with 50 images each, and 50 clients
+# sampled per round.
+#   fedlocal experiment=pfl_cifar10 dataset.root=DIR
+# https://arxiv.org/abs/2404.06430
 defaults:
   - override /dataset: cifar10
   - override /model: cnn

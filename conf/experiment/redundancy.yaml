@@ -1,5 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=redundancy: copies of examples on other clients, and a client that is lost.
+# Measures the effect of copying examples to other clients, with and without a client that fails
+# permanently.
+#   fedlocal -m experiment=redundancy
 # https://proceedings.mlr.press/v97/haddadpour19a.html
 defaults:
   - override /partition: redundant

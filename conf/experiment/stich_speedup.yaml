@@ -1,7 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=stich_speedup dataset.path=w8a: simulated time to a loss by K and H.
+# Measures the simulated time to reach a target loss for different K and H. The gradient of one
+# example takes one second. The server handles messages one after another, each in 1/25 of a second.
+#   fedlocal -m experiment=stich_speedup dataset.path=w8a
 # https://arxiv.org/abs/1805.09767
-# A gradient takes a second. Messages pass the server one after another, each in 1/25 of a second.
 defaults:
   - override /dataset: libsvm
   - override /model: logistic

@@ -1,5 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=stragglers: steps of random length, with and without waiting for messages.
+# Compares methods that wait for messages with methods that do not wait, when the duration of a
+# local step is random.
+#   fedlocal -m experiment=stragglers
 # https://arxiv.org/abs/2002.09539
 defaults:
   - override /clock: shifted_exponential

@@ -1,7 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=tradeoffs_at_scale strategy.momentum=0.9 strategy.nesterov=true: loss by H
-# and K after the same number of examples. https://arxiv.org/abs/2110.08133
-# docs/experiments/build.py chooses the step size with the lowest train loss.
+# Compares the loss for different H and K after the same number of examples.
+# docs/experiments/build.py chooses the learning rate with the lowest training loss.
+#   fedlocal -m experiment=tradeoffs_at_scale strategy.momentum=0.9 strategy.nesterov=true
+# https://arxiv.org/abs/2110.08133
 defaults:
   - override /partition: iid
   - override /rate: step
@@ -9,7 +10,7 @@ defaults:
 
 batch_size: 8
 steps: ${ceil_div:8000,${K}}
-# One decay after half of the steps, where post-local SGD switches to H.
+# The learning rate decays once, after half of the steps, when post-local SGD switches to H steps.
 rate: {at: ["${oc.select:strategy.switch_round,${ceil_div:${rounds},2}}"]}
 evaluate: {every: "${rounds}"}
 checkpoint: {every: 100000}

@@ -1,6 +1,8 @@
 # @package _global_
-# fedlocal -m experiment=vrl_noniid: local steps on identical and non-identical data.
-# https://arxiv.org/abs/1912.12844; its own setting is experiment=vrl_sgd_mnist.
+# Compares methods with local steps on IID and non-IID data. For the paper's own setting, use
+# experiment=vrl_sgd_mnist.
+#   fedlocal -m experiment=vrl_noniid
+# https://arxiv.org/abs/1912.12844
 defaults:
   - override /hydra/launcher: stacked
 

@@ -1,8 +1,10 @@
 # @package _global_
-# fedlocal -m experiment=vrl_sgd_dbpedia dataset.path=FOLDER: TextCNN on DBPedia, as the authors of
-# VRL-SGD train it for 100 epochs (https://arxiv.org/abs/1912.12844). The folder has train.csv and
-# test.csv; dataset.word_vectors=FILE takes their 50 numbers a word from GloVe. They start from
-# weights after 2 epochs of SGD: model.initial_weights=FILE.
+# Trains TextCNN on DBPedia for 100 epochs, as the authors of VRL-SGD do. FOLDER contains train.csv
+# and test.csv. dataset.word_vectors=FILE loads the 50-dimensional GloVe vectors that the authors
+# use. The authors start from weights trained for 2 epochs of SGD; pass such weights as
+# model.initial_weights=FILE.
+#   fedlocal -m experiment=vrl_sgd_dbpedia dataset.path=FOLDER
+# https://arxiv.org/abs/1912.12844
 defaults:
   - override /strategy: vrl_sgd
   - override /partition: label_blocks

@@ -1,8 +1,9 @@
 # @package _global_
-# fedlocal -m experiment=vrl_sgd_features dataset.path=FILE: a perceptron on 2048 features of images
-# of Tiny ImageNet, as the authors of VRL-SGD train it for 300 epochs
-# (https://arxiv.org/abs/1912.12844). fedlocal.data.extract_features writes the file. They start from
-# weights after 2 epochs of SGD: model.initial_weights=FILE.
+# Trains an MLP on 2048 features of Tiny ImageNet images for 300 epochs, as the authors of VRL-SGD
+# do. fedlocal.data.extract_features writes the feature file. The authors start from weights trained
+# for 2 epochs of SGD; pass such weights as model.initial_weights=FILE.
+#   fedlocal -m experiment=vrl_sgd_features dataset.path=FILE
+# https://arxiv.org/abs/1912.12844
 defaults:
   - override /strategy: vrl_sgd
   - override /partition: label_blocks

@@ -1,6 +1,7 @@
 # @package _global_
-# fedlocal -m experiment=vrl_text dataset.path=input.txt: next characters of Shakespeare's speakers
-# by clients that hold different ones. https://arxiv.org/abs/1912.12844
+# Trains next-character prediction on Shakespeare, with different speakers on different clients.
+#   fedlocal -m experiment=vrl_text dataset.path=input.txt
+# https://arxiv.org/abs/1912.12844
 defaults:
   - override /dataset: tiny_shakespeare
   - override /hydra/launcher: stacked

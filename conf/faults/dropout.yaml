@@ -1,4 +1,6 @@
 _target_: fedlocal.rounds.extensions.faults.DropOut
 _convert_: all
-probability: 0.1   # probability that a member of the cohort does not answer
-outages: []        # [[client, first round, round of return], ...]; permanent without a return
+probability: 0.1   # probability that a sampled client drops out of a round
+# [[client, first round of the outage, round of return], ...]; an outage without a round of return
+# is permanent.
+outages: []

@@ -1,5 +1,5 @@
 _target_: fedlocal.rounds.extensions.guard.Guard
-mode: clip      # scale longer updates down to norm, and leave out those that are not finite
-norm: 10.0      # largest norm of an update
-factor: null    # also leave out updates longer than this multiple of the cohort's median
-loss: 100.0     # warn of a loss above this multiple of that of the first round
+mode: clip      # clip updates to `norm`, and discard updates that are not finite
+norm: 10.0      # maximum norm of an update
+factor: null    # also discard updates whose norm exceeds this multiple of the cohort's median
+loss: 100.0     # warn if the loss exceeds this multiple of the first round's loss

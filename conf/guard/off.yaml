@@ -1,3 +1,3 @@
 _target_: fedlocal.rounds.extensions.guard.Guard
-mode: 'off'     # go on with whatever arrives, also with a model that is not finite
-loss: 100.0     # warn of a loss above this multiple of that of the first round
+mode: 'off'     # accept every update, and continue even if the model is not finite
+loss: 100.0     # warn if the loss exceeds this multiple of the first round's loss

@@ -1,4 +1,6 @@
 _target_: fedlocal.rounds.extensions.guard.Guard
-mode: skip      # leave out bad updates, as if their clients had not answered: column left_out
-factor: null    # bad is also an update longer than this multiple of the cohort's median
-loss: 100.0     # warn of a loss above this multiple of that of the first round
+# Discard bad (non-finite) updates as if their clients had not responded; the column left_out counts
+# them.
+mode: skip
+factor: null    # an update is also bad if its norm exceeds this multiple of the cohort's median
+loss: 100.0     # warn if the loss exceeds this multiple of the first round's loss

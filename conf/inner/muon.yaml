@@ -1,6 +1,7 @@
-# In place of a method's AdamW, whose lr, weight decay and betas it takes.
+# Muon replaces the strategy's AdamW optimizer, and takes over its lr, weight decay and betas.
 _target_: fedlocal.slots.inner.muon.Muon
 momentum: 0.95
 nesterov: true
-adjust_lr: match_rms_adamw   # steps as long as AdamW's; or original, which needs a larger lr
-exclude: []                  # matrices left to AdamW besides embeddings, for example [head]
+# match_rms_adamw makes the steps as large as AdamW's; original needs a larger lr.
+adjust_lr: match_rms_adamw
+exclude: []  # matrices that AdamW updates in addition to the embeddings, such as [head]

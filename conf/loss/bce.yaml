@@ -1,3 +1,4 @@
-# Logits against targets in [0, 1], one column per label; one logit for two classes.
+# Binary cross-entropy of logits against targets in [0, 1], with one column per label. A task with
+# two classes has one logit.
 _target_: fedlocal.objective.losses.BinaryCrossEntropy
-pos_weight: null   # factor of positive targets: a number, or one per column
+pos_weight: null   # weight of positive targets: one number, or one number per column

@@ -1,5 +1,6 @@
 _target_: fedlocal.objective.losses.CrossEntropy
-class_weights: null   # one number per class, or balanced: inverse frequency in the training labels
+# One weight per class, or balanced for the inverse class frequencies of the training labels.
+class_weights: null
 label_smoothing: 0.0
-ignore_index: null    # target to ignore
-class_dim: null       # dimension of the classes in the output: -1, 1, or null: by the shapes
+ignore_index: null    # target value that the loss ignores
+class_dim: null       # class dimension of the output: -1 or 1; null infers it from the shapes

@@ -1,6 +1,6 @@
-# Features that are not correlated over the batch.
+# FedDecorr penalizes correlations between the features within a batch.
 _target_: fedlocal.objective.losses.FedDecorr
-beta: 0.1             # weight of the term
-layer: null           # layer that returns the features; null: the input of the last one
-ignore_index: null    # target to ignore
-class_dim: null       # dimension of the classes in the output: -1, 1, or null: by the shapes
+beta: 0.1             # weight of the decorrelation term
+layer: null           # layer whose output is the features; null takes the input of the last layer
+ignore_index: null    # target value that the loss ignores
+class_dim: null       # class dimension of the output: -1 or 1; null infers it from the shapes

@@ -1,6 +1,6 @@
-# Lower logits for classes of which the client has few examples.
+# FedLC (logit calibration) lowers the logits of classes of which the client has few examples.
 _target_: fedlocal.objective.losses.FedLC
 tau: 1.0
-logit_adjustment: false   # adds tau log(n_c / n) instead
-ignore_index: null    # target to ignore
-class_dim: null       # dimension of the classes in the output: -1, 1, or null: by the shapes
+logit_adjustment: false   # true adds tau log(n_c / n) to the logits instead
+ignore_index: null    # target value that the loss ignores
+class_dim: null       # class dimension of the output: -1 or 1; null infers it from the shapes

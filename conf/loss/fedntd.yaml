@@ -1,6 +1,7 @@
-# What the received model says of the classes that are not an example's own is kept.
+# FedNTD (not-true distillation) preserves the global model's predictions for the classes other than
+# an example's true class.
 _target_: fedlocal.objective.losses.FedNTD
-beta: 1.0             # weight of the term
+beta: 1.0             # weight of the distillation term
 temperature: 1.0
-ignore_index: null    # target to ignore
-class_dim: null       # dimension of the classes in the output: -1, 1, or null: by the shapes
+ignore_index: null    # target value that the loss ignores
+class_dim: null       # class dimension of the output: -1 or 1; null infers it from the shapes

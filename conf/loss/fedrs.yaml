@@ -1,5 +1,5 @@
-# Smaller logits for classes that the client lacks.
+# FedRS (restricted softmax) scales down the logits of classes that the client lacks.
 _target_: fedlocal.objective.losses.FedRS
-alpha: 0.5            # their factor; 1 is cross-entropy
-ignore_index: null    # target to ignore
-class_dim: null       # dimension of the classes in the output: -1, 1, or null: by the shapes
+alpha: 0.5            # factor of these logits; 1 gives plain cross-entropy
+ignore_index: null    # target value that the loss ignores
+class_dim: null       # class dimension of the output: -1 or 1; null infers it from the shapes

@@ -1,7 +1,8 @@
-# Features near those of the received model, and far from the client's previous one.
+# MOON's contrastive term pulls the features toward those of the global model, and away from those
+# of the client's previous model.
 _target_: fedlocal.objective.losses.MOON
-mu: 5.0               # weight of the term
+mu: 5.0               # weight of the contrastive term
 temperature: 0.5
-layer: null           # layer that returns the features; null: the input of the last one
-ignore_index: null    # target to ignore
-class_dim: null       # dimension of the classes in the output: -1, 1, or null: by the shapes
+layer: null           # layer whose output is the features; null takes the input of the last layer
+ignore_index: null    # target value that the loss ignores
+class_dim: null       # class dimension of the output: -1 or 1; null infers it from the shapes

@@ -1,2 +1,2 @@
-# Mean over all elements; squared_error is half the sum over columns.
+# Mean squared error over all elements. In contrast, squared_error is half the sum over the columns.
 _target_: fedlocal.objective.losses.MSE

@@ -1,4 +1,4 @@
-# For models that end with log_softmax; for logits use cross_entropy.
+# Negative log-likelihood, for models that end with log_softmax. For logits, use cross_entropy.
 _target_: fedlocal.objective.losses.NLL
-ignore_index: null    # target to ignore
-class_dim: null       # dimension of the classes in the output: -1, 1, or null: by the shapes
+ignore_index: null    # target value that the loss ignores
+class_dim: null       # class dimension of the output: -1 or 1; null infers it from the shapes

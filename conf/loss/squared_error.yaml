@@ -1,3 +1,3 @@
-# Half the squared error, summed over columns; mse is the mean over all elements.
+# Half the squared error, summed over the columns. In contrast, mse is the mean over all elements.
 _target_: fedlocal.objective.losses.squared_error
 _partial_: true

@@ -1,3 +1,3 @@
 r2:
   _target_: fedlocal.objective.metrics.R2
-  constant: false   # whether columns whose targets do not vary count, as 1 or 0
+  constant: false   # true includes columns with constant targets, with a score of 1 or 0

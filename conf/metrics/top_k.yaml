@@ -1,4 +1,4 @@
-# Several metrics at once: 'metrics=[top_k,macro_f1]'. Column test_top_k.
+# Top-k accuracy, in the column test_top_k. Select several metrics with 'metrics=[top_k,macro_f1]'.
 top_k:
   _target_: fedlocal.objective.metrics.TopK
   k: 5

@@ -1,3 +1,3 @@
 _target_: fedlocal.slots.mixing.Bulyan
-f: null           # dishonest clients that it must stand in a round; null: as many as it can
-before: []        # steps before the rule: nearest_neighbour_mixing, bucketing, bucketing:3
+f: null           # Byzantine clients to tolerate per round; null: the most that the rule tolerates
+before: []        # pre-aggregation steps: nearest_neighbour_mixing, bucketing or bucketing:3

@@ -1,5 +1,7 @@
 _target_: fedlocal.slots.mixing.FLTrust
-root_examples: 100  # clean examples of the server, taken from dataset.validation_fraction
-public: false       # whether anybody may know them; else privacy=example protects them, too
-f: null             # dishonest clients that it must stand in a round; null: as many as it can
-before: []          # steps before the rule: nearest_neighbour_mixing, bucketing, bucketing:3
+# Size of the server's clean root dataset, which is taken from the validation set
+# (dataset.validation_fraction).
+root_examples: 100
+public: false       # whether the root dataset is public; if not, privacy=example also protects it
+f: null  # Byzantine clients to tolerate per round; null: the most that the rule tolerates
+before: []          # pre-aggregation steps: nearest_neighbour_mixing, bucketing or bucketing:3

@@ -1,6 +1,6 @@
 _target_: fedlocal.slots.mixing.GeometricMedian
-f: null           # dishonest clients that it must stand in a round; null: as many as it can
-before: []        # steps before the rule: nearest_neighbour_mixing, bucketing, bucketing:3
-weights: uniform  # or examples, whose numbers a client reports itself
-smoothing: 0      # distances below it count as it; a very large one gives the mean
-iterations: null  # steps of Weiszfeld, at most; null: until the point is found
+f: null           # Byzantine clients to tolerate per round; null: the most that the rule tolerates
+before: []        # pre-aggregation steps: nearest_neighbour_mixing, bucketing or bucketing:3
+weights: uniform  # uniform, or examples to weight by the example counts that clients report
+smoothing: 0      # lower bound on the distances; a very large value gives the mean
+iterations: null  # maximum number of Weiszfeld iterations; null iterates until convergence

@@ -1,4 +1,5 @@
-# The mean of the method. The settings are those of the rules, for sweeps.
+# Keeps the strategy's own aggregation. The keys of the robust rules are listed so that a sweep over
+# mixing can set them.
 _target_: fedlocal.config.components.nothing
 f: null
 before: []

@@ -1,3 +1,4 @@
-# Your own rule: mixing=own mixing._target_=mine.Rule for mine.py in the working directory.
-# A class that inherits from fedlocal.slots.mixing.Screening; +mixing.size=3 adds keywords.
+# Custom aggregation rule: mixing=own mixing._target_=mine.Rule, with mine.py in the working
+# directory. The class inherits from fedlocal.slots.mixing.Screening. Pass keyword arguments as
+# +mixing.size=3.
 _target_: ???

@@ -1,4 +1,4 @@
 _target_: fedlocal.slots.mixing.TrimmedMean
-f: null           # dishonest clients that it must stand in a round; null: as many as it can
-before: []        # steps before the rule: nearest_neighbour_mixing, bucketing, bucketing:3
-weights: uniform  # or examples, whose numbers a client reports itself
+f: null           # Byzantine clients to tolerate per round; null: the most that the rule tolerates
+before: []        # pre-aggregation steps: nearest_neighbour_mixing, bucketing or bucketing:3
+weights: uniform  # uniform, or examples to weight by the example counts that clients report

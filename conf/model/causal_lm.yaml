@@ -1,10 +1,12 @@
-# A pretrained language model of Hugging Face, for dataset=tokens and dataset=instructions.
-# It needs the extra `language`.
+# A pretrained Hugging Face language model, for dataset=tokens and dataset=instructions. It requires
+# the package extra `language`.
 _target_: fedlocal.models.causal_lm
 _partial_: true
-name: ???         # on Hugging Face, as distilbert/distilgpt2, or a folder
-lora:             # low-rank adapters; model.lora=null trains everything
+name: ???         # Hugging Face name, such as distilbert/distilgpt2, or a folder
+lora:             # LoRA adapters; model.lora=null fine-tunes all parameters
   r: 8
-  alpha: null     # they are scaled by alpha / r; null: 2 r
-  targets: null   # layers, as [q_proj,v_proj], or all-linear; null: peft's for the architecture
+  alpha: null     # the adapters are scaled by alpha / r; null means 2 r
+  # Layers to adapt, such as [q_proj,v_proj] or all-linear; null takes peft's default for the
+  # architecture.
+  targets: null
   dropout: 0.0

@@ -1,10 +1,14 @@
-# Predicts the next token at every position, as dataset=tokens asks.
+# A GPT that predicts the next token at every position, for dataset=tokens.
 _target_: fedlocal.models.gpt
 _partial_: true
-preset: tiny          # layers, heads, width: tiny 4, 4, 128; mini 6, 6, 384; gpt2 12, 12, 768 (124 M)
-layers: null          # null: the preset's
+# (layers, heads, width) is (4, 4, 128) for tiny, (6, 6, 384) for mini and (12, 12, 768) for gpt2,
+# which has 124 M parameters.
+preset: tiny
+layers: null          # null, here and for heads and width, takes the value of the preset
 heads: null
 width: null
-context: null         # positions; null: the length of the data's windows
-tied: true            # the token embedding is also the last map
-checkpointing: false  # compute each block again in the backward pass: less memory, more time
+context: null         # context length; null takes the length of the dataset's windows
+tied: true            # weight tying: the output layer shares the token embedding
+# Activation checkpointing: recompute each block in the backward pass, which saves memory and costs
+# time.
+checkpointing: false

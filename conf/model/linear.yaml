@@ -1,3 +1,3 @@
 _target_: fedlocal.models.linear
 _partial_: true
-bias: false # false for dataset=quadratic, whose optimum has none; true for data with an intercept
+bias: false # false for dataset=quadratic, whose optimum has no bias; true to fit an intercept

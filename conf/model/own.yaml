@@ -1,4 +1,5 @@
-# Your own model: model=own model._target_=mine.Net for mine.py in the working directory or on the
-# Python path. Called with (input_shape, num_outputs); +model.width=64 adds keywords.
+# Custom model: model=own model._target_=mine.Net, with mine.py in the working directory or on the
+# Python path. The target is called with (input_shape, num_outputs). Pass keyword arguments as
+# +model.width=64.
 _target_: ???
 _partial_: true

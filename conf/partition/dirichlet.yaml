@@ -1,5 +1,5 @@
 _target_: partitions.dirichlet
 _partial_: true
-alpha: 0.1      # > 0; small alpha is heterogeneous
+alpha: 0.1      # concentration, > 0; a smaller alpha gives stronger non-IID label skew
 min_size: 10
-seed: null        # seed of the split; null = the run's seed
+seed: null        # seed of the partition; null uses the run's seed

@@ -1,5 +1,5 @@
 _target_: partitions.dirichlet_prior
 _partial_: true
-alpha: 0.1      # > 0, times the class prior as in Hsu et al.
+alpha: 0.1      # concentration, > 0; multiplied by the class prior, as in Hsu et al.
 min_size: 10
-seed: null        # seed of the split; null = the run's seed
+seed: null        # seed of the partition; null uses the run's seed

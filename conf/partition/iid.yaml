@@ -1,4 +1,4 @@
 _target_: partitions.iid
 _partial_: true
 min_size: 10
-seed: null        # seed of the split; null = the run's seed
+seed: null        # seed of the partition; null uses the run's seed

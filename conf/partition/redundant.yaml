@@ -1,10 +1,13 @@
-# RI-SGD. Any partition can be the base: partition=redundant partition@partition.base=dirichlet
+# Redundant data, as in RI-SGD. Any partition can be the base partition:
+#   partition=redundant partition@partition.base=dirichlet
 defaults:
   - /partition@base: iid
   - _self_
 
 _target_: partitions.redundant
 _partial_: true
-mu: 0.25            # redundant share of the dataset, in [0, 1); if >= m / K, any m clients may die
+# Fraction of the dataset that a client holds as copies, in [0, 1); with mu >= m / K, no example is
+# lost if any m clients fail.
+mu: 0.25
 min_size: 10
-seed: null        # seed of the split; null = the run's seed
+seed: null        # seed of the partition; null uses the run's seed

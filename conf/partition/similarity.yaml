@@ -1,5 +1,5 @@
 _target_: partitions.similarity
 _partial_: true
-similarity: 0.1   # share of the data that is IID
+similarity: 0.1   # fraction of the data that is distributed IID
 min_size: 10
-seed: null        # seed of the split; null = the run's seed
+seed: null        # seed of the partition; null uses the run's seed

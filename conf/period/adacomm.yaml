@@ -1,8 +1,10 @@
-# The number of rounds is fixed, so a run takes fewer local steps than with a constant H.
+# AdaComm adapts the number of local steps per round to the loss. The number of rounds is fixed, so
+# a run takes fewer local steps than with a constant H.
 _target_: fedlocal.slots.period.AdaComm
 initial_period: ${H}
-gamma: 0.5            # factor if the loss did not shorten the period
-exponent: 1           # exponent of eta_0 / eta_l: 1, 3, or 0 to ignore lr
-block: ${ceil_div:${rounds},10}   # units between updates of the period
-unit: rounds          # or seconds of the simulated clock
-loss: local_loss      # or train_loss, which exists in rounds with an evaluation
+gamma: 0.5            # multiplies the period if the loss-based rule did not shorten it
+# Exponent of the learning rate ratio eta_0 / eta_l: 1 or 3; 0 ignores the learning rate.
+exponent: 1
+block: ${ceil_div:${rounds},10}   # interval between two updates of the period, in `unit`
+unit: rounds          # rounds, or seconds of the simulated clock
+loss: local_loss      # local_loss, or train_loss, which exists only in rounds with an evaluation

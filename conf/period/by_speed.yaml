@@ -1,3 +1,4 @@
-# Steps in proportion to each client's speed under the clock; the fastest takes H.
+# Each client takes local steps in proportion to its simulated speed. The fastest client takes H
+# steps.
 _target_: fedlocal.slots.period.BySpeed
 period: ${H}

@@ -1,3 +1,3 @@
-# Passes over each client's own data: clients of different sizes take different numbers of steps.
+# Local epochs per round. Clients with different amounts of data take different numbers of steps.
 _target_: fedlocal.slots.period.Epochs
 epochs: 1

@@ -1,4 +1,4 @@
-# After each local step a common coin ends the round with probability 1 / H.
+# After each local step, a coin flip shared by all clients ends the round with probability 1 / H.
 _target_: fedlocal.slots.period.GeometricPeriod
 mean: ${H}
-seed: ${seed}   # of the coin
+seed: ${seed}   # seed of the coin flips

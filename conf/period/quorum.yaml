@@ -1,6 +1,6 @@
-# A round ends when the first clients have finished; the others send what they have done by then.
+# A round ends when a quorum of clients has finished. The other clients send their progress so far.
 _target_: fedlocal.slots.period.Quorum
 period: ${H}
-share: 0.5      # of the invited clients
-clients: null   # their number; overrides share
-grace: 0.0      # simulated seconds for which the others go on after the quorum
+share: 0.5      # quorum, as a fraction of the sampled clients
+clients: null   # quorum, as a number of clients; overrides share
+grace: 0.0      # simulated seconds for which the other clients continue after the quorum is reached

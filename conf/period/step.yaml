@@ -1,7 +1,10 @@
 # @package _global_
-rounds: ${ceil_div:${mul:${steps},${add:1,${H}}},${mul:2,${H}}}   # half of the steps in rounds of one
+# Enough rounds to take half of the steps in single-step rounds, and the other half in rounds of H
+# steps.
+rounds: ${ceil_div:${mul:${steps},${add:1,${H}}},${mul:2,${H}}}
 period:
-  # The first period, and the next one from each round of `at` on, counted from 0.
+  # The run starts with the first entry of `periods`, and moves to the next entry at each round
+  # listed in `at`. Rounds are counted from 0.
   _target_: fedlocal.slots.period.StepPeriod
   periods: [1, "${H}"]
   at: ["${floor_div:${mul:${rounds},${H}},${add:1,${H}}}"]

@@ -1,7 +1,7 @@
 # @package _global_
-rounds: ${ceil_div:${add:${steps},${add:${H},-1}},${H}}   # the first with one local step
+rounds: ${ceil_div:${add:${steps},${add:${H},-1}},${H}}   # the first round has only one local step
 period:
-  # One round of one local step, then H.
+  # The first round has one local step, and all later rounds have H steps.
   _target_: fedlocal.slots.period.SwitchPeriod
   before: 1
   after: ${H}

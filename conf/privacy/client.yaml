@@ -1,11 +1,19 @@
+# Client-level differential privacy (DP-FedAvg).
 _target_: fedlocal.rounds.privacy.ClientPrivacy
-clip: 1.0       # largest norm of a client's change; adaptive: follows their median norm
-noise: null     # of the sum of changes, in multiples of clip; null: what epsilon needs, or 1
-epsilon: null   # in place of noise: that of all rounds
-rounds: ${rounds}   # those that epsilon is for; a longer run keeps the number it began with
-delta: 1.0e-5   # probability for which epsilon need not hold; below 1 / K
-place: server   # who adds the noise; clients: each a part, for secure aggregation
-answers: null   # with place=clients: clients whose noise is enough; null: the whole cohort
-first_clip: 0.1 # of an adaptive clip, which leaves the share quantile of all changes as it is
+clip: 1.0       # clipping norm of a client's update; adaptive tracks the median norm of the updates
+# Noise multiplier: standard deviation of the noise on the sum of updates, divided by clip; null
+# derives it from epsilon, or uses 1.
+noise: null
+epsilon: null   # privacy budget of the whole run; set it in place of noise
+rounds: ${rounds}   # rounds that the budget covers; an extended run keeps its original number
+delta: 1.0e-5   # the delta of (epsilon, delta)-DP; choose it below 1 / K
+# Who adds the noise: server, or clients, which each add a part, for secure aggregation.
+place: server
+# With place=clients, the number of responding clients whose noise suffices; null requires the whole
+# cohort.
+answers: null
+# Initial norm for clip=adaptive, which aims to leave the fraction `quantile` of the updates
+# unclipped.
+first_clip: 0.1
 quantile: 0.5
 clip_rate: 0.2

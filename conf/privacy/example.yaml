@@ -1,6 +1,11 @@
+# Example-level differential privacy (DP-SGD).
 _target_: fedlocal.rounds.privacy.ExamplePrivacy
-clip: 1.0       # largest norm of the gradient of one example
-noise: null     # of the sum of gradients, in multiples of clip; null: what epsilon needs, or 1
-epsilon: null   # in place of noise: that of all rounds, of the client that pays most
-delta: 1.0e-5   # probability for which epsilon need not hold; below 1 / examples of a client
-rounds: ${rounds}   # those that epsilon is for; a longer run keeps the number it began with
+clip: 1.0       # clipping norm of each per-example gradient
+# Noise multiplier: standard deviation of the noise on the sum of gradients, divided by clip; null
+# derives it from epsilon, or uses 1.
+noise: null
+# Privacy budget of the whole run, for the client with the highest privacy cost; set it in place of
+# noise.
+epsilon: null
+delta: 1.0e-5   # the delta of (epsilon, delta)-DP; choose it below 1 / (examples of a client)
+rounds: ${rounds}   # rounds that the budget covers; an extended run keeps its original number

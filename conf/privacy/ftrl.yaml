@@ -1,6 +1,9 @@
+# Client-level differential privacy with tree aggregation (DP-FTRL).
 _target_: fedlocal.rounds.privacy.TreePrivacy
-clip: 1.0       # largest norm of a client's change
-noise: null     # of each node of the tree, in multiples of clip; null: what epsilon needs, or 1
-epsilon: null   # in place of noise: that of all rounds
-rounds: ${rounds}   # those that epsilon is for; a longer run keeps the number it began with
-delta: 1.0e-5   # probability for which epsilon need not hold; below 1 / K
+clip: 1.0       # clipping norm of a client's update
+# Noise multiplier: standard deviation of the noise at each node of the tree, divided by clip; null
+# derives it from epsilon, or uses 1.
+noise: null
+epsilon: null   # privacy budget of the whole run; set it in place of noise
+rounds: ${rounds}   # rounds that the budget covers; an extended run keeps its original number
+delta: 1.0e-5   # the delta of (epsilon, delta)-DP; choose it below 1 / K

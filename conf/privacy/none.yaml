@@ -1,4 +1,5 @@
-# No privacy. The settings are those of the others, for sweeps.
+# No differential privacy. The keys of the other options are listed so that a sweep over privacy can
+# set them.
 _target_: fedlocal.config.components.nothing
 clip: 1.0
 noise: null

@@ -1,4 +1,4 @@
 _target_: fedlocal.slots.inner.lr_schedules.InverseTimeRate
-lr: ${strategy.lr}    # step size of the first local step
-shift: ${mul:${H},${rounds}}   # local steps after which lr is halved
+lr: ${strategy.lr}    # learning rate of the first local step
+shift: ${mul:${H},${rounds}}   # local steps after which the learning rate has halved
 by_round: false

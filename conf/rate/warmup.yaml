@@ -1,6 +1,6 @@
 _target_: fedlocal.slots.inner.lr_schedules.WarmupRate
-steps: 100            # local steps until lr is reached
-first: 0.0            # initial share of lr
+steps: 100            # warmup steps until the learning rate reaches lr
+first: 0.0            # initial learning rate, as a fraction of lr
 by_round: false
 rate:
   _target_: fedlocal.slots.inner.ConstantRate

@@ -1,6 +1,6 @@
 _target_: fedlocal.slots.inner.lr_schedules.WarmupRate
-steps: 100            # local steps until the cosine starts
-first: 0.0            # initial share of lr
+steps: 100            # warmup steps before the cosine decay starts
+first: 0.0            # initial learning rate, as a fraction of lr
 by_round: false
 rate:
   _target_: fedlocal.slots.inner.lr_schedules.CosineRate

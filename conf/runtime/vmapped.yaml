@@ -1,4 +1,6 @@
 _target_: fedlocal.runtime.Vmapped
-executor: auto          # or vectorised (a cohort at once), chunked (groups that fit), sequential
-clients_per_batch: null # size of a group; overrides executor
-program: auto           # or direct, recorded (traced once), compiled; auto: by the number of steps
+# auto, vectorised (the whole cohort at once), chunked (groups of clients that fit in memory) or
+# sequential.
+executor: auto
+clients_per_batch: null # number of clients that are computed together; overrides executor
+program: auto  # direct, recorded (traced once) or compiled; auto chooses by the number of steps

@@ -1,2 +1,2 @@
 _target_: fedlocal.slots.sampling.Fixed
-clients: null     # their ids, for example [0,2,5]; null: the first ones
+clients: null     # ids of the selected clients, such as [0,2,5]; null selects the first clients

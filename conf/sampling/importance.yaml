@@ -1,2 +1,2 @@
 _target_: fedlocal.slots.sampling.Importance
-floor: 0.1        # part of the chances that is equal for all clients, in (0, 1]
+floor: 0.1        # fraction of the probability that is spread evenly over all clients, in (0, 1]

@@ -1,4 +1,4 @@
-# Your own sampling: sampling=own sampling._target_=mine.Turns for mine.py in the working directory.
-# A class that inherits from
-# fedlocal.slots.Sampling; +sampling.size=3 adds keywords.
+# Custom client selection: sampling=own sampling._target_=mine.Turns, with mine.py in the working
+# directory. The class inherits from fedlocal.slots.Sampling. Pass keyword arguments as
+# +sampling.size=3.
 _target_: ???

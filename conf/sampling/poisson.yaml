@@ -1,2 +1,2 @@
 _target_: fedlocal.slots.sampling.PoissonSampling
-bound: null     # largest size of a cohort; a random part of a larger one is kept
+bound: null     # maximum cohort size; a larger cohort is subsampled at random

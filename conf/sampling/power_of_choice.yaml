@@ -1,3 +1,7 @@
 _target_: fedlocal.slots.sampling.PowerOfChoice
-candidates: null  # clients of whom those with the largest loss are taken; null: twice the cohort
-losses: fresh     # of the round's model, reported before the round; last: of the last local steps
+# Number of candidate clients, of which those with the highest loss are selected; null uses twice
+# the cohort size.
+candidates: null
+# fresh: candidates report the loss of the current global model before the round; last: the loss of
+# each client's last local steps is reused.
+losses: fresh

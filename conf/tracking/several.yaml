@@ -1,4 +1,5 @@
-# tracking=several 'tracking.use=[wandb,mlflow]' tracking.wandb.mode=offline
+# Logs to several trackers at once:
+#   tracking=several 'tracking.use=[wandb,mlflow]' tracking.wandb.mode=offline
 defaults:
   - wandb@wandb
   - tensorboard@tensorboard

@@ -1,7 +1,7 @@
 _target_: fedlocal.tracking.WandbTracker
-project: null     # null = WANDB_PROJECT, or else fedlocal
+project: null     # null uses WANDB_PROJECT, or else fedlocal
 mode: online      # online, offline or disabled
 entity: null
-name: null        # null = the overrides of the job, without those of tracking
+name: null        # run name; null uses the job's overrides, except those of tracking
 tags: []
-artifacts: true   # partition.npz and model.safetensors or adapter/
+artifacts: true   # upload partition.npz, and model.safetensors or adapter/

@@ -1,7 +1,7 @@
 _target_: fedlocal.slots.compress.link
-error_feedback: null   # true or false; null: as the method has it
+error_feedback: null   # true or false; null uses the strategy's default
 per_layer: false
 compressor:
   _target_: fedlocal.slots.compress.Cast
   format: fp8
-  block: 256   # scalars that share a scale
+  block: 256   # number of values that share one scale
