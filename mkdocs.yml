@@ -7,6 +7,8 @@ use_directory_urls: false   # pages can be read from a disk, too
 exclude_docs: |
   hooks.py
   griffe_docstrings.py
+  public_api.py
+  reference_pages.py
   experiments/*.py
   experiments/results
   quickstart.ipynb
@@ -64,10 +66,10 @@ not_in_nav: |
   /contributing*.md
   /security.md
 
-# The hook adds the findings.
+# The hook adds the findings and the families of strategies.
 nav:
   - Home: index.md
-  - Start:
+  - Getting started:
       - quickstart.md
       - coming-from.md
       - data.md
@@ -85,11 +87,11 @@ nav:
       - language.md
       - adapters.md
       - extending.md
-  - Flower and devices:
+  - GPUs and deployment:
       - gpu.md
       - flower.md
       - deployment.md
-  - Look up:
+  - Reference:
       - settings.md
       - sweep.md
       - reports.md
@@ -100,22 +102,31 @@ nav:
       - changelog.md
       - Findings of the papers: []
       - Python reference:
+          - api.md
           - reference/simulate.md
           - reference/examples.md
+          - reference/callbacks.md
+          - reference/data.md
+          - reference/partitions.md
+          - reference/augmentation.md
+          - reference/models.md
+          - reference/losses.md
+          - reference/metrics.md
+          - Strategies: [reference/strategies.md]
           - reference/strategy.md
           - reference/pieces.md
           - reference/steps.md
-          - reference/compress.md
+          - reference/server.md
+          - reference/corrections.md
+          - reference/period.md
           - reference/mixing.md
+          - reference/compress.md
+          - reference/sampling.md
+          - reference/personal.md
+          - reference/availability.md
           - reference/attacks.md
           - reference/privacy.md
-          - reference/period.md
-          - reference/rates.md
           - reference/clock.md
-          - reference/data.md
-          - reference/models.md
-          - reference/losses.md
-          - reference/partitions.md
-          - reference/strategies.md
-          - reference/flower.md
           - reference/folders.md
+          - reference/tracking.md
+          - reference/flower.md

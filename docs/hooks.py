@@ -1,4 +1,4 @@
-"""Hooks of the site: pages from elsewhere in the repository, and the notebook as a page."""
+"""Hooks of the site: add pages from outside docs/, the notebook and the Python reference."""
 
 import json
 import re
@@ -9,6 +9,7 @@ from typing import Any
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
+from reference_pages import expanded, family_pages
 
 ROOT = Path(__file__).parents[1]
 TOP = {
@@ -19,18 +20,26 @@ TOP = {
 }
 
 FINDINGS = "Findings of the papers"
+REFERENCE = "Python reference"
 # Pages for those who work on fedlocal.
 UNSEARCHED = ("decisions/", "benchmarks/", "contributing")
 
 
 def on_config(config: MkDocsConfig) -> MkDocsConfig:
-    """List the findings in the last group of the menu."""
+    """List the findings and the families of methods in the last group of the menu."""
     names = sorted(path.name for path in ROOT.glob("docs/experiments/*.md"))
     (entries,) = (config.nav or [])[-1].values()
     entries[entries.index({FINDINGS: []})] = {
         FINDINGS: [f"experiments/{name}" for name in sorted(names, key="index.md".__ne__)]
     }
+    _section(_section(entries, REFERENCE), "Strategies").extend(
+        page for _, page, _ in family_pages()
+    )
     return config
+
+
+def _section(entries: list[Any], title: str) -> list[Any]:
+    return next(entry[title] for entry in entries if isinstance(entry, dict) and title in entry)
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -46,12 +55,16 @@ def _pages() -> Iterator[tuple[str, str]]:
     for path in sorted(ROOT.glob("benchmarks/*.md")):
         yield path.read_text().replace("](../docs/", "](../"), f"benchmarks/{path.name}"
     yield _page(json.loads((ROOT / "docs/quickstart.ipynb").read_text())), "quickstart.md"
+    for _, page, text in family_pages():
+        yield text, page
 
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
-    """Point links out of docs/ to the pages that were added, and keep some from the search."""
+    """Expand the reference, redirect links that leave docs/, and hide some pages from search."""
     if page.file.src_uri.startswith(UNSEARCHED):
         page.meta["search"] = {"exclude": True}
+    if page.file.src_uri.startswith("reference/"):
+        markdown = expanded(markdown)
     top = "../" * page.file.src_uri.count("/")
     text = _renamed(markdown, f"{top}../", top)
     return re.sub(rf"\]\({re.escape(top)}\.\./(?=benchmarks/)", f"]({top}", text)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
         MovesTargets,
         ResizedCrop,
     )
-    from fedlocal.objective.loss_context import LossContext
+    from fedlocal.objective.loss_context import LossContext, OtherModel
     from fedlocal.objective.losses import (
         MAE,
         MOON,
@@ -130,6 +130,7 @@ __all__ = [
     "Mimic",
     "MinMax",
     "MovesTargets",
+    "OtherModel",
     "Outcome",
     "Overheard",
     "Pareto",
@@ -213,6 +214,7 @@ HOMES = {
     "MinMax": "rounds.attacks",
     "MovesTargets": "objective.augment",
     "NLL": "objective.losses",
+    "OtherModel": "objective.loss_context",
     "Outcome": "rounds.extensions.base",
     "Overheard": "rounds.attacks",
     "Pareto": "rounds.clock",

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import runpy
 import subprocess
 import sys
 from html.parser import HTMLParser
@@ -18,6 +19,25 @@ pytestmark = pytest.mark.integration
 ROOT = Path(__file__).parents[2]
 # What a browser fetches by itself.
 FETCHED = {"script": "src", "link": "href", "img": "src", "iframe": "src", "source": "src"}
+API = runpy.run_path(str(ROOT / "docs/public_api.py"))
+# Standard terms of the field, by the page on which a search must find them.
+TERMS = {
+    "settings": ("learning rate", "optimizer", "scheduler", "hyperparameter", "gradient clipping"),
+    "language": ("gradient accumulation", "tokenizer", "perplexity"),
+    "gpu": ("mixed precision", "reproducibility", "CUDA graph"),
+    "privacy": ("DP-SGD", "noise multiplier", "privacy budget"),
+    "availability": ("client selection", "stragglers", "client dropout"),
+    "robust": ("Byzantine", "robust aggregation"),
+    "personal": ("personalized",),
+    "adapters": ("LoRA",),
+    "data": ("non-IID", "preprocessing"),
+    "deployment": ("cross-silo",),
+    "results": ("checkpoint", "resume", "early stopping"),
+    "sweep": ("hyperparameter search", "Slurm"),
+    "reports": ("confidence interval",),
+    "methods": ("quantization",),
+    "conventions": ("global model",),
+}
 
 
 class Page(HTMLParser):
@@ -74,19 +94,21 @@ def pages(site) -> dict[Path, Page]:
         ("benchmarks/results.html", "seconds-of-a-round"),
         ("contributing.html", None),
         ("changelog.html", "numerics"),
-        ("reference/simulate.html", "fedlocal.api.simulate"),
-        ("reference/simulate.html", "fedlocal.rounds.results.result.Result"),
-        ("reference/strategy.html", "fedlocal.slots.strategy.Strategy"),
+        ("reference/simulate.html", "fedlocal.simulate"),
+        ("reference/simulate.html", "fedlocal.Result"),
+        ("reference/strategy.html", "fedlocal.Strategy"),
         ("reference/pieces.html", "fedlocal.slots.Correction.end"),
-        ("reference/steps.html", "fedlocal.slots.outer.base.OuterSGD"),
+        ("reference/server.html", "fedlocal.slots.outer.OuterSGD"),
         ("reference/compress.html", "fedlocal.slots.compress.TopK"),
         ("reference/mixing.html", "fedlocal.slots.mixing.spectral_gap"),
         ("reference/period.html", "fedlocal.slots.period.AdaComm"),
-        ("reference/rates.html", "fedlocal.slots.inner.lr_schedules.CosineRate"),
-        ("reference/clock.html", "fedlocal.rounds.clock.Pareto"),
+        ("reference/steps.html", "fedlocal.slots.inner.CosineRate"),
+        ("reference/clock.html", "fedlocal.Pareto"),
+        ("reference/privacy.html", "fedlocal.ClientPrivacy"),
+        ("reference/losses.html", "fedlocal.LossContext"),
         ("reference/data.html", "fedlocal.data.digits"),
         ("reference/models.html", "fedlocal.models.mlp"),
-        ("reference/folders.html", "fedlocal.report.runs.read_runs"),
+        ("reference/folders.html", "fedlocal.read_runs"),
     ],
 )
 def test_page(site, pages, page, anchor):
@@ -94,9 +116,42 @@ def test_page(site, pages, page, anchor):
     assert anchor is None or anchor in pages[site / page].ids
 
 
-def test_every_strategy_and_partition_is_in_the_reference(site, pages):
-    strategies = pages[site / "reference/strategies.html"].ids
-    assert {f"strategies.{name}.{name}" for name in NAMES} <= strategies
+def test_every_strategy_is_on_exactly_one_page_of_a_family(site, pages):
+    families = [page for path, page in pages.items() if path.match("reference/strategies/*")]
+    index = pages[site / "reference/strategies.html"].links
+    assert len(families) == len(API["families"]())
+    for name in NAMES:
+        assert sum(f"strategies.{name}.{name}" in page.ids for page in families) == 1, name
+        assert any(link.endswith(f"#strategies.{name}") for link in index), name
+
+
+def test_the_reference_shows_the_public_api_and_nothing_else(site, pages):
+    reference = [page for path, page in pages.items() if path.is_relative_to(site / "reference")]
+    ours = ("fedlocal.", "strategies.", "partitions.")
+    shown = {one for page in reference for one in page.ids if one.startswith(ours)}
+    public = {*API["public_names"]()}
+    # A name that a parent package exports too is shown once, under the shorter path.
+    for name in public:
+        *package, last = name.split(".")
+        paths = {".".join([*package[:end], last]) for end in range(1, len(package) + 1)}
+        assert len(paths & shown) == 1, name
+    for name in shown - public:
+        owner, _, member = name.rpartition(".")
+        owner_name = owner.rpartition(".")[2]
+        # A member of a public class, or a public function inside the file of the same name.
+        assert owner in public and (owner_name[0].isupper() or member == owner_name), name
+
+
+def test_no_page_of_the_reference_is_large(site):
+    sizes = {path.name: path.stat().st_size for path in (site / "reference").rglob("*.html")}
+    assert {name: size for name, size in sizes.items() if size > 400_000} == {}
+
+
+def test_arguments_from_an_internal_base_class_are_shown(site):
+    assert "From the base class" in (site / "reference/privacy.html").read_text()
+
+
+def test_every_partition_is_in_the_reference(site, pages):
     # These two call code of the user and of flwr-datasets.
     schemes = {path.stem for path in (CONF / "partition").glob("*.yaml")} - {"own", "flwr"}
     partitions = pages[site / "reference/partitions.html"].ids
@@ -110,8 +165,25 @@ def test_examples_of_docstrings_are_code(site):
 
 
 def test_papers_of_strategies_are_links(site, pages):
-    page = pages[site / "reference/strategies.html"]
+    page = pages[site / "reference/strategies/drift-correction.html"]
     assert "https://arxiv.org/abs/1912.12844" in page.links
+
+
+@pytest.fixture(scope="module")
+def searched(site) -> dict[str, str]:
+    """The titles and text of each page in the search index, in lowercase."""
+    texts: dict[str, str] = {}
+    for entry in json.loads((site / "search/search_index.json").read_text())["docs"]:
+        page = entry["location"].partition("#")[0]
+        text = re.sub(r"<[^>]+>", " ", f"{entry['title']} {entry['text']}")
+        texts[page] = f"{texts.get(page, '')} {' '.join(text.lower().split())}"
+    return texts
+
+
+@pytest.mark.parametrize(("page", "term"), [(page, term) for page in TERMS for term in TERMS[page]])
+def test_a_search_for_a_standard_term_finds_its_page(searched, page, term):
+    # The search matches the beginning of a word, so a plural counts too.
+    assert re.search(rf"\b{re.escape(term.lower())}", searched[f"{page}.html"])
 
 
 def test_a_search_for_a_symbol_finds_the_terms(site):

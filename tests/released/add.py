@@ -29,7 +29,9 @@ def main(commit: str) -> None:
         tarfile.open(fileobj=BytesIO(archive)).extractall(folder, filter="data")
         write_metadata(Path(folder))
         target.mkdir(exist_ok=True)
-        (target / "surface.json").write_text(run_with(folder, HERE / "surface.py", folder))
+        # A commit from before the API was declared keeps the surface that is stored for it.
+        if (Path(folder) / "docs/api.md").is_file():
+            (target / "surface.json").write_text(run_with(folder, HERE / "surface.py", folder))
         programs = sorted((target / "programs").glob("*.py"))
         outputs = {each.stem: run_with(folder, each).splitlines() for each in programs}
         (target / "outputs.json").write_text(json.dumps(outputs, indent=1) + "\n")

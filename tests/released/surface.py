@@ -1,9 +1,9 @@
 """The surface that a source tree offers to its users.
 
 `tests/released/add.py` writes it for a released state, and `test_surface.py` looks for all of it in
-today's tree. Names are those of the README, the pages of `docs/`, the API reference and `__all__`.
-NamedTuples are listed whether they are documented or not, because checkpoints and users' extensions
-hold them.
+today's tree. The names are those of the public API that `docs/api.md` declares. States up to 0.4.0
+predate that page, and list every name that their manual showed. NamedTuples are listed whether they
+are public or not, because checkpoints and users' extensions hold them.
 """
 
 import argparse
@@ -11,7 +11,7 @@ import ast
 import csv
 import inspect
 import json
-import re
+import runpy
 import sys
 import tempfile
 import tomllib
@@ -27,15 +27,16 @@ from unittest import mock
 import yaml
 
 PACKAGES = ("fedlocal", "strategies", "partitions")
-OURS = f"(?:{'|'.join(PACKAGES)})"
 RUN = ("rounds=1", "H=1", "K=2", "device=cpu", "hydra.run.dir=run")
 
 
 def surface(tree: Path) -> dict[str, Any]:
     """Return the surface of a tree whose packages are the first on the path."""
-    found = {name: find(name) for name in sorted(documented(tree))}
+    found = {name: find(name) for name in sorted(declared(tree))}
+    if missing := [name for name, one in found.items() if one is None]:
+        raise ImportError(f"these public names cannot be imported: {', '.join(missing)}")
     return {
-        "names": {name: described(one) for name, one in found.items() if one is not None},
+        "names": {name: described(one) for name, one in found.items()},
         "tuples": tuples_of(tree),
         "conf": conf_of(tree),
         "flags": flags_of(tree),
@@ -43,35 +44,10 @@ def surface(tree: Path) -> dict[str, Any]:
     }
 
 
-def documented(tree: Path) -> set[str]:
-    """Return the dotted names that a tree documents or exports; some may be no names of its own."""
-    names, listed = set[str](), set[str](PACKAGES)
-    pages = [tree / "README.md", *(tree / "docs").rglob("*.md"), *(tree / "docs").glob("*.ipynb")]
-    for page in pages:
-        if "decisions" in page.parts:
-            continue
-        text = page.read_text()
-        names.update(re.findall(rf"\b{OURS}(?:\.\w+)+", text))
-        for module, imported in re.findall(rf"from ({OURS}[\w.]*) import ([\w, ]+)", text):
-            names.update(f"{module}.{name.strip()}" for name in imported.split(","))
-        for shown in re.findall(r"^::: (\S+)", text, re.MULTILINE):
-            listed.add(shown)
-            if "show_submodules: true" in text:
-                listed.update(f"{shown}.{file.stem}" for file in (tree / shown).glob("[!_]*.py"))
-    for path in (tree / "fedlocal").rglob("__init__.py"):
-        if "__all__" in path.read_text():
-            listed.add(".".join(path.parent.relative_to(tree).parts))
-    return names | listed | {inner for name in listed for inner in _public(name)}
-
-
-def _public(name: str) -> list[str]:
-    """Return the public names of a module: `__all__`, or what is defined there."""
-    try:
-        module = import_module(name)
-    except ImportError:
-        return []
-    own = [key for key, one in vars(module).items() if getattr(one, "__module__", "") == name]
-    return [f"{name}.{key}" for key in getattr(module, "__all__", own) if key[0] != "_"]
+def declared(tree: Path) -> list[str]:
+    """Return the packages and the dotted names that a tree declares public in `docs/api.md`."""
+    api = runpy.run_path(str(tree / "docs/public_api.py"))
+    return [*api["declared"](), *api["public_names"]()]
 
 
 def find(name: str) -> Any:
