@@ -11,7 +11,7 @@ from fedlocal.report.comparable import accuracy_of, holds_out
 from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.series import finals_of, last_value, mean
-from fedlocal.report.target import COSTS, first_row
+from fedlocal.report.target import COSTS, first_row, metric_of
 from fedlocal.report.uncertainty import Sample
 from fedlocal.rounds.directions import DECLARED, direction_by_name
 
@@ -26,7 +26,7 @@ class Finals(NamedTuple):
 
     Attributes:
         groups: Runs that differ in seed and fold alone.
-        target: Accuracy whose costs are the columns of `TO_TARGET`; None without any.
+        target: Target whose costs are the columns of `TO_TARGET`; None without any.
     """
 
     groups: list[Group]
@@ -60,19 +60,19 @@ class Finals(NamedTuple):
         if metric not in (metrics := self.metrics):
             raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
         if self.is_cost(metric):
-            accuracy = accuracy_of(self.groups)
-            return [self._cost(group, TO_TARGET[metric], accuracy) for group in self.groups]
+            return [self._cost(group, TO_TARGET[metric]) for group in self.groups]
         value = last_value if metric in finals_of(self.groups) else predicted_value
         return [_sample(one, [value(run, metric) for run in one.runs]) for one in self.groups]
 
-    def _cost(self, group: Group, key: str, accuracy: str) -> Sample:
+    def _cost(self, group: Group, key: str) -> Sample:
         """Return the cost where all runs reach the target, and else how many do."""
         assert self.target is not None
-        rows = [first_row(run, accuracy, self.target) for run in group.runs]
+        column = metric_of(self.target, self.groups)
+        rows = [first_row(run, column, self.target) for run in group.runs]
         costs = [None if row is None else COSTS[key](row) for row in rows]
         sample = _sample(group, [nan if cost is None else cost for cost in costs])
         reached = sum(row is not None for row in rows)
-        measured = any(row.get(accuracy) is not None for run in group.runs for row in run.history)
+        measured = any(row.get(column) is not None for run in group.runs for row in run.history)
         text = f"{reached} of {group.size}" if measured and reached < group.size else ""
         return sample._replace(text=text)
 

@@ -14,7 +14,7 @@ from fedlocal.report.printing import column, name_of
 from fedlocal.report.report import Report
 from fedlocal.report.series import AXES
 from fedlocal.report.tables import DEVIATION, RESULTS, for_reading, is_numeric
-from fedlocal.report.target import automatic_target, tabulate_target
+from fedlocal.report.target import MetricTarget, automatic_target, metric_of, tabulate_target
 from fedlocal.utils.escaping import html
 
 if TYPE_CHECKING:
@@ -72,7 +72,8 @@ def target_tables(report: Report) -> Target | None:
     """
     if report.target is None:
         return None
-    automatic = (automatic_target(report.groups, share) for share in SHARES)
+    shares = () if isinstance(report.target, MetricTarget) else SHARES
+    automatic = (automatic_target(report.groups, share) for share in shares)
     levels = sorted({report.target, *filter(None, automatic)})
     found = {one: tabulate_target(report.groups, one).to_dict("records") for one in levels}
     lower = [one for one in reversed(levels) if one <= report.target]
@@ -97,7 +98,7 @@ def target_tables(report: Report) -> Target | None:
     ]
     columns = {f"{level:g}": [rows[row] for row in order] for level, rows in found.items()}
     return Target(
-        name_of(accuracy_of(report.groups)),
+        name_of(metric_of(report.target, report.groups)),
         f"{report.target:g}",
         report.target_reason,
         {

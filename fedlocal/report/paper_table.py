@@ -12,6 +12,7 @@ from fedlocal.report.finals import Finals, direction
 from fedlocal.report.printing import PLAIN, Names, column
 from fedlocal.report.series import repeats_of
 from fedlocal.report.tables import to_latex, to_markdown
+from fedlocal.report.target import MetricTarget
 from fedlocal.report.uncertainty import Sample, may_be_equal
 from fedlocal.utils.escaping import markdown, visible
 
@@ -179,7 +180,7 @@ def unit_of(
 ) -> tuple[str, float]:
     """Return the heading of a column with its unit, and the size of the unit.
 
-    `target` is the accuracy whose cost the column is.
+    `target` is the target whose cost the column is.
     """
     heading, size = names.metric(metric), 1.0
     form, units = (UNITS if target is None else OF_TARGET).get(metric, ("", ()))
@@ -188,7 +189,8 @@ def unit_of(
         unit, size, _ = next(one for one in units if largest >= one[1] * one[2])
         chosen = names.chosen.get(metric)
         heading = f"{chosen} ({unit})" if chosen else form.format(unit)
-    return heading + (f" to {target:g}" if target is not None else ""), size
+    of_other = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
+    return heading + (f" to {of_other}{target:g}" if target is not None else ""), size
 
 
 def best_of(samples: Sequence[Sample], sign: int) -> int | None:

@@ -28,7 +28,13 @@ from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.series import AXES
 from fedlocal.report.tables import tabulate, tabulate_groups
-from fedlocal.report.target import automatic_target, check_target, goal_of, tabulate_target
+from fedlocal.report.target import (
+    MetricTarget,
+    automatic_target,
+    check_target,
+    goal_of,
+    tabulate_target,
+)
 from fedlocal.report.tuning import Tuned, at_best
 from fedlocal.report.units import Numbers
 from fedlocal.rounds.ledger import load_ledger
@@ -170,8 +176,8 @@ def _step_notes(runs: list[FinishedRun]) -> list[str]:
     if not former:
         return []
     return [
-        "simulated seconds leave out that steps on copies of examples take longer, as before"
-        f" fedlocal 0.4: in {', '.join(former)}"
+        "simulated seconds ignore the extra time of steps on duplicated examples, as before"
+        f" fedlocal 0.4, in these runs: {', '.join(former)}"
     ]
 
 
@@ -207,7 +213,9 @@ def _timed(
     notes = [f"simulated seconds are those of a clock with {settings}, not of the runs' own"]
     if left_out:
         reasons = describe_reasons(left_out)
-        notes.append(f"without seconds, since they cannot be timed again: {reasons}")
+        notes.append(
+            f"some runs have no simulated seconds, since they cannot be timed again: {reasons}"
+        )
     return runs, notes
 
 
@@ -216,7 +224,8 @@ def _target(groups: list[Group], given: float | None) -> tuple[float | None, str
     found = automatic_target(groups)
     if given is None:
         # A run that ended at its goal might have reached more.
-        if found is not None and (goal := goal_of(groups)):
+        goal = goal_of(groups)
+        if isinstance(goal, MetricTarget) or (goal and found is not None):
             return goal, "goal.target of the runs"
         return found, (
             "the best that at least half of the settings reach with all their seeds, rounded down"
