@@ -1,10 +1,11 @@
 """Dataset loaders; each is named after its value of `dataset=` and returns a `Dataset`.
 
-A new one is a function in a file of `loaders/`, its import below, and `conf/dataset/NAME.yaml`.
+To add a loader, write a function in a file of `loaders/`, import it below, and add
+`conf/dataset/NAME.yaml`.
 
 `extract_features` is not a loader: it writes the features of a dataset to a file for `npz`.
 
-Importing this package costs torch and numpy only: scikit-learn and torchvision are imported
+Importing this package loads torch and numpy only: scikit-learn and torchvision are imported
 inside the function that needs them.
 """
 

@@ -25,7 +25,7 @@ def as_inputs(values: Any, label: str) -> Tensor:
     x = as_tensor(values, label)
     if x.dtype == torch.uint8:
         raise ValueError(
-            f"{label} is uint8; for pictures pass x / 255, or Clients(..., pixels=Pixels(mean,"
+            f"{label} is uint8; for images pass x / 255, or Clients(..., pixels=Pixels(mean,"
             " std)), and x.long() for token indices"
         )
     if x.dtype == torch.bool:
@@ -76,14 +76,15 @@ def as_numbers(values: NDArray[Any], label: str) -> Tensor:
     if x.dtype == torch.uint8:
         if x.dim() < 3:
             log.warning(
-                "%s is uint8, taken for pixels and divided by 255; save other numbers as float32",
+                "%s is uint8, so it is treated as pixels and divided by 255; save other numbers as"
+                " float32",
                 label,
             )
         return x.float() / 255
     if not x.is_floating_point() and not torch.equal(x.float().double(), x.double()):
         raise ValueError(
-            f"{label} has whole numbers of up to {int(x.abs().max())}, which float32 does not"
-            " hold; scale them, or save them as float64"
+            f"{label} has integers of up to {int(x.abs().max())}, which float32 cannot represent"
+            " exactly; scale them, or save them as float64"
         )
     return x if x.is_floating_point() else x.float()
 
@@ -92,7 +93,7 @@ def channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
     """Return inputs of a file, pictures [n, height, width, channels] as [n, channels, ...]."""
     if x.ndim != 4 or x.shape[3] not in (1, 3, 4) or min(x.shape[1:3]) <= 4:
         return x
-    log.warning("%s is %s, taken for pictures with channels last", label, list(x.shape))
+    log.warning("%s is %s, so it is treated as channels-last images", label, list(x.shape))
     return np.ascontiguousarray(x.transpose(0, 3, 1, 2))
 
 
@@ -148,7 +149,7 @@ def of_array(values: Any, label: str) -> Tensor:
     if isinstance(values, Mapping):
         raise ValueError(
             f"{label} is a dict ({', '.join(map(str, values))}), and must be one tensor; pass one"
-            " of its entries, or pad and stack them into one tensor that your own loss takes apart"
+            " of its entries, or pad and stack them into one tensor that your own loss unpacks"
         )
     try:
         array = np.asarray(values)

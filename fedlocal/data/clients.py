@@ -49,21 +49,21 @@ class PreparedClients(list[Any]):
 
 @dataclass(frozen=True, eq=False)
 class Clients:
-    """A pool of examples and each client's share of it.
+    """The training examples of all clients: one shared pool, and each client's indices into it.
 
     Attributes:
         x: All examples, [n, ...].
         y: All targets, [n, ...].
-        chunks: For each client, index arrays into the pool. A mini-batch is drawn from every one
-            of them in proportion; most partitions have one chunk a client.
+        chunks: For each client, index arrays into the pool. A mini-batch is drawn from every chunk
+            in proportion to its size. Most partitions have one chunk per client.
         counts: Weight of each client by example count, [K]; an example that m clients hold
             contributes 1 / m to each.
-        pixels: Meaning of the bytes of x; None where x holds numbers.
-        here: Ids of the clients whose examples are in this process; those of others are
-            placeholders. None for all.
-        names: Name of each client; None where they have none.
-        learnt: What was taken exactly from the examples to prepare them; see `Dataset.learnt`.
-        ties: Groups and times of the pool, by which clients set examples aside; or None.
+        pixels: Normalization of x if x holds uint8 images; otherwise None.
+        here: Ids of the clients whose examples are in this process; the examples of other clients
+            are placeholders. None means all clients.
+        names: Name of each client; None if the clients have no names.
+        learnt: Exact statistics of the examples that preprocessing used; see `Dataset.learnt`.
+        ties: Group and time of each example, which the clients' held-out splits respect; or None.
     """
 
     x: Tensor
@@ -95,7 +95,7 @@ class Clients:
         for client, chunks in enumerate(self.chunks):
             if not chunks or len(chunks[0]) == 0:
                 raise ValueError(
-                    f"client {client} holds no example of its own; take fewer clients, or a"
+                    f"client {client} holds no example of its own; use fewer clients, or a"
                     " partition with min_size of at least 1"
                 )
         if not all(_are_within(part, len(self.x)) for part in self._indices()):
@@ -105,7 +105,7 @@ class Clients:
 
     @classmethod
     def of(cls, clients: Iterable[Any]) -> "Clients":
-        """Clients from what each of them holds.
+        """Build `Clients` from the examples of each client.
 
         Args:
             clients: For each client a pair (x [n_i, ...], y [n_i, ...]) of tensors or numpy arrays,
@@ -113,7 +113,8 @@ class Clients:
                 `fedlocal.data.examples`.
 
         Raises:
-            ValueError: What one client holds cannot be used, or does not fit what the others hold.
+            ValueError: A client's examples are invalid, or incompatible with those of other
+                clients.
         """
         given = one_each(clients)
         names = [f"client {i}" for i in range(len(given))]
@@ -151,7 +152,7 @@ class Clients:
 
     @property
     def held(self) -> IntArray:
-        """Indices of the examples that anyone holds, sorted; not kept, as they may be very many."""
+        """Sorted indices of the examples that any client holds; not cached, to save memory."""
         return np.flatnonzero(held_mask(self))
 
     @cached_property
@@ -178,24 +179,24 @@ class Clients:
         return widths
 
     def batch_widths(self, batch_size: int | None) -> dict[int, int]:
-        """Return the examples in a mini-batch of each client that is in this process, by id."""
+        """Return the mini-batch size of each client that is in this process, by client id."""
         widths = self.widths(batch_size)[self.present]
         return dict(zip(self.present.tolist(), widths.tolist(), strict=True))
 
     def batch_quotas(self, client: int, batch_size: int | None) -> list[int]:
-        """Return the sizes of a client's mini-batch by pool; see the function."""
+        """Return the examples that each chunk gives to a mini-batch; small chunks are merged."""
         return batch_quotas(self.chunks[client], batch_size)
 
     def epochs(self, batch_size: int | None) -> FloatArray:
-        """Return the local steps of one pass of each client, [K]: held / examples in a batch."""
+        """Return the local steps per epoch of each client, [K]: examples / mini-batch size."""
         return self.sizes / self.widths(batch_size)
 
     def epoch(self, client: int, batch_size: int | None) -> float:
-        """Return the local steps of one pass of a client."""
+        """Return the number of local steps in one epoch of a client."""
         return float(self.sizes[client] / sum(self.batch_quotas(client, batch_size)))
 
     def examples(self, client: int) -> IntArray:
-        """Return the pool indices of all that a client holds, [n_i]."""
+        """Return the pool indices of all examples that a client holds, [n_i]."""
         return np.concatenate(self.chunks[client])
 
     def batches(
@@ -213,7 +214,7 @@ class Clients:
         seed: int,
         round_index: int,
     ) -> list[IntArray]:
-        """Return the `batches` of each of these clients, with these numbers of steps, [S]."""
+        """Return the `batches` of each client in `members`, for its number of `steps`, [S]."""
         return [
             draw_batches(self.chunks[client], count, batch_size, rng)
             for client, count, rng in _draws(members, steps, seed, round_index)
@@ -228,7 +229,7 @@ class Clients:
         round_index: int,
         least: int = 1,
     ) -> list[IntArray]:
-        """Return two mini-batches for each step, without a common example; see `draw_pairs`."""
+        """Return two disjoint mini-batches for each step; see `draw_pairs`."""
         return [
             draw_pairs(self.chunks[client], count, batch_size, rng, least)
             for client, count, rng in _draws(members, steps, seed, round_index)
@@ -242,7 +243,7 @@ class Clients:
         seed: int,
         round_index: int,
     ) -> list[tuple[IntArray, IntArray]]:
-        """Return mini-batches that each example joins independently, see `draw_poisson`."""
+        """Return mini-batches drawn by Poisson sampling; see `draw_poisson`."""
         return [
             draw_poisson(self.examples(client), count, batch_size, rng)
             for client, count, rng in _draws(members, steps, seed, round_index)

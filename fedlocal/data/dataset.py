@@ -43,40 +43,43 @@ def are_masks(x: Tensor, y: Tensor) -> bool:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Dataset:
-    """A train set and, where there is one, a test set.
+    """A training set, with optional test and validation sets.
 
     Arrays may be given as tensors or as numpy arrays. float16 becomes float32, and labels and
     tokens of any integer type become int64.
 
     Attributes:
-        name: What messages call it; the loader's name.
+        name: Name of the dataset in messages; the loader's name.
         x_train: Inputs, float [n, ...]; images are [n, C, H, W]. Token indices (of characters,
             of words) are int64 [n, length].
         y_train: Class indices, int64 [n], or one for each token, [n, length], or pixel,
-            [n, H, W], with -100 where there is none; or regression targets, float [n, d].
+            [n, H, W], with -100 at positions without a target; or regression targets, float [n, d].
         x_test: Test inputs, [m, ...], or None. An empty set becomes None.
         y_test: Test targets, as `y_train`, or None.
         num_classes: Number of classes; None for regression.
-        client_ids: Natural owner of each training example, int64 [n], or None. A tensor or any
+        client_ids: Natural client of each training example, int64 [n], or None. A tensor or any
             integer sequence is converted to a numpy array.
-        optimum: Exact minimiser, flat [P], where it is known; else None.
-        here: Owners whose training examples are in this process, by `client_ids`; the examples of
-            all others are placeholders. None where all examples are here.
-        num_tokens: Inputs are token indices 0..num_tokens-1; None where they are numbers.
-        pixels: What the bytes of the inputs mean; None where inputs are numbers.
+        optimum: Exact minimizer, flat [P], where it is known; else None.
+        here: Ids of the clients whose training examples are in this process, as in `client_ids`.
+            The examples of other clients are placeholders. None if all examples are in this
+            process.
+        num_tokens: Vocabulary size if the inputs are token indices 0..num_tokens-1; otherwise None.
+        pixels: Normalization of the inputs if they are uint8 images; otherwise None.
         x_val: Validation inputs, [v, ...], or None.
         y_val: Validation targets, as `y_train`, or None.
-        test_client_ids: Natural owner of each test example, int64 [m], or None.
-        client_names: Name of each natural owner, by its id, for `clients.csv`; or None.
-        preparation: How rows of a table became inputs, which a run folder keeps; or None.
-        unprepared: The same examples before preparation, for a run that trains on a part of them;
+        test_client_ids: Natural client of each test example, int64 [m], or None.
+        client_names: Name of each natural client, by its id, for `clients.csv`; or None.
+        preparation: Preprocessing that turned table rows into inputs, which is saved in the run
+            folder; or None.
+        unprepared: The same examples before preprocessing, for a run that trains on a subset;
             or None.
-        learnt: What was taken exactly from training examples to make inputs or targets, in short
-            phrases such as "means and deviations of numbers". Privacy has no price for it.
-        set_aside: Which of the sets "test" and "validation" were cut off the clients' examples. The
-            others have those of other people.
+        learnt: Exact statistics of the training examples that preprocessing used, as short phrases
+            such as "means and deviations of numbers". Differential privacy gives no bound for these
+            statistics.
+        set_aside: Which of the sets "test" and "validation" were split off from the clients'
+            examples. A set that is not listed holds other people's examples.
         ties: Groups and times of the training examples, which splits respect; or None.
-        overview: Table 1 of the rows that a machine holds; or None.
+        overview: Summary statistics ("Table 1") of the rows that a machine holds; or None.
         terms: Meaning of each input of a table that has no `preparation`; or none.
 
     Raises:
@@ -134,7 +137,7 @@ class Dataset:
         return values if floating or indices is None or self.pixels is not None else values.long()
 
     def validate(self) -> None:
-        """Refuse data that would fail, or silently mislead, later.
+        """Reject data that would fail later or silently give misleading results.
 
         Raises:
             ValueError: One line that names the dataset, the array and the first bad row.
@@ -166,8 +169,8 @@ class Dataset:
             )
         if self.here is not None and self.client_ids is None:
             raise ValueError(
-                f"dataset {self.name}: here={list(self.here)} names owners of examples, and there"
-                " are no client_ids; give one per example"
+                f"dataset {self.name}: here={list(self.here)} lists clients, but there are no"
+                " client_ids; give one per example"
             )
 
     def _check_owners(self, name: str, count: int, kind: str) -> None:
@@ -217,10 +220,10 @@ class Dataset:
         if self.num_tokens is not None:
             return f", and num_tokens={self.num_tokens} is for token indices, which are int64"
         if x.dtype == torch.uint8:
-            return "; for pictures give x / 255, or Dataset(..., pixels=Pixels(mean, std))"
+            return "; for images give x / 255, or Dataset(..., pixels=Pixels(mean, std))"
         return (
-            "; numbers must be floating: x.astype(numpy.float32), and token indices need"
-            " Dataset(..., num_tokens=) with the number of different tokens"
+            "; numeric inputs must be floating-point: x.astype(numpy.float32), and token indices"
+            " need Dataset(..., num_tokens=) with the number of distinct tokens"
         )
 
     def _check_targets(self, part: str, y: Tensor) -> None:

@@ -1,7 +1,7 @@
 """Convert users' examples to tensors (x, y), and validate them.
 
-Examples come from Python or from a dataset of the configuration. Both are checked here, and refused
-in one line that begins with whose examples they are.
+Examples come from Python or from a dataset of the configuration. Both are validated here. Each
+error message begins with the client or set that the examples belong to.
 """
 
 import logging
@@ -144,8 +144,8 @@ def check_single(test: Any, inputs: Tensor, name: str = "test") -> None:
     shape = getattr(first[0], "shape", None) if isinstance(first, tuple) and first else None
     if shape is not None and len(shape) == inputs.dim() and shape[1:] == inputs.shape[1:]:
         raise ValueError(
-            f"{name} is a list whose first pair has inputs {list(shape)}, and a list has one"
-            f" example in each pair; pass all examples as one pair: {name}=(x, y)"
+            f"{name} is a list whose first pair has inputs {list(shape)}, but each pair in a list"
+            f" is read as one example; pass all examples as one pair: {name}=(x, y)"
         )
 
 
@@ -185,7 +185,7 @@ def _is_splits(given: Any) -> bool:
 
 def _stacked(given: Any, name: str) -> tuple[Tensor, Tensor]:
     if not hasattr(given, "__len__") or len(given) == 0:
-        raise ValueError(f"{name} has no examples, or does not say how many; at least 1 is needed")
+        raise ValueError(f"{name} has no examples, or has no length; at least 1 is needed")
     inputs, targets = [], []
     for row in range(len(given)):
         item = given[row]
@@ -198,7 +198,7 @@ def _stacked(given: Any, name: str) -> tuple[Tensor, Tensor]:
 
 def _value(value: Any, label: str) -> Tensor:
     if type(value).__module__.startswith("PIL."):
-        raise ValueError(f"{label} is a PIL picture; give the dataset transform=ToTensor()")
+        raise ValueError(f"{label} is a PIL image; give the dataset transform=ToTensor()")
     return value.detach() if isinstance(value, Tensor) else of_array(value, label)
 
 

@@ -24,22 +24,24 @@ def flwr_partition(
 ) -> list[NDArray[np.int64]]:
     """Split examples by a partitioner of flwr-datasets.
 
-    One with a seed gives the same result as there. One without a seed cuts the examples as they
-    come; it gets them in random order, so the order of a file does not matter.
+    A partitioner that takes a seed gives the same result as in flwr-datasets. A partitioner without
+    a seed splits the examples in order, so they are shuffled first and the order of a file does not
+    matter.
 
     Args:
-        labels: One label per example, [n]; for partitioners `BY_OWNER` the id of its owner.
+        labels: One label per example, [n]; for the partitioners in `BY_OWNER`, the id of the
+            example's natural client.
         num_clients: Number of clients.
-        seed: Seed of the partitioner, or of the order.
+        seed: Seed of the partitioner, or of the shuffle.
         name: Class in `flwr_datasets.partitioner`.
-        options: Its further arguments, for example alpha=0.5.
+        options: Further arguments of the partitioner, for example alpha=0.5.
 
     Returns:
         The indices of each client's examples.
 
     Raises:
-        ValueError: flwr-datasets is not installed, there is no such partitioner, or it refuses its
-            arguments.
+        ValueError: flwr-datasets is not installed, there is no such partitioner, or the partitioner
+            rejects its arguments.
     """
     try:
         import pyarrow
@@ -51,9 +53,11 @@ def flwr_partition(
         ) from error
     if name not in partitioner.__all__:
         hint = did_you_mean(name, partitioner.__all__)
-        raise ValueError(f"partition.name={name} is no partitioner of flwr-datasets{hint}")
+        raise ValueError(f"partition.name={name} is not a partitioner of flwr-datasets{hint}")
     if name.startswith("Vertical"):
-        raise ValueError(f"partition.name={name} splits columns, and clients hold examples")
+        raise ValueError(
+            f"partition.name={name} splits columns, but clients must be given whole examples"
+        )
     kind = getattr(partitioner, name)
     column, known = np.asarray(labels), signature(kind).parameters
     rows = all_rows(len(column))

@@ -30,9 +30,9 @@ class Fold:
 
     def __post_init__(self) -> None:
         """Raise ValueError unless the fold is one of at least two."""
-        check_whole("dataset.folds", self.folds, 2, "; dataset.fold counts among them")
+        check_whole("dataset.folds", self.folds, 2, "; dataset.fold selects one of the folds")
         every = ",".join(map(str, range(self.folds))) if self.folds <= 10 else "'range(0,FOLDS)'"
-        advice = f"; a sweep runs all: -m dataset.fold={every}"
+        advice = f"; to run all folds, use a sweep: -m dataset.fold={every}"
         check_whole("dataset.fold", self.fold, 0, advice)
         if self.fold >= self.folds:
             raise ValueError(f"dataset.fold counts from 0 to {self.folds - 1}, got {self.fold}")
@@ -63,7 +63,10 @@ class Fold:
         if ties is not None:
             labels, owners = ties.rarest(labels), ties.rarest(owners)
         if len(labels) < self.folds:
-            raise ValueError(f"dataset.folds={self.folds} has {len(labels)} examples or groups")
+            raise ValueError(
+                f"dataset.folds={self.folds} needs one example or group per fold, but there are"
+                f" only {len(labels)} examples or groups"
+            )
         chosen = np.flatnonzero(self._dealt(labels, owners, by_place) == self.fold)
         return chosen if ties is None else ties.examples(chosen)[0]
 
@@ -94,7 +97,7 @@ class Site:
         if ids is None or len(present := np.unique(ids).tolist()) < 2:
             raise ValueError(
                 f"dataset.held_out needs data of two natural clients or more, which {dataset.name}"
-                " does not have; a table names them by dataset.client"
+                " does not have; for a table, set dataset.client to the client column"
             )
         names = dataset.client_names
         owners: dict[str, int] = {str(k if names is None else names[k]): k for k in present}
@@ -124,7 +127,7 @@ def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
     is_trained[rows] = False
     train = rows_where(is_trained)
     if ties is not None and (tied := np.isin(ties.groups[train], ties.groups[rows])).any():
-        log.warning("%d examples are not trained on: their groups are tested on", tied.sum())
+        log.warning("%d examples are not trained on: their groups are in the test set", tied.sum())
         train = train[~tied]
     if dataset.y_test is not None:
         log.warning("the %d test examples of %s are not used", len(dataset.y_test), dataset.name)

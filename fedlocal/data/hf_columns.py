@@ -1,7 +1,7 @@
 """Choose the input and target columns of a Hugging Face `Dataset` by their feature types.
 
-A partition of flwr-datasets is one. The package `datasets` is not imported here: who has such an
-object has imported it.
+A partition of flwr-datasets is such a dataset. The package `datasets` is not imported here, because
+a caller that has such an object has already imported the package.
 """
 
 import re
@@ -31,7 +31,7 @@ IN_PYTHON = (
 class Columns(NamedTuple):
     """Names of the target and of the inputs, the kind of the inputs, and all other names.
 
-    kind: "picture", "text", "numbers" for one column of arrays, "number" for columns of numbers.
+    kind: "image", "text", "numbers" for one column of arrays, "number" for columns of numbers.
     """
 
     target: str
@@ -53,11 +53,11 @@ def columns_of(given: Any, name: str, target: str | None = None, how: str = IN_P
     """Choose the target and the inputs of a `datasets.Dataset`.
 
     The target is the one column of type ClassLabel, or the one with a usual name. The input is a
-    column of pictures; or else the only other column, ids left out; or else all others, where each
+    column of images; or else the only other column, ids left out; or else all others, where each
     has one number an example.
 
     Args:
-        given: The data set.
+        given: The dataset.
         name: Its owner, for messages.
         target: Name of the target, where it is known.
         how: How the user answers the question that is asked where the columns do not tell.
@@ -124,12 +124,12 @@ def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
     if _kind(given.features[columns.target]) == "text":
         raise ValueError(
             f"{name}: the target {columns.target} is text; before the examples are split among"
-            f' clients, number its classes: .class_encode_column("{columns.target}")'
+            f' clients, encode its classes as integers: .class_encode_column("{columns.target}")'
         )
     if columns.kind == "text":
         raise ValueError(
             f"{name}: the input {columns.inputs[0]} is text; add its tokens as a column input_ids,"
-            " lists of one length, or save the data set for dataset=huggingface"
+            " lists of one length, or save the dataset for dataset=huggingface"
         )
     return inputs_of(given, columns, name), column_of(given, columns.target, name)
 
@@ -137,18 +137,18 @@ def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
 def inputs_of(given: Any, columns: Columns, name: str, size: int | None = None) -> Tensor:
     """Return inputs that are not text, [n, ...].
 
-    Pictures become float32 [n, C, H, W] from 0 to 1, as by ToTensor of torchvision; tokens int64;
+    Images become float32 [n, C, H, W] from 0 to 1, as by ToTensor of torchvision; tokens int64;
     numbers keep their floating type, and whole ones become float32.
 
     Args:
-        given: The data set.
+        given: The dataset.
         columns: Its columns.
         name: Its owner, for messages.
-        size: Height and width that pictures are stretched to; None keeps those that they have.
+        size: Height and width that images are stretched to; None keeps those that they have.
 
     Raises:
-        ValueError: Missing values, pictures or lists of several sizes, transparent pixels, or grey
-            of more than 8 bits.
+        ValueError: Missing values, images or lists of several sizes, transparent pixels, or
+            grayscale of more than 8 bits.
     """
     first = columns.inputs[0]
     if columns.kind == "picture":
@@ -195,7 +195,7 @@ def column_of(given: Any, column: str, name: str) -> NDArray[Any]:
 
 
 def transformed_items(given: Any, columns: Columns, name: str) -> list[tuple[Any, Any]] | None:
-    """Return the pairs (x, y) that a data set with a transform gives; None without a transform.
+    """Return the pairs (x, y) that a dataset with a transform gives; None without a transform.
 
     Raises:
         ValueError: The transform leaves out the input or the target.

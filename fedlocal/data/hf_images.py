@@ -17,8 +17,8 @@ log = logging.getLogger(__name__)
 # Modes of Pillow with 8 bits a channel at most, and those of them without colour.
 _MODES, _GREY = {"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK"}, {"1", "L", "LA"}
 # Notices for pictures that lose something in RGB.
-_CMYK = "are CMYK and became RGB without a colour profile"
-_DEEP = "have 16 bits a channel, of which the high 8 are read (dataset=npz takes all as numbers)"
+_CMYK = "are CMYK and became RGB without a color profile"
+_DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"
 
 
 def pictures_in(given: Any, column: str, label: str, size: int | None) -> Tensor:
@@ -31,7 +31,7 @@ def pictures_in(given: Any, column: str, label: str, size: int | None) -> Tensor
     for loss in (_CMYK, _DEEP):
         if count := losses.count(loss):
             first = losses.index(loss)
-            log.warning("%s: %d pictures %s; the first is in row %d", label, count, loss, first)
+            log.warning("%s: %d images %s; the first is in row %d", label, count, loss, first)
     return x
 
 
@@ -51,8 +51,9 @@ def _loss(file: dict[str, Any] | None, label: str) -> str | None:
 
 def _not_read(label: str, found: str) -> str:
     return (
-        f"{label} is {found}; grey or RGB pictures of 8 bits a channel and without transparent"
-        " pixels are needed: scale others to 0..255, or bring numbers as dataset=npz"
+        f"{label} is {found}; grayscale or RGB images of 8 bits per channel and without"
+        " transparent pixels are needed: scale others to 0..255, or load the raw values with"
+        " dataset=npz"
     )
 
 
@@ -67,7 +68,7 @@ def _pictures(pictures: Iterable[Any], label: str, size: int | None) -> Tensor:
     sizes = sorted({image.shape[1::-1] for image in images})
     if len(sizes) > 1:
         raise ValueError(
-            f"{label} has {len(sizes)} sizes of pictures, from {sizes[0]} to {sizes[-1]}; set"
+            f"{label} has {len(sizes)} sizes of images, from {sizes[0]} to {sizes[-1]}; set"
             " dataset.size=32, or in Python .map(lambda row: {NAME: row[NAME].resize((32, 32))})"
         )
     # Grey among colours becomes colour.

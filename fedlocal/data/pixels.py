@@ -56,8 +56,8 @@ class Pixels:
         """Raise ValueError unless inputs [n, ...] are images as bytes, with this many channels."""
         if x.dtype != torch.uint8 or x.dim() != 4 or x.shape[1] != len(self.mean):
             raise ValueError(
-                f"pixels={self} needs uint8 pictures [n, {len(self.mean)}, H, W], got {x.dtype}"
-                f" {list(x.shape)}; leave pixels out where inputs are numbers already"
+                f"pixels={self} needs uint8 images [n, {len(self.mean)}, H, W], got {x.dtype}"
+                f" {list(x.shape)}; leave pixels out where inputs are already floating-point"
             )
 
     def scale(self, like: Tensor) -> Scale:

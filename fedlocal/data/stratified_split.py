@@ -113,7 +113,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     if dataset.here is not None:
         raise ValueError(
             "dataset.validation_fraction cannot be taken from training examples on other machines;"
-            " evaluate.clients=true tests each machine on examples of its own"
+            " evaluate.clients=true evaluates each machine on its own local examples"
         )
     count, ids = len(dataset.y_train), dataset.client_ids
     classes, ties = dataset.has_labels, dataset.ties

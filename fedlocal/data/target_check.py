@@ -35,7 +35,7 @@ def count_classes(labels: ArrayLike, where: str) -> int:
     low, high, count = int(found[0]), int(found[-1]), np.size(labels)
     if high >= max(1000, count):
         raise ValueError(
-            f"{where}: labels run up to {high} in {count} examples; number the classes from 0 on"
+            f"{where}: labels run up to {high} in {count} examples; number the classes from 0"
         )
     if low >= 0 and len(found) <= high:
         log.warning(

@@ -37,7 +37,7 @@ def test_a_pair_is_the_train_set(tmp_path):
     with pytest.raises(ValueError, match=r"x\.npy is one array; give the folder"):
         npz(tmp_path / "x.npy")
     np.save(tmp_path / "x_train.npy", X)
-    with pytest.raises(ValueError, match="x and x_train may both be x_train; call only one"):
+    with pytest.raises(ValueError, match="x and x_train may both be x_train; rename one"):
         npz(tmp_path)
 
 

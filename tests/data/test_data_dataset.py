@@ -112,7 +112,7 @@ def test_token_indices_stay_integers():
         ),
         (
             {"here": [1]},
-            "dataset toy: here=[1] names owners of examples, and there are no client_ids; give one"
+            "dataset toy: here=[1] lists clients, but there are no client_ids; give one"
             " per example",
         ),
         (
@@ -127,12 +127,13 @@ def test_token_indices_stay_integers():
         ),
         (
             {"x_train": torch.zeros(3, 2, dtype=torch.int64)},
-            "dataset toy: x_train is int64; numbers must be floating: x.astype(numpy.float32), and"
-            " token indices need Dataset(..., num_tokens=) with the number of different tokens",
+            "dataset toy: x_train is int64; numeric inputs must be floating-point:"
+            " x.astype(numpy.float32), and token indices need Dataset(..., num_tokens=) with the"
+            " number of distinct tokens",
         ),
         (
             {"x_train": torch.zeros(3, 1, 4, 4, dtype=torch.uint8)},
-            "dataset toy: x_train is uint8; for pictures give x / 255, or Dataset(...,"
+            "dataset toy: x_train is uint8; for images give x / 255, or Dataset(...,"
             " pixels=Pixels(mean, std))",
         ),
         (

@@ -22,7 +22,9 @@ GOOD = """\
 """
 
 
-NO_CLASS = "is not an integer, and classes are; for numbers set dataset.task=regression"
+NO_CLASS = (
+    "is not an integer, which class labels must be; for regression set dataset.task=regression"
+)
 
 
 def write(path, text):
@@ -281,19 +283,19 @@ def test_npz_whole_numbers_for_regression(tmp_path, dtype):
         (
             {"y_train": np.eye(6, 3, dtype=int), "y_test": np.eye(2, 3, dtype=int)},
             {},
-            "y_train is [6, 3]; classes are indices [n], of one-hot rows y.argmax(1), and for"
-            " numbers set dataset.task=regression",
+            "y_train is [6, 3]; classes are indices [n] (for one-hot rows use y.argmax(1)), and"
+            " for regression set dataset.task=regression",
         ),
         (
             {"y_train": np.array([0, 1, 2, 0, 1, 20261128])},
             {},
-            "labels run up to 20261128 in 8 examples; number the classes from 0 on",
+            "labels run up to 20261128 in 8 examples; number the classes from 0",
         ),
         (
             {"x_train": np.full((6, 2), 2**24 + 1), "x_test": np.zeros((2, 2), int)},
             {},
-            "x_train has whole numbers of up to 16777217, which float32 does not hold; scale them,"
-            " or save them as float64",
+            "x_train has integers of up to 16777217, which float32 cannot represent exactly; scale"
+            " them, or save them as float64",
         ),
         (
             {"y_train": np.full(6, 2**63, np.uint64), "y_test": np.zeros(2, int)},
@@ -336,7 +338,7 @@ def test_npz_pictures_with_channels_last(tmp_path, caplog, dtype):
     first = x.transpose(0, 3, 1, 2) / (255 if dtype == np.uint8 else 1)
     assert np.allclose(npz(path).x_train, first)
     assert caplog.messages[0] == (
-        f"{path}: x_train is [6, 8, 5, 3], taken for pictures with channels last"
+        f"{path}: x_train is [6, 8, 5, 3], so it is treated as channels-last images"
     )
     np.savez(tmp_path / "node.npz", x=x, y=np.arange(6))
     assert np.allclose(load_local(tmp_path / "node.npz")[0], first)
@@ -355,8 +357,8 @@ def test_npz_says_what_it_takes_for_granted(tmp_path, caplog):
     assert npz(path).num_classes == 5
     assert caplog.messages == [
         f"{path}: labels run from 1 to 4 and 2 of the classes 0 to 4 have no examples",
-        f"{path}: x_train is uint8, taken for pixels and divided by 255; save other numbers as"
-        " float32",
+        f"{path}: x_train is uint8, so it is treated as pixels and divided by 255; save other"
+        " numbers as float32",
     ]
 
 

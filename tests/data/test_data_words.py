@@ -120,7 +120,7 @@ def test_columns_with_names(tmp_path, caplog, content, classes):
 
 def test_a_class_column_of_any_name(tmp_path):
     path = write(tmp_path / "a.csv", "id,text,author\n1,a,Ann\n2,b,Ben\n3,a,Ben\n")
-    with pytest.raises(ValueError, match="target its name in the first line"):
+    with pytest.raises(ValueError, match="target to the name of the class column in the header"):
         text_csv(path, min_count=1)
     data = text_csv(path, min_count=1, test_fraction=0, target="author", length=1)
     assert (data.y_train.tolist(), data.x_train.tolist()) == ([0, 1, 1], [[2], [3], [2]])
@@ -186,11 +186,11 @@ def test_bad_word_vectors_as_text(tmp_path, content):
     [
         (
             {"words": ["a", "a"]},
-            r"needs different words \[n\] and .*, got 1 different words in \[2",
+            r"needs distinct words \[n\] and .*, got 1 distinct words in \[2",
         ),
-        ({"words": ["a"]}, r"got 1 different words in \[1\] and vectors \[2, 5\]"),
-        ({"words": np.array([], "U1"), "vectors": np.eye(0, 5)}, "got 0 different words"),
-        ({"words": [1, 2]}, "words must be text and vectors floating, got int64 and float64"),
+        ({"words": ["a"]}, r"got 1 distinct words in \[1\] and vectors \[2, 5\]"),
+        ({"words": np.array([], "U1"), "vectors": np.eye(0, 5)}, "got 0 distinct words"),
+        ({"words": [1, 2]}, "words must be text and vectors floating-point, got int64 and float64"),
         ({"vectors": np.full((2, 5), np.nan)}, "vectors have NaN or inf"),
         ({"words": np.array([None, "a"])}, r"as a \.npz with the plain arrays words"),
     ],
@@ -215,7 +215,7 @@ def test_bad_word_vectors(tmp_path, arrays, message):
         ("1\n", {}, "line 1: 1 columns, and 1 in the first row; a class and at least one text"),
         ("1,a\nx,b\n", {}, "line 2: the class is 'x'; it must be a whole number from 1 on"),
         ("1,a\n0,b\n", {}, r"the class is '0'; .* from 1 on \(dataset.first_class\)"),
-        ('1,"a\n2,b\n', {}, "line 1: unexpected end of data; a text with a quote stands in"),
+        ('1,"a\n2,b\n', {}, "line 1: unexpected end of data; put a text that contains a quote in"),
         ('1,"a"b\n', {}, "line 1: ',' expected after '\"'"),
         ("1,a b\n2,c d\n", {}, r"no word occurs 2 times; lower dataset.min_count"),
         ("1,a a\n1,a a\n", {}, "dataset text_csv: 1 class; at least 2 needed"),

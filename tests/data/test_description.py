@@ -116,8 +116,8 @@ def told(tmp_path, name, **columns):
         ),
         (
             {"age": ["old", "young"], "y": [0, 1]},
-            "b: the column age has texts, and numbers in a; write both alike, or describe both"
-            " tables with --drop",
+            "b: the column age has texts, and numbers in a; use the same format in both, or"
+            " describe both tables with --drop",
         ),
         (
             {"age": [1.5, 2, 7], "label": [0, 1]},
@@ -125,8 +125,8 @@ def told(tmp_path, name, **columns):
         ),
         (
             {"age": [1.5, 2, 7], "y": [0.5, 1, 3.5]},
-            "b: the column y has numbers, and classes in a; write both alike, or describe both"
-            " tables with --drop",
+            "b: the column y has numbers, and classes in a; use the same format in both, or"
+            " describe both tables with --drop",
         ),
     ],
 )
@@ -140,9 +140,13 @@ def test_columns_that_differ_are_named(tmp_path, other, reason):
 @pytest.mark.parametrize(
     ("column", "other", "reason"),
     [
-        ("y", ["Ill", "Well"], "the column y has Ill and ill, which seem to be one"),
+        ("y", ["Ill", "Well"], "the column y has Ill and ill, which seem to be the same value"),
         ("y", ["0", "1"], "b: the target y has 0, 1, and ill, well in a"),
-        ("city", ["bern", "chur"], "the column city has Bern and bern, which seem to be one"),
+        (
+            "city",
+            ["bern", "chur"],
+            "the column city has Bern and bern, which seem to be the same value",
+        ),
     ],
 )
 def test_one_thing_with_two_spellings_is_refused(tmp_path, column, other, reason):
@@ -181,7 +185,7 @@ def test_what_the_table_of_a_machine_lacks_is_named(hospitals, caplog):
     assert len(read_local(hospitals[0]).x_train) == 79
     assert caplog.messages == [
         f"{hospitals[0]}: 1 rows without outcome are left out",
-        f"{hospitals[0]}: no input stands for the city Lugano in 79 rows",
+        f"{hospitals[0]}: the column city has the unknown categories Lugano in 79 rows",
     ]
     table.drop(columns="age").to_csv(hospitals[0])
     with pytest.raises(ValueError, match=r"east\.csv: there is no column age"):
@@ -198,7 +202,7 @@ def test_the_columns_tell_the_run_its_shape(hospitals, tmp_path):
         assert (data.x_train.shape[1:], data.num_classes) == ((7,), 2)
         assert data.preparation.target.name == "outcome"
     (tmp_path / "data/columns.json").unlink()
-    with pytest.raises(ValueError, match=r"there is no columns\.json beside .*east\.csv"):
+    with pytest.raises(ValueError, match=r"there is no columns\.json next to .*east\.csv"):
         on_nodes(2, own=str(hospitals[0]))
     with pytest.raises(ValueError, match=r"give dataset\.columns, or dataset\.input_shape"):
         on_nodes(2)
@@ -223,13 +227,15 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
     for other, reason in {
         turned: "a has the columns age, weight, and b weight, age; `fedlocal-deploy describe`",
         others: "a has the classes cat, dog, and b dog, emu; list all of them in classes.txt",
-        shared: "a and b prepare their tables by different numbers; each needs the same columns",
+        shared: (
+            "a and b preprocess their tables with different statistics; each needs the same columns"
+        ),
     }.items():
         with pytest.raises(ValueError, match=reason):
             check_alike({"a": named, "b": other})
     # Programs of earlier versions ran with names of their own.
     check_alike({"a": plain, "b": read_as(here, "Alter,Gewicht,y\n1,2,0\n2,3,1\n")})
-    assert "they are taken for the same by their places" in caplog.text
+    assert "the columns are matched by position" in caplog.text
 
 
 def test_with_groups_few_patients_are_not_named_by_their_many_rows(saved):
@@ -249,7 +255,9 @@ def test_what_one_machine_says_holds_in_any_letter_case(saved, tmp_path):
     (tmp_path / "columns.json").write_text(join({"a": describe(first), "b": told}).to_json())
     assert read_local(other).x_train[-3:].tolist() == [[1, 1], [0, -1], [0, 1]]
     saved(b.assign(SIZE=[*b.SIZE[:-1], "lost"]), "b.csv")
-    with pytest.raises(ValueError, match="line 11: the column size has 'lost', no number"):
+    with pytest.raises(
+        ValueError, match="line 11: the column size has 'lost', which is not a number"
+    ):
         read_local(other)
 
 
@@ -257,5 +265,5 @@ def test_a_rare_class_and_a_doubled_description_are_named(saved, caplog):
     table = pd.DataFrame({"x": np.arange(22) % 7, "y": ["a", "b"] * 10 + ["c"] * 2})
     told = describe(saved(table))
     join({"one": told, "two": told})
-    assert "one has a class of too few rows" in caplog.text
+    assert "one has a class with too few rows" in caplog.text
     assert "one and two are the same" in caplog.text

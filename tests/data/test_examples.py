@@ -91,7 +91,7 @@ def test_pictures_as_bytes_need_their_meaning():
     pixels = Pixels((0.5,), (0.25,))
     x = torch.zeros(3, 1, 2, 2, dtype=torch.uint8)
     assert examples((x, Y), "test", pixels)[0].dtype == torch.uint8
-    with pytest.raises(ValueError, match="needs uint8 pictures"):
+    with pytest.raises(ValueError, match="needs uint8 images"):
         examples((x.float(), Y), "test", pixels)
 
 
@@ -149,7 +149,7 @@ BAD = [
         " (x, y)",
     ),
     (TensorDataset(X), "client 2 is a TensorDataset of 1 tensors; x and y needed"),
-    ([], "client 2 has no examples, or does not say how many; at least 1 is needed"),
+    ([], "client 2 has no examples, or has no length; at least 1 is needed"),
     ([(X[0], 0), {"x": X[1]}], "client 2: example 1 is a dict; it must be a pair (x, y)"),
     (
         [(X[0], 0), (X[1, :1], 1)],
@@ -174,7 +174,7 @@ def test_pil_pictures_are_named():
     with pytest.raises(ValueError) as error:
         examples([(image.new("L", (2, 2)), 0)], "client 0")
     assert str(error.value) == (
-        "client 0: x of example 0 is a PIL picture; give the dataset transform=ToTensor()"
+        "client 0: x of example 0 is a PIL image; give the dataset transform=ToTensor()"
     )
 
 

@@ -63,7 +63,7 @@ def test_names_in_other_letter_case_are_matched(saved, tmp_path, caplog):
     first, other = saved(BASE, "h/a.csv"), saved(BASE.rename(columns=str.upper), "h/b.csv")
     table = read_table(first.parent, target="Outcome")
     assert table.x[:60].tolist() == table.x[60:].tolist()
-    assert "b.csv: names of columns in other letter case are taken: AGE for age" in caplog.text
+    assert "b.csv: column names are matched ignoring case: AGE for age" in caplog.text
     assert csv(first, test=str(other)).x_test.tolist() == table.x[60:].tolist()
     (tmp_path / "c.json").write_text(join({"a": describe(first), "b": describe(other)}).to_json())
     assert read_local(other, columns=tmp_path / "c.json").x_train.numpy() == pytest.approx(
@@ -88,7 +88,7 @@ def test_values_of_some_clients_are_named(saved, caplog, values, named):
         for k, own in zip("abcd", values, strict=False)
     ]
     read_table(files[0].parent, target="outcome")
-    assert f"are they written alike? {named}" in caplog.text
+    assert f"are they spelled the same way? {named}" in caplog.text
     caplog.clear()
     join({file.stem: describe(file, "outcome") for file in files})
     assert named in caplog.text or values[0] == [0, 1]
@@ -126,13 +126,15 @@ def test_a_bad_cell_is_named_with_file_and_line(saved):
     with pytest.raises(ValueError, match=r"b\.csv, line 6: the column age has inf"):
         csv(other.parent)
     saved(BASE.assign(age=BASE.age.astype(object).mask(BASE.index == 9, "old")), "h/b.csv")
-    with pytest.raises(ValueError, match=r"b\.csv, line 11: the column age has 'old', no number"):
+    with pytest.raises(
+        ValueError, match=r"b\.csv, line 11: the column age has 'old', which is not a number"
+    ):
         csv(other.with_name("a.csv"), test=str(other))
 
 
 def test_doubled_clients_and_files_are_named(saved, caplog):
     read_table(saved(BASE.assign(site=["Ost", "ost", "West"] * 20)), "outcome", "site")
-    assert "whose names seem to be one: Ost, ost" in caplog.text
+    assert "whose names seem to be the same: Ost, ost" in caplog.text
     first, _ = saved(BASE, "h/a.csv"), saved(BASE, "h/b.csv")
     for read in (lambda: read_table(first.parent), lambda: csv(first, test=str(first))):
         caplog.clear()

@@ -92,7 +92,10 @@ def test_natural_partitioners_split_by_owner(tmp_path):
         ("+partition.alpha=1", "IidPartitioner.*unexpected keyword argument 'alpha'"),
         ("partition.name=PathologicalPartitioner", "missing 1 required .*num_classes_per"),
         ("partition.name=NaturalIdPartitioner", "name=NaturalIdPartitioner needs client ids, and"),
-        ("partition.name=VerticalEvenPartitioner", "splits columns, and clients hold examples"),
+        (
+            "partition.name=VerticalEvenPartitioner",
+            "splits columns, but clients must be given whole examples",
+        ),
         ("partition.name=SizePartitioner +partition.partition_sizes=[700,737]", "not 5; give K=2"),
     ],
 )

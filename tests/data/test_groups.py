@@ -99,7 +99,7 @@ def test_hospitals_that_number_their_patients_alike(saved, caplog):
     csv(folder)
     assert "dataset.group" not in caplog.text
     csv(folder, group="patient_id")
-    assert "30 values of patient_id are at several clients" in caplog.text
+    assert "30 values of patient_id occur at several clients" in caplog.text
 
 
 def test_a_test_file_has_other_patients(saved):
@@ -112,7 +112,7 @@ def test_a_test_file_has_other_patients(saved):
 
 
 def test_each_client_keeps_a_group(saved):
-    with pytest.raises(ValueError, match="group=site leaves none to test on"):
+    with pytest.raises(ValueError, match="group=site leaves no group to test on"):
         csv(saved(visits()), client="site", group="site")
 
 
@@ -189,16 +189,16 @@ def test_what_a_date_takes_away_is_named(saved, caplog):
         (
             ["01/01/2020", "01/02/2020"],
             {},
-            "line 3: the column seen has '01/02/2020', in which no cell tells day",
+            "line 3: the column seen has '01/02/2020', in which the order of day and month",
         ),
-        (["2020-01-01", "soon"], {}, "line 3: the column seen has 'soon', no date"),
-        (["2020-01-01", "9999-12-31"], {}, r"line 3: .*, no date; .*missing=\[seen:"),
+        (["2020-01-01", "soon"], {}, "line 3: the column seen has 'soon', which is not a date"),
+        (["2020-01-01", "9999-12-31"], {}, r"line 3: .*, which is not a date; .*missing=\[seen:"),
         (
             [7.2021, 10.202],
             {},
-            "line 2: the column seen has 7.2021, which seems to end in its year",
+            "line 2: the column seen has 7.2021, which looks like a date that ends in the year",
         ),
-        ([1072021, 31012021], {}, "seems to end in its year"),
+        ([1072021, 31012021], {}, "looks like a date that ends in the year"),
         (["2020-01-01"] * 2, {}, "leaves no rows on one side"),
         (["2020-01-01", "2020-01-02"], {"test_from": "2021-01-01"}, "2020-01-01 to 2020-01-02"),
         (["2020-01-01", "2020-01-02"], {"test_from": "May"}, "write dates as"),
@@ -221,7 +221,9 @@ def test_each_file_has_its_own_form_of_dates(saved):
     data = csv(folder, split_by="seen", test_from="2021-07-01")
     assert len(data.x_test) == (frame.seen >= "2021-07-01").sum()
     saved(frame.assign(seen=frame.seen.dt.strftime("01/%m/%Y")), "h/b.csv")
-    with pytest.raises(ValueError, match=r"b\.csv, line \d+: .* no cell tells day from month"):
+    with pytest.raises(
+        ValueError, match=r"b\.csv, line \d+: .* the order of day and month is ambiguous"
+    ):
         csv(folder, split_by="seen")
     saved(frame.assign(seen=frame.seen.dt.year), "h/b.csv")
     with pytest.raises(ValueError, match=r"seen has numbers in .*b\.csv, and dates in"):

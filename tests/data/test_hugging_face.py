@@ -119,12 +119,12 @@ def test_numbers_keep_their_precision_and_order():
         (
             "",
             {"img": [GREY[0], GREY[1].resize((9, 9))], "label": [0, 1]},
-            r"img has 2 sizes of pictures, from \(3, 2\) to \(9, 9\); set dataset\.size=32, or",
+            r"img has 2 sizes of images, from \(3, 2\) to \(9, 9\); set dataset\.size=32, or",
         ),
         (
             "",
             {"img": [GREY[0].convert("I;16")], "label": [0]},
-            r"img in row 0 is of mode I;16; grey or RGB pictures of 8 bits",
+            r"img in row 0 is of mode I;16; grayscale or RGB images of 8 bits",
         ),
     ],
 )
@@ -237,7 +237,7 @@ def pictures(picture, mode=None):
 @pytest.mark.parametrize("mode", [None, "RGB"])
 def test_cmyk_becomes_rgb_with_a_line(caplog, mode):
     x, _ = examples(pictures(Image.new("CMYK", (1, 1), (0, 255, 255, 0)), mode), "client 0")
-    assert x.flatten().tolist() == [1, 0, 0] and "img: 1 pictures are CMYK" in caplog.text
+    assert x.flatten().tolist() == [1, 0, 0] and "img: 1 images are CMYK" in caplog.text
 
 
 def test_grey_of_16_bits_is_not_cut_off_at_white():
@@ -255,4 +255,4 @@ def test_colours_of_16_bits_lose_their_low_byte_with_a_line(caplog):
         for each in chunks
     )
     x, _ = examples(pictures({"bytes": png, "path": None}), "client 0")
-    assert x.flatten().tolist() == [1, 0, 0] and "1 pictures have 16 bits" in caplog.text
+    assert x.flatten().tolist() == [1, 0, 0] and "1 images have 16 bits" in caplog.text

@@ -116,7 +116,11 @@ def test_saved_splits_as_in_mnli(tmp_path, caplog):
         (["train", "test"], {"test_split": "tset"}, "=tset must be .* targets are test, train$"),
         (["train", "test"], {"train_split": "test", "test_split": "test"}, "and no other use"),
         (["data", "test"], {}, "choose dataset.train_split=test or ./data$"),
-        (["train_val", "test"], {}, "train_val.parquet is named for train and validation"),
+        (
+            ["train_val", "test"],
+            {},
+            "train_val.parquet has a name that matches the splits train and validation",
+        ),
         (["de/train", "en/train"], {}, "give one of the folders"),
     ],
 )
@@ -129,7 +133,7 @@ def test_configurations_of_a_card(tmp_path, caplog):
     write(tmp_path, ["a", "b", "c"])
     (tmp_path / "README.md").write_text(CARD)
     assert places(huggingface(tmp_path)) == [[1], [2]]
-    assert "not used, as README.md gives them to no split: a.parquet" in caplog.text
+    assert "not used, as README.md assigns them to no split: a.parquet" in caplog.text
     (tmp_path / "README.md").write_text(CARD.replace("default", "large"))
     with pytest.raises(ValueError, match="has the configurations small, large; give one of"):
         huggingface(tmp_path)

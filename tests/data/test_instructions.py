@@ -84,7 +84,7 @@ def test_one_line_counts_what_the_context_cuts(tokenizer, caplog):
     ]
     assert answers(tokenizer, read(*records, context=22).y_train) == ["abc", "abc", "a"]
     assert caplog.messages[-1] == (
-        "a.jsonl: of 5 examples dataset.context=22 cuts 3 short, and leaves out 1 that lose their"
+        "a.jsonl: of 5 examples dataset.context=22 truncates 3, and leaves out 1 that lose their"
         " answer; the longest needs 24; 1 with only empty or masked answers are left out"
     )
 
@@ -120,7 +120,7 @@ def test_files_as_people_save_them(tmp_path, content):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        (ONE[:-1], "the example that begins here is no JSON"),
+        (ONE[:-1], "the example that begins here is not valid JSON"),
         ('{"query": "a"}', "this one has the keys 'query'; dataset.fields maps other names"),
         ('{"instruction": "a", "reply": "b"}', "no answer under the key output"),
         ('{"instruction": "a", "output": ["b"]}', "output must be a text"),
@@ -141,7 +141,10 @@ def test_a_bad_example_is_named_by_its_line(tmp_path, line, message):
     [
         ("{{ m.content }}</s>", "has no roles: it writes user and assistant alike"),
         ("{{ m.role }}: {{ m.content }}.", "has no special token after an answer"),
-        ("{{ m.role }}: {{ m.content * 2 }}</s>", "does not write the answer in one piece"),
+        (
+            "{{ m.role }}: {{ m.content * 2 }}</s>",
+            "does not write the answer as one contiguous text",
+        ),
         ("{{ m.content if m.role != 'user' }}</s>", "leaves out the message of the user"),
         ("{{ raise_exception('no') }}", r"as a template \(no\)"),
     ],
@@ -159,7 +162,7 @@ def test_templates_that_tell_no_answer_are_refused(body, message):
         ({"context": 25, "client": "site"}, "no answer of client b is left"),
         ({"context": 10**12}, "give a smaller context"),
         ({"client": "town"}, "line 1: dataset.client=town has no value here"),
-        ({"test": "a.jsonl"}, "is the file to test on and the one to train on"),
+        ({"test": "a.jsonl"}, "is both the test file and the training file"),
         ({"tokenizer": None}, "give dataset.tokenizer=NAME"),
         ({"tokenizer": "."}, "as a tokenizer"),
     ],
@@ -175,7 +178,7 @@ def test_a_hub_out_of_reach_is_one_line(monkeypatch, caplog):
         raise OSError("We couldn't connect.\nCheck your connection")
 
     monkeypatch.setattr("transformers.AutoTokenizer.from_pretrained", load)
-    with pytest.raises(ValueError, match=r"couldn't connect. Check.*if it is in reach"):
+    with pytest.raises(ValueError, match=r"couldn't connect. Check.*if the Hub is reachable"):
         read(chat("q", "a"), tokenizer="some/name")
     assert not caplog.messages
 

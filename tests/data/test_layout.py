@@ -63,7 +63,7 @@ def test_a_name_that_is_also_a_value(tmp_path):
 def test_an_example_with_a_word_among_numbers_stays_a_question(tmp_path):
     path = tmp_path / "t.csv"
     path.write_text("placebo,not done,good\n" + "placebo,5,good\ndrug,7,poor\n" * 9)
-    with pytest.raises(ValueError, match="cannot tell whether it names the columns"):
+    with pytest.raises(ValueError, match="cannot tell whether this line is the header"):
         read_frame(path)
 
 

@@ -84,7 +84,7 @@ def test_faces(tmp_path):
 @pytest.mark.parametrize(
     ("x", "y", "message"),
     [
-        ([[1.0, 2.0]], ["a"], "x must be lists of numbers, names of pictures or tweets"),
+        ([[1.0, 2.0]], ["a"], "x must be lists of numbers, names of images or tweets"),
         (["abc", "ab"], ["d", "c"], "texts have different lengths"),
         ([[1.0], [1.0, 2.0]], [0, 1], "inhomogeneous"),
     ],

@@ -38,5 +38,5 @@ def test_an_unused_test_file_and_other_labels_are_named(files, caplog):
 
 
 def test_the_training_file_is_no_test_file(files):
-    with pytest.raises(ValueError, match="is the file to train on"):
+    with pytest.raises(ValueError, match="is also the training file"):
         libsvm(files[0], test=files[0])

@@ -194,7 +194,7 @@ def test_what_is_not_there_is_named(tmp_path):
     with pytest.raises(ValueError, match=r"is a table \(\.csv, .*\), a \.npz or a folder"):
         load_local(write(tmp_path / "a.json", ""))
     (tmp_path / "empty").mkdir()
-    with pytest.raises(FileNotFoundError, match="no pictures"):
+    with pytest.raises(FileNotFoundError, match="no images"):
         load_local(tmp_path / "empty")
     path = write(tmp_path / "a.csv", "a,y\n1,0\n")
     with pytest.raises(FileNotFoundError, match=r"no file .*names"):
@@ -211,7 +211,10 @@ NAMELESS = (
     " has no name, as pandas writes an index; delete it, or name it in the first line if it is an"
     " input"
 )
-DESCRIBE = "; `fedlocal-deploy describe` or dataset.preparation prepares such columns alike"
+DESCRIBE = (
+    "; `fedlocal-deploy describe` or dataset.preparation preprocesses such columns in the same way"
+    " on every machine"
+)
 REFUSED = [
     (",a,y\n0,1,0\n1,2,1\n", f": the column column 1{NAMELESS}"),
     ("Unnamed: 0,a,y\n7,1,0\n3,2,1\n", f": the column Unnamed: 0{NAMELESS}"),
@@ -225,9 +228,9 @@ REFUSED = [
     ("a,y\n1,Cat\n2,cat\n", ": the classes Cat and cat differ in upper and lower case only; give "
      "a class one name"),
     ("a,b,y\n1,2,0\n2,,1\n", f": the column b has no value in example 2{DESCRIBE}"),
-    ("a,b,y\n1,m,0\n2,f,1\n", f": the column b has 'm', no number{DESCRIBE}"),
+    ("a,b,y\n1,m,0\n2,f,1\n", f": the column b has 'm', which is not a number{DESCRIBE}"),
     ("a,t,y\n1,1506816000,0\n2,1506816001,1\n",
-     f": the column t has 1506816001, which float32 does not hold{DESCRIBE}"),
+     f": the column t has 1506816001, which float32 cannot represent{DESCRIBE}"),
 ]  # fmt: skip
 
 
@@ -250,7 +253,7 @@ def test_columns_that_may_name_the_rows_are_named(tmp_path, caplog):
     path = write(tmp_path / "a.csv", "id,Nr,a,y\n133,1,5.5,1\n273,2,6,0\n175,3,7,1\n")
     assert load_local(path)[0].tolist() == [[133, 1, 5.5], [273, 2, 6], [175, 3, 7]]
     assert caplog.messages == [
-        f"{path}: a model may learn the examples by heart from id (another value in each"
+        f"{path}: a model may memorize the examples from id (another value in each"
         " row), Nr (counts the rows); `fedlocal-deploy describe` leaves such columns out"
     ]
 
@@ -284,10 +287,14 @@ def test_csv_target_in_capitals(tmp_path, caplog):
 def test_csv_says_which_column_it_took(tmp_path, caplog):
     path = write(tmp_path / "a.csv", "a,b\n1,0\n")
     load_local(path)
-    assert caplog.messages == [f"{path}: the target is b, and would be a column called label"]
+    assert caplog.messages == [
+        f"{path}: the target is b; to set the target explicitly, name its column label"
+    ]
     path = write(tmp_path / "a.csv", "X,Y,area\n1,0,2.5\n")
     assert load_local(path)[1].tolist() == [0]
-    assert caplog.messages[1:] == [f"{path}: the target is Y, and would be a column called label"]
+    assert caplog.messages[1:] == [
+        f"{path}: the target is Y; to set the target explicitly, name its column label"
+    ]
 
 
 def test_whole_numbers_are_what_the_run_predicts(tmp_path):
@@ -303,8 +310,8 @@ def test_names_that_cannot_agree_with_other_machines(tmp_path):
     with pytest.raises(ValueError) as error:
         on_nodes(2, [1], num_classes=3, own=str(path))
     message = (
-        f"{path}: has 2 names of classes, dataset.num_classes is 3; list all of them in"
-        " classes.txt beside the data, the same on every machine"
+        f"{path}: has 2 class names, but dataset.num_classes is 3; list all of them in classes.txt"
+        " next to the data, the same on every machine"
     )
     assert str(error.value) == message
     with pytest.raises(ValueError) as error:
@@ -318,8 +325,8 @@ def test_npz_of_wide_whole_numbers(tmp_path):
     with pytest.raises(ValueError) as error:
         load_local(path)
     assert str(error.value) == (
-        f"{path}: x has whole numbers of up to 16777217, which float32 does not hold; scale them,"
-        " or save them as float64"
+        f"{path}: x has integers of up to 16777217, which float32 cannot represent exactly; scale"
+        " them, or save them as float64"
     )
 
 

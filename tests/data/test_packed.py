@@ -15,5 +15,7 @@ from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 def test_the_line_names_the_program_that_unpacks(tmp_path, read, packer, program):
     path = tmp_path / "data"
     path.write_bytes(packer.compress(b"1 1:2\n"))
-    with pytest.raises(ValueError, match=f"is packed, and not by gzip; unpack it: {program} "):
+    with pytest.raises(
+        ValueError, match=f"is compressed, but not with gzip; unpack it: {program} "
+    ):
         read(path)

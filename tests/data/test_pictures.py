@@ -50,8 +50,8 @@ def test_more_than_a_byte_a_channel_is_refused(folder, mode):
     name, picture = DEEP[mode]
     file = save(folder / "bee" / name, picture())
     message = (
-        f"{file} has more than 8 bits a channel (mode {mode}), which RGB does not hold; convert it"
-        " to 8 bits a channel, or bring numbers as dataset=npz"
+        f"{file} has more than 8 bits per channel (mode {mode}), which RGB cannot represent;"
+        " convert it to 8 bits per channel, or load the raw values with dataset=npz"
     )
     with pytest.raises(ValueError) as error:
         imagefolder(folder, size=4)
@@ -81,7 +81,9 @@ def deep_rgb(path):
 
 def test_sixteen_bits_in_three_channels_are_refused(folder):
     deep_rgb(folder / "bee/deep.png")
-    with pytest.raises(ValueError, match=r"deep\.png has more than 8 bits a channel \(mode RGB\)"):
+    with pytest.raises(
+        ValueError, match=r"deep\.png has more than 8 bits per channel \(mode RGB\)"
+    ):
         imagefolder(folder, size=4)
 
 
@@ -99,7 +101,7 @@ def test_transparent_pixels_need_a_background(folder, mode):
     with pytest.raises(ValueError) as error:
         imagefolder(folder, size=4)
     assert str(error.value) == (
-        f"dataset imagefolder: {file} has transparent pixels; say what they lie on, with"
+        f"dataset imagefolder: {file} has transparent pixels; set a background color with"
         " imagefolder dataset.background=[255,255,255], or convert it to RGB"
     )
     data = imagefolder(folder, size=4, test_fraction=0, background=[1, 2, 3])
@@ -149,15 +151,15 @@ def test_cmyk_is_said(folder, caplog):
     file = save(folder / "bee/2.jpg", Image.new("CMYK", (4, 4)))
     imagefolder(folder, size=4)
     assert caplog.messages == [
-        f"dataset imagefolder: 1 pictures are CMYK, the first is {file}; they became RGB without a"
-        " colour profile"
+        f"dataset imagefolder: 1 images are CMYK, the first is {file}; they became RGB without a"
+        " color profile"
     ]
 
 
 def test_several_frames_are_refused(folder):
     frame = Image.new("RGB", (4, 4))
     file = save(folder / "bee/2.tif", frame, save_all=True, append_images=[frame, frame])
-    with pytest.raises(ValueError, match=f"{file} has 3 frames; a picture of one frame is needed"):
+    with pytest.raises(ValueError, match=f"{file} has 3 frames; an image of one frame is needed"):
         load_local(folder)
 
 
@@ -203,7 +205,7 @@ def test_ambiguous_folders(folder, load):
     with pytest.raises(ValueError) as error:
         load(folder)
     assert str(error.value) == (
-        f"{folder} has 1 pictures outside of the class folders, the first is {file.name}; move"
+        f"{folder} has 1 images outside of the class folders, the first is {file.name}; move"
         " them into the folder of their class"
     )
 
@@ -215,7 +217,7 @@ def test_files_that_are_not_read_are_said(folder, caplog):
     load_local(folder)
     assert caplog.messages == 2 * [
         f"{folder}: 4 files are left out (.dcm, .gif, without ending), the first is bee/0.DCM;"
-        " convert pictures to PNG"
+        " convert images to PNG"
     ]
 
 
@@ -237,7 +239,7 @@ def test_parts_under_their_usual_names(folder, caplog, names):
     with pytest.raises(ValueError) as error:
         load_local(folder)
     assert str(error.value) == (
-        f"{folder} has the parts {names[0]} and {names[1]}, which are not classes; give the folder"
+        f"{folder} has the splits {names[0]} and {names[1]}, which are not classes; give the folder"
         " of one of them"
     )
 
@@ -256,8 +258,8 @@ def test_a_class_without_pictures(folder):
     with pytest.raises(FileNotFoundError) as error:
         imagefolder(folder)
     assert str(error.value) == (
-        f"dataset imagefolder: the class folders cat in {folder} have no pictures in a format that"
-        " is read, such as PNG; convert them, or move folders that are no classes elsewhere"
+        f"dataset imagefolder: the class folders cat in {folder} have no images in a format that"
+        " is read, such as PNG; convert them, or move folders that are not classes elsewhere"
     )
 
 
@@ -284,8 +286,8 @@ def test_clients_that_are_taken_for_classes_are_named(hospitals, caplog):
     data = imagefolder(hospitals, size=4, test_fraction=0)
     assert (data.y_train.tolist(), data.client_ids) == ([0, 0, 1, 1], None)
     assert caplog.messages == [
-        "dataset imagefolder: the folders basel, bern are taken as the classes, and share the"
-        " subfolders ill, well; if these are the classes, of several clients, set"
+        "dataset imagefolder: the folders basel, bern are treated as the classes, but share the"
+        " subfolders ill, well; if the folders are clients and the subfolders are the classes, set"
         " dataset.clients=true, otherwise false"
     ]
     caplog.clear()

@@ -72,10 +72,12 @@ def test_what_columns_become(tmp_path, known, caplog):
         "ranges: age (0 to 100), smokes (0 to 1)",
     ]
     assert caplog.messages == [
-        f"{tmp_path}/t.csv: age is outside 0 to 100 in 1 rows, and is clipped, by {known}",
-        f"{tmp_path}/t.csv: no input stands for the sex x in 1 rows, by {known}",
-        f'{tmp_path}/t.csv: missing values filled: age by 50 (1), smokes by 0.5 (1); "fill"'
-        f" in {known} says by what",
+        f"{tmp_path}/t.csv: age is outside 0 to 100 in 1 rows, and is clipped, according to"
+        f" {known}",
+        f"{tmp_path}/t.csv: the column sex has the unknown categories x in 1 rows, according to"
+        f" {known}",
+        f'{tmp_path}/t.csv: missing values filled: age by 50 (1), smokes by 0.5 (1); "fill" in'
+        f" {known} sets the fill value",
     ]
 
 
@@ -178,16 +180,16 @@ COLUMN = (
             ', columns.age: ["0", "100"] are two texts; a range has no quotes, and two categories'
             ' are {"values": ["0", "100"]}',
         ),
-        ({"age": [50]}, OUTCOME, f", columns.age: [50] says too little; {COLUMN}"),
+        ({"age": [50]}, OUTCOME, f", columns.age: [50] is incomplete; {COLUMN}"),
         ({"age": "0-100"}, OUTCOME, f', columns.age: cannot read "0-100"; {COLUMN}'),
         ({"age": {"mean": 50}}, OUTCOME, f', columns.age: cannot read {{"mean": 50}}; {COLUMN}'),
         ({"age": {"mean": 5, "scale": 0}}, OUTCOME, ", columns.age: scale must be above 0, got 0"),
         ({"age": [9, 1]}, OUTCOME, ", columns.age: the smallest value comes first"),
         ({"sex": ["f", "f"]}, OUTCOME, ", columns.sex: names a value twice, got"),
-        ({"age": []}, OUTCOME, ": says of no column that may be an input"),
+        ({"age": []}, OUTCOME, ": describes none of the possible input columns"),
         ({"agee": [0, 1]}, OUTCOME, "there is no column agee (did you mean age?), which"),
         ({"age": [0, 1]}, {}, ": target must name one column, got none"),
-        ({"age": [0, 1]}, {"outcome": []}, ", target.outcome: [] are not two classes or more; giv"),
+        ({"age": [0, 1]}, {"outcome": []}, ", target.outcome: [] has fewer than two classes; giv"),
         ({"age": [0, 1]}, {"outcom": ["a", "b"]}, "no column outcom (did you mean outcome?), whic"),
         ({"age": [0, 1]}, {"outcome": ["ill", "dead"]}, "outcome has 'well', and the classes are"),
         ({"sex": [0, 1]}, OUTCOME, "the column sex has "),
@@ -206,11 +208,11 @@ def test_more_bad_files(tmp_path):
     with pytest.raises(ValueError, match=r"no key colums \(did you mean columns\?\)"):
         read_public({"colums": {}, "columns": {"a": [0, 1]}})
     (tmp_path / "a.json").write_text('{"columns": {"age": [0, 9], "age": [1, 2]}}')
-    with pytest.raises(ValueError, match=r"a\.json .*age stands there twice"):
+    with pytest.raises(ValueError, match=r"a\.json .*age appears twice"):
         read_public(tmp_path / "a.json")
     known = read_public({"columns": {"a": [0, 1]}, "target": {"y": [0, 5]}}, "numbers")
     assert (known.target.mean, known.target.scale) == (2.5, 2.5)
-    with pytest.raises(ValueError, match=r"target\.y: .*, and you say task=classes"):
+    with pytest.raises(ValueError, match=r"target\.y: .*, but you set task=classes"):
         read_public({"columns": {"a": [0, 1]}, "target": {"y": {"low": 0, "high": 5}}}, "classes")
 
 
@@ -243,7 +245,7 @@ def test_the_preparation_of_other_rows(tmp_path, caplog):
     assert caplog.messages == []
     again = csv(tmp_path / "theirs.csv", preparation=str(tmp_path / "p.json"))
     assert again.learnt == theirs.preparation.learnt != ()
-    assert "p.json was made of theirs.csv, so it is no public knowledge" in caplog.text
+    assert "p.json was derived from theirs.csv, so it is not public knowledge" in caplog.text
     machine = read_local(tmp_path / "theirs.csv", columns=read_public(tmp_path / "p.json"))
     assert machine.learnt == again.learnt
 

@@ -136,7 +136,7 @@ def test_a_class_that_is_not_known_is_refused(written):
     ("options", "reason"),
     [
         ({"target": "outcom"}, r"no such column \(did you mean outcome\?\)"),
-        ({"task": "numbers"}, "the column outcome has 'ill', no number"),
+        ({"task": "numbers"}, "the column outcome has 'ill', which is not a number"),
         ({"drop": ["id", "age", "sex", "city", "smokes"]}, "a target and an input are needed"),
     ],
 )
@@ -147,7 +147,7 @@ def test_refusals_name_the_column(written, options, reason):
 
 def test_names_of_records_are_no_classes(written):
     path = written("size,author\n1,ann\n5,ben\n2,cleo\n")
-    with pytest.raises(ValueError, match="each example has another value in the column author"):
+    with pytest.raises(ValueError, match="each example has a different value in the column author"):
         read_table(path)
     assert read_table(path, task="classes").class_names == ("ann", "ben", "cleo")
 
@@ -155,7 +155,9 @@ def test_names_of_records_are_no_classes(written):
 def test_train_and_test_files_are_no_clients(written):
     written(PATIENTS, "folder/train.csv")
     folder = written(PATIENTS, "folder/test.csv").parent
-    with pytest.raises(ValueError, match=r"test\.csv is no name of one; give the files as path="):
+    with pytest.raises(
+        ValueError, match=r"test\.csv is not a client's name; give the files as path="
+    ):
         read_table(folder)
 
 
@@ -175,7 +177,7 @@ def test_names_of_records_are_left_out_or_named(written):
     assert numbered.feature_names == ["age"]
     coded = read_table(written("code,age,y\n" + rows))
     assert coded.feature_names == ["code", "age"]
-    assert "to drop if they name the rows: code" in coded.preparation.lines()[-1]
+    assert "to drop if they are row identifiers: code" in coded.preparation.lines()[-1]
 
 
 def test_records_with_several_rows_are_no_input(written, caplog):
@@ -183,7 +185,7 @@ def test_records_with_several_rows_are_no_input(written, caplog):
     text = f"patient_id,ward_id,stay,sex\n{rows}1000,ward 0,3,M\n"
     table = read_table(written(text), target="stay", drop="ward_id")
     assert table.preparation.left_out == {"ward_id": "as you say", "patient_id": "names 30 records"}
-    assert "the column sex has M and m, which seem to be one" in caplog.text
+    assert "the column sex has M and m, which seem to be the same value" in caplog.text
     # Few values are those of a place.
     assert "ward_id=ward 0" in read_table(written(text), target="stay").feature_names
 
@@ -245,7 +247,7 @@ def test_clients_are_tested_on_their_rows_of_a_test_file(written, caplog):
     simulation = build(compose(f"{line} evaluate.clients=true").cfg).simulation
     assert [rows.tolist() for rows in simulation.client_test.rows] == [[1], [], [0, 3]]
     assert len(simulation.clients.x) == 60
-    assert "1 rows are of clients without training examples" in caplog.text
+    assert "1 rows belong to clients without training examples" in caplog.text
     assert "model: new" in caplog.text
     test.write_text("label,size\n1,9\n0,8\n")
     assert csv(path, client="shop", test=str(test)).test_client_ids is None
@@ -263,7 +265,9 @@ def test_a_folder_of_test_files_has_one_for_each_client(written):
 @pytest.mark.parametrize("classes", [("ja", "Ja", "nein"), ("setosa", "setosa.", "virginica")])
 def test_classes_that_seem_to_be_one_are_named(written, classes):
     rows = "".join(f"{k % 7},{classes[k % 3]}\n" for k in range(30))
-    with pytest.raises(ValueError, match="which seem to be one; write them alike") as refused:
+    with pytest.raises(
+        ValueError, match="which seem to be the same value; use one spelling"
+    ) as refused:
         read_table(written("size,label\n" + rows))
     assert classes[0] in str(refused.value) and classes[1] in str(refused.value)
 

@@ -42,11 +42,11 @@ def workbook(content):
             PLAIN.replace("neg", "0").replace("pos", "1") + "neu,NA\n",
             "line 6, column label: left out, as the class is NA",
         ),
-        (PLAIN + "text,label\n", "line 6: left out: the names of the columns again"),
+        (PLAIN + "text,label\n", "line 6: left out: a repeated header"),
         ("Reviews,\n,\n" + PLAIN, "line 1: left out above the table"),
         ("# From: a, b\n# 2020\n" + NUMBERS, "line 1 and 1 more: left out above the table"),
         ("sep=;\n" + PLAIN.replace(",", ";"), "line 1: left out above the table"),
-        ("x1,neu\n" + NUMBERS, "line 1: taken as names of columns: column 1 has no class number"),
+        ("x1,neu\n" + NUMBERS, "line 1: treated as the header: column 1 has no class number"),
         (PLAIN.encode("cp1252"), "read as cp1252"),
         (PLAIN.encode("utf-16-le"), ""),
         (PLAIN.replace("pos\n", "pos\n  \n,\n"), ""),
@@ -90,9 +90,9 @@ def test_words_for_nothing_are_texts_and_names(read):
     [
         (PLAIN + "gut,Pos\n", "line 6, column label: 'Pos' and 'pos' are two classes"),
         (PLAIN + "gut,pos.\n", "line 6, column label: 'pos.' and 'pos' are two classes"),
-        ("text,label\na,1\nb,1\nc,ca. 1\n", "line 4, column label: 'ca. 1' is no number"),
+        ("text,label\na,1\nb,1\nc,ca. 1\n", "line 4, column label: 'ca. 1' is not a number"),
         (NUMBERS * 2 + "3,Total\n", "line 9, column 1: the class '3' has no other example"),
-        ('1\t"a\n2\tb"\n2\tc\n', "line 1: quotes make one text of several lines with tabs"),
+        ('1\t"a\n2\tb"\n2\tc\n', "line 1: quotes join several lines with tabs into one text"),
     ],
 )
 def test_doubts_are_named(read, caplog, content, said):
@@ -103,11 +103,11 @@ def test_doubts_are_named(read, caplog, content, said):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"\xd0\xcf\x11\xe0", "no table of texts but an old Excel file"),
-        (b"PAR1", "no table of texts but Parquet; dataset=huggingface"),
-        ('{"text": "a", "label": 1}\n', "no table but JSON"),
+        (b"\xd0\xcf\x11\xe0", "not a table of texts but an old Excel file"),
+        (b"PAR1", "not a table of texts but Parquet; dataset=huggingface"),
+        ('{"text": "a", "label": 1}\n', "not a table but JSON"),
         ("Details,Values\n" + PLAIN, "line 2: if this line names the columns, delete the lines"),
-        (r'1,"a \"b\" c"', 'line 1: .* and has "" for each of its own'),
+        (r'1,"a \"b\" c"', 'line 1: .* and write each quote inside it as ""'),
         ("text,label\na,\n", "no examples in the file"),
     ],
 )

@@ -132,7 +132,7 @@ def test_too_many_windows_are_refused_with_a_number_that_fits(monkeypatch, tmp_p
         tokens("train.bin", 2)
     tokens("train.bin", 2, max_tokens=46)
     (tmp_path / "a.txt").write_text("ab" * 100)
-    with pytest.raises(ValueError, match="cutting 200 characters into tokens takes"):
+    with pytest.raises(ValueError, match="tokenizing 200 characters takes"):
         tokens("a.txt")
 
 
@@ -144,7 +144,7 @@ def test_too_many_windows_are_refused_with_a_number_that_fits(monkeypatch, tmp_p
         ({"context": 10}, "the test part of train.bin .* has 10 tokens"),
         ({"context": 0}, "dataset.context must be"),
         ({"num_clients": 23}, "22 windows to train on, too few for K=23"),
-        ({"test": "train.bin"}, "the file to test on and the one to train on"),
+        ({"test": "train.bin"}, "both the test file and the training file"),
         ({"test": "a.txt"}, "a.txt is text and another file has numbers"),
         ({"path": "wide.bin"}, "as if its tokens had 32 or 64 bits"),
         ({"path": "odd.bin"}, "cannot read odd.bin as tokens of uint16"),

@@ -134,7 +134,7 @@ def test_numbers_without_a_unit_that_fit_are_taken(saved, caplog):
     saved(people(VALUES, "Kg."), "h/b.csv")
     table = read_table(saved(people(VALUES, ""), "h/c.csv").parent)
     assert table.x[:40].tolist() == table.x[80:].tolist()
-    assert caplog.messages[-1].endswith("c.csv: size has no unit, and counts as in kg")
+    assert caplog.messages[-1].endswith("c.csv: size has no unit, and is assumed to be in kg")
 
 
 def test_a_column_that_is_left_out_may_have_any_unit(saved):
@@ -230,10 +230,10 @@ def test_one_conversion_leads_to_the_next(saved, caplog):
 
 def test_a_limit_is_no_number_to_convert(saved):
     made = read_table(saved(people(VALUES, "kg")), units="size: 1 lb = 0.5 kg").preparation
-    with pytest.raises(ValueError, match="'<100', no number"):
+    with pytest.raises(ValueError, match="'<100', which is not a number"):
         made.inputs(pd.DataFrame({"size": ["<100"]}))
 
 
 def test_settings_that_find_no_cell_are_named(saved, caplog):
     read_table(saved(people(VALUES, "")), units="size: 1 lb = 0.5 kg", missing=[-99, 70])
-    assert caplog.messages[0].endswith("changes nothing: -99, size: 1 lb = 0.5 kg")
+    assert caplog.messages[0].endswith("have no effect: -99, size: 1 lb = 0.5 kg")

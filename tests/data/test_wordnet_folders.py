@@ -168,5 +168,5 @@ def test_refusals(tiny, tmp_path, monkeypatch):
         raise MemoryError
 
     monkeypatch.setattr(np, "empty", full)
-    with pytest.raises(ValueError, match=r"1000000 pictures of 224 x 224 pixels take 151 GB"):
+    with pytest.raises(ValueError, match=r"1000000 images of 224 x 224 pixels take 151 GB"):
         read_pictures("imagenet", [root] * 1_000_000, 224, crop)

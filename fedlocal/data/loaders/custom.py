@@ -87,8 +87,8 @@ def _of_parts(made: Sequence[Any], name: str) -> Dataset:
     if len({y.is_floating_point() for y in targets}) > 1:
         given = " and y_test ".join(str(y.dtype) for y in targets)
         raise ValueError(
-            f"dataset {name}: y_train is {given}; give both as whole numbers for classes, or both"
-            " as floating ones for regression"
+            f"dataset {name}: y_train is {given}; give both as integers for classes, or both as"
+            " floats for regression"
         )
     classes = None if targets[0].is_floating_point() else _num_classes(name, targets)
     return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes)
@@ -122,14 +122,14 @@ def _targets(name: str, y: Tensor) -> Tensor:
         if len(y) and bool((y == y.round()).all()):
             log.warning(
                 "dataset %s: the targets are %s and are read for regression, though all are whole"
-                " numbers; class indices are integers: y.long(), of one-hot rows y.argmax(1)",
+                " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",
                 *(name, short(y.dtype)),
             )
         return y.unsqueeze(1) if y.dim() == 1 else y
     if y.dim() != 1:
         raise ValueError(
-            f"dataset {name}: y is {short(y.dtype)} {list(y.shape)}; classes are indices [n], of"
-            " one-hot rows y.argmax(1), and numbers to predict are floating"
+            f"dataset {name}: y is {short(y.dtype)} {list(y.shape)}; classes are indices [n] (for"
+            " one-hot rows use y.argmax(1)), and regression targets are floats"
         )
     return y.to(torch.int64)
 

@@ -18,12 +18,12 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
     """Optical recognition of handwritten digits: 1,797 images of 8x8 pixels, 10 classes.
 
     Args:
-        test_fraction: Share of each class to test on; 0.2 leaves 1,437 to train on.
-        seed: Of the split. Keep it fixed to compare runs on the same test set.
+        test_fraction: Fraction of each class to test on; 0.2 leaves 1,437 to train on.
+        seed: Seed of the train/test split. Keep it fixed to compare runs on the same test set.
         flat: True gives [n, 64] for `mlp` and `logistic`; False [n, 1, 8, 8] for `cnn`.
 
     Returns:
-        float32 inputs, value / 16 standardised by the mean and deviation of all pixels.
+        float32 inputs, value / 16 standardized by the mean and standard deviation of all pixels.
 
     Raises:
         ValueError: test_fraction out of [0, 1).

@@ -39,7 +39,9 @@ def check_unpacked(path: Path) -> None:
         start = file.read(10)
     for program, magic in _PACKED.items():
         if re.match(magic, start):
-            raise FileRefused(f"{path} is packed, and not by gzip; unpack it: {program} {path}")
+            raise FileRefused(
+                f"{path} is compressed, but not with gzip; unpack it: {program} {path}"
+            )
 
 
 def read_idx(path: Path) -> NDArray[np.uint8]:

@@ -4,13 +4,13 @@
     As federated data: du Terrail et al. FLamby. 2022. https://arxiv.org/abs/2210.04620
 
 Columns: all 13 are kept. age, trestbps, chol, thalach, oldpeak and ca (a count) are numbers,
-standardised; sex, fbs and exang are 0 or 1; cp, restecg, slope and thal are one column a level. In
-all 22 features.
+standardized; sex, fbs and exang are 0 or 1; cp, restecg, slope and thal are one-hot encoded. That
+makes 22 features.
 
 Differences from FLamby's Fed-Heart-Disease: it drops slope, ca and thal, most of whose values are
 missing outside Cleveland, and then every patient with a missing value, which leaves 740 of 920. We
 keep all and impute. A cholesterol or blood pressure of 0, as all of Switzerland's cholesterol, is
-no measurement and counts as missing.
+not a measurement and counts as missing.
 """
 
 import csv
@@ -69,21 +69,23 @@ def heart_disease(
 ) -> Dataset:
     """Whether a patient has heart disease: 303 + 294 + 123 + 200 patients, 2 classes.
 
-    A missing number becomes the median, a missing level the most frequent one; then numbers are
-    standardised. Medians, levels, means and deviations are fitted on training examples only, of
-    all hospitals together unless `per_hospital`.
+    Missing numbers are imputed with the median and missing categories with the most frequent
+    category; then numeric columns are standardized. These statistics are fitted on the training
+    examples only, pooled over all hospitals unless `per_hospital` is set.
 
     Args:
         path: Folder with processed.cleveland.data, processed.hungarian.data,
             processed.switzerland.data and processed.va.data.
-        test_fraction: Share of each hospital's patients to test on, stratified by disease.
-        seed: Of the split.
-        indicators: Add a column for each of the ten that have missing values: 1 where it is.
+        test_fraction: Fraction of each hospital's patients to test on, stratified by disease.
+        seed: Seed of the train/test split.
+        indicators: Add a missing-value indicator (1 = missing) for each of the ten columns that
+            have missing values.
         per_hospital: Fit on each hospital's own training examples, as hospitals that share no
             statistics must; numbers that a hospital never measures become 0.
         preparation: File with ranges and categories of `COLUMNS` that are public knowledge; see
-            `fedlocal.data.tables.public_file`. None fits them.
-        test_rows: Patients to test on in place of a random share, counted through the four files.
+            `fedlocal.data.tables.public_file`. None fits them on the training examples.
+        test_rows: Indices of the test patients, numbered consecutively across the four files; they
+            replace the random split.
 
     Returns:
         float32 inputs, [n, 22] or [n, 32], or those of `preparation`; `client_ids` 0..3 in the
@@ -138,7 +140,8 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
     """Return the preparation by public knowledge."""
     if per_hospital:
         raise ValueError(
-            "dataset heart_disease: per_hospital fits what preparation states; leave one out"
+            "dataset heart_disease: per_hospital fits the statistics that preparation already"
+            " provides; leave one out"
         )
     public = replace(read_public(preparation), target=Target("disease", ("0", "1")))
     known = public.prepares(path, COLUMNS, COLUMNS)

@@ -26,7 +26,7 @@ from fedlocal.utils.reading import parsing
 
 log = logging.getLogger(__name__)
 
-_HOW = "set dataset.target=NAME, and dataset.drop=[...] to the columns that are no inputs"
+_HOW = "set dataset.target=NAME, and dataset.drop=[...] to the columns that are not inputs"
 
 
 def huggingface(
@@ -46,34 +46,36 @@ def huggingface(
     test_split: str | None = None,
     validation_split: str | None = None,
 ) -> Dataset:
-    """Read a data set that `save_to_disk` has written, or one downloaded from the Hub as Parquet.
+    """Read a dataset that `save_to_disk` has written, or one downloaded from the Hub as Parquet.
 
-    One with the splits train and test (or validation, where test is missing or has no labels) is
-    used as it is; of any other a part is the test set. Where several splits may have one use, as
-    train_r1 and train_r2, a setting must choose. The types of the columns tell the target and the
-    inputs, see `fedlocal.data.hf_columns`. One line names them, and the splits with their uses.
+    A dataset with the splits train and test (or validation, if test is missing or has no labels) is
+    used as it is. Otherwise a fraction of the examples becomes the test set. If several splits
+    could serve one purpose, such as train_r1 and train_r2, an argument must select one. The target
+    and the inputs are inferred from the column types; see `fedlocal.data.hf_columns`. The chosen
+    columns and splits are logged.
 
     Args:
         path: The folder. Parquet files form splits as in `datasets.load_dataset`.
         target: Column to predict: classes, or numbers with a decimal point.
-        client: Column that names the owner of each example, for partition=natural.
-        drop: Columns that are no inputs.
-        size: Height and width that pictures are stretched to; None keeps those that they have.
-        length: Words of a text; see `fedlocal.data.text_csv`, also for the next two.
-        min_count: Least number of times that a word of the vocabulary occurs.
-        max_words: Most words of the vocabulary.
-        test_fraction: Share of each class to test on, where there are no splits.
-        seed: Of that share.
+        client: Column that names the client of each example, for partition=natural.
+        drop: Columns to exclude from the inputs.
+        size: Height and width that images are stretched to; None keeps their size.
+        length: Number of words per text; see `fedlocal.data.text_csv`, also for the next two.
+        min_count: Minimum number of occurrences of a word in the vocabulary.
+        max_words: Maximum number of words in the vocabulary.
+        test_fraction: Fraction of each class to test on, where there are no splits.
+        seed: Seed of that split.
         preparation: A public text, or a list of words, whose words are the vocabulary of texts;
-            None takes their own.
-        reading: 2 and 3 read as earlier versions did, for their runs; see docs/formats.md.
+            None builds the vocabulary from the texts.
+        reading: Loader version. 2 and 3 read as earlier releases did, to resume their runs; see
+            docs/formats.md.
         train_split: Name of the split to train on; None finds it by its name, as for the next two.
         test_split: Name of the split to test on.
         validation_split: Name of the split to validate on.
 
     Raises:
         FileNotFoundError: No folder at `path`.
-        ValueError: No such data set, columns or splits that do not tell what they are for, or
+        ValueError: No such dataset, columns or splits whose purpose is ambiguous, or
             values that cannot be used.
     """
     path, unify = Path(path).expanduser(), reading > 3
@@ -141,7 +143,7 @@ def _load(path: Path, reading: int) -> dict[str, Any]:
         raise FileNotFoundError(f"dataset huggingface: no folder {path}; save_to_disk writes one")
     files = sorted(path.rglob("*.parquet"))
     parts = files_of_splits(path, files, reading) if files else {}
-    with parsing(path, "a data set", "write it with .save_to_disk(...) of datasets"):
+    with parsing(path, "a dataset", "write it with .save_to_disk(...) of datasets"):
         saved = _read_parquet(parts) if files else load_from_disk(str(path))
     if not isinstance(saved, Mapping):
         return {"all": saved}
@@ -204,7 +206,9 @@ def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, l
     values = column_of(whole, target, name)
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():
-            log.warning("%s: %s is %s and is predicted as a number", name, target, values.dtype)
+            log.warning(
+                "%s: %s is %s and is treated as a regression target", name, target, values.dtype
+            )
         return as_targets(values.reshape(len(values), -1), f"{name}: {target}"), []
     if values.dtype.kind == "U":
         classes, values = numbered_names(values, f"{name}: {target}", unify)

@@ -80,7 +80,7 @@ def _declared(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
     card = path / "README.md"
     if not card.is_file():
         return {}
-    with parsing(card, "the card of a data set"):
+    with parsing(card, "the card of a dataset"):
         head = re.match(r"\s*---\n(.*?)\n---", read_text(card), re.DOTALL)
         configs = (yaml.safe_load(head[1]) or {}).get("configs", []) if head else []
         found = {each["config_name"]: _config(path, each, names) for each in configs}
@@ -94,7 +94,9 @@ def _declared(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
     splits = found[chosen[0]] if chosen else {}
     used = {name for some in splits.values() for name in some}
     if splits and (others := [name for name in names if name not in used]):
-        log.warning("%s: not used, as README.md gives them to no split: %s", path, _listed(others))
+        log.warning(
+            "%s: not used, as README.md assigns them to no split: %s", path, _listed(others)
+        )
     return splits
 
 
@@ -130,7 +132,9 @@ def _by_words(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
     uses = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
     for name, some in uses.items():
         if len(some) > 1:
-            raise ValueError(f"{path}: {name} is named for {' and '.join(some)}; rename it")
+            raise ValueError(
+                f"{path}: {name} has a name that matches the splits {' and '.join(some)}; rename it"
+            )
     splits = _grouped({name: some[0] for name, some in uses.items() if some})
     return splits or {"train": [*names]}
 

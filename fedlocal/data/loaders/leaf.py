@@ -45,7 +45,7 @@ _OVERLAP = 79
 class _User(NamedTuple):
     """Name and examples of a user.
 
-    x: Numbers; code points of windows of text, as y; names of pictures; or texts, as objects.
+    x: Numbers; code points of windows of text, as y; names of images; or texts, as objects.
     """
 
     name: str
@@ -59,25 +59,27 @@ def leaf(
     preparation: str | None = None,
     reading: int = 2,
 ) -> Dataset:
-    """Read a data set that LEAF has prepared, every user an owner of examples.
+    """Read a dataset that LEAF has prepared, with each user as a natural client.
 
     Args:
-        path: The folder `data` of the data set, with json files in `train/` and, for a test set,
+        path: The folder `data` of the dataset, with json files in `train/` and, for a test set,
             in `test/`.
-        num_classes: Number of classes, for a part that lacks the last ones; FEMNIST has 62. None
-            takes the largest label plus one.
+        num_classes: Number of classes, for a subset that lacks the last classes; FEMNIST has 62.
+            None takes the largest label plus one.
         preparation: A public text, or a list of words, whose words are the vocabulary of tweets,
-            and whose characters are that of other texts; None takes their own.
-        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
+            and whose characters are the vocabulary of other texts. None builds the vocabulary from
+            the data.
+        reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
+            docs/formats.md.
 
     Returns:
-        float32 inputs; those of 784 numbers are pictures [n, 1, 28, 28]. Of CelebA, bytes
-        [n, 3, 84, 84]. Of Shakespeare, windows of characters [n, length], and as many classes as
-        characters. Of Sent140, tokens of 25 words, see `fedlocal.data.text_csv`.
+        float32 inputs; inputs of 784 numbers become images [n, 1, 28, 28]. For CelebA, uint8 images
+        [n, 3, 84, 84]. For Shakespeare, windows of characters [n, length], and as many classes as
+        characters. For Sent140, tokens of 25 words, see `fedlocal.data.text_csv`.
 
     Raises:
         FileNotFoundError: No json files in `path/train`.
-        ValueError: A file that is cut off or not LEAF's.
+        ValueError: A file that is truncated or not in LEAF's format.
     """
     path = Path(path).expanduser()
     train = list(_users(path / "train"))
@@ -161,7 +163,7 @@ def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
     inputs, labels = np.asarray(x), np.asarray(y)
     if inputs.dtype.kind not in "fi" or inputs.ndim < 2 or labels.dtype.kind != "i":
         raise ValueError(
-            "x must be lists of numbers, names of pictures or tweets, with whole numbers as y, or"
+            "x must be lists of numbers, names of images or tweets, with whole numbers as y, or"
             " windows of characters with the next one as y"
         )
     # Those of FEMNIST.
@@ -173,7 +175,9 @@ def _code_points(texts: list[str]) -> NDArray[np.uint32]:
     """Return texts of one length as [n, length]."""
     points = np.frombuffer("".join(texts).encode("utf-32-le"), "<u4")
     if len({len(text) for text in texts}) != 1:
-        raise ValueError("texts have different lengths; windows of characters have one")
+        raise ValueError(
+            "texts have different lengths; character windows must all have the same length"
+        )
     return points.reshape(len(texts), -1)
 
 

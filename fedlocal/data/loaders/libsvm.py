@@ -41,12 +41,12 @@ def libsvm(
 
     Args:
         path: The file.
-        test_fraction: Share of each class, or of all examples of a regression, to test on; 0 for
+        test_fraction: Fraction of each class, or of all examples of a regression, to test on; 0 for
             no test set. Not used with `test`.
         num_features: Width of the matrix; None takes the largest index in the files.
-        seed: Of the split.
-        task: "classification" or "regression"; None takes whole numbers for classes and refuses
-            fractions.
+        seed: Seed of the train/test split.
+        task: "classification" or "regression"; None treats integer labels as classes and rejects
+            other labels.
         test: File of test examples, such as a9a.t. Both files share their features and classes.
 
     Returns:
@@ -110,7 +110,7 @@ def _files(path: str | Path, test: str | Path | None) -> list[Path]:
     if test is not None:
         tested = existing_file(test, "libsvm", _CONTENT)
         if tested.samefile(file):
-            raise ValueError(f"dataset.test={test} is the file to train on; give another one")
+            raise ValueError(f"dataset.test={test} is also the training file; give another one")
         return [file, tested]
     stem = file.name.removesuffix(".gz").removesuffix(".tr").removesuffix(".train")
     official = (file.with_name(stem + ending) for ending in (".t", ".t.gz", ".test", ".test.gz"))
@@ -183,8 +183,8 @@ def _parse(fields: list[str], fractions: bool) -> tuple[float, list[int], list[f
         raise ValueError(f"target {fields[0][:80]!r} is not a finite number")
     if not fractions and not label.is_integer():
         raise ValueError(
-            f"label {fields[0][:80]!r} is not an integer, and classes are; for numbers set"
-            " dataset.task=regression"
+            f"label {fields[0][:80]!r} is not an integer, which class labels must be; for"
+            " regression set dataset.task=regression"
         )
     try:
         pairs = [field.split(":") for field in fields[1:]]

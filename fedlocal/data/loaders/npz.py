@@ -45,23 +45,24 @@ def npz(
 ) -> Dataset:
     """Read `x_train`, `y_train` and, where present, `x_test`, `y_test`, `x_val`, `y_val`.
 
-    Other usual names are read as well: `X` and `y`, `train_images` and `train_labels`. The natural
-    owners of the examples are `client_ids` and `test_client_ids`, where present. Classes and owners
-    may be names.
+    Other usual names are read as well: `X` and `y`, `train_images` and `train_labels`. The optional
+    arrays `client_ids` and `test_client_ids` give the natural client of each example. Classes and
+    clients may be strings.
 
     Write such a file with `numpy.savez("data.npz", x_train=..., y_train=...)`.
 
     Args:
         path: The file, or a folder with an .npy file for each array: `x_train.npy`, ...
         num_classes: Number of classes; None takes the largest label plus one.
-        task: "classification" or "regression"; None takes integer `y` for classes and `y` with
-            fractions for regression targets, and refuses what may be either.
-        reading: 1 and 2 read as earlier versions did, for their runs; see docs/formats.md.
+        task: "classification" or "regression"; None treats integer `y` as classes and `y` with
+            fractional values as regression targets, and rejects ambiguous targets.
+        reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
+            docs/formats.md.
 
     Returns:
         Classification with `y` [n] or [n, 1]; or regression with `y` [n] or [n, d]. Labels that
-        are 1 to C become 0 to C - 1. Inputs keep their floating type; uint8 is taken for pixels and
-        divided by 255; other integers become float32. Pictures with channels last, [n, H, W, C],
+        are 1 to C become 0 to C - 1. Inputs keep their floating type; uint8 is treated as pixels
+        and divided by 255; other integers become float32. Images with channels last, [n, H, W, C],
         become [n, C, H, W]. Integer `y` [n, H, W] of the images' size are segmentation masks, in
         which -1, -100 and 255 mark unlabeled pixels; masks of only 0 and 255 have two classes.
 
@@ -197,8 +198,8 @@ def _check_masks(path: Path, x: np.ndarray, y: np.ndarray) -> None:
     if x.ndim < 3 or y.shape[1:] != x.shape[-2:]:
         masks = f"; segmentation masks are {[len(x), *x.shape[-2:]]}" if x.ndim > 2 else ""
         raise ValueError(
-            f"{path}: y_train is {list(y.shape)}; classes are indices [n], of one-hot rows"
-            f" y.argmax(1), and for numbers set dataset.task=regression{masks}"
+            f"{path}: y_train is {list(y.shape)}; classes are indices [n] (for one-hot rows use"
+            f" y.argmax(1)), and for regression set dataset.task=regression{masks}"
         )
 
 
@@ -226,7 +227,7 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
         same = [other for other in names if names[other] == usual]
         if len(same) > 1:
             raise ValueError(
-                f"{path}: {' and '.join(same)} may both be {usual}; call only one of them so"
+                f"{path}: {' and '.join(same)} may both be {usual}; rename one of them"
             )
     return {usual: arrays[name] for name, usual in names.items()}
 

@@ -15,25 +15,25 @@ def quadratic(
     condition: float = 10.0,
     seed: int = 0,
 ) -> Dataset:
-    """Client i minimises 0.5 * ||A_i x - b_i||^2 / n_i; the clients do not agree on where.
+    """Client i minimizes 0.5 * ||A_i x - b_i||^2 / n_i; the clients' minimizers differ.
 
     Every Hessian A_i' A_i / n_i has eigenvalues from 1 / condition to 1, evenly spaced in the
-    logarithm, in directions of client i's own: each objective is 1-smooth and (1 / condition)-
-    strongly convex. Client i's own minimiser is a common point plus `heterogeneity` times a
-    standard normal vector, and reaches loss 0. Use `squared_error` and the model `linear` with
-    one output and no bias.
+    logarithm, with eigenvectors specific to client i: each objective is 1-smooth and (1 /
+    condition)- strongly convex. Client i's own minimizer is a common point plus `heterogeneity`
+    times a standard normal vector, and reaches loss 0. Use `squared_error` and the model `linear`
+    with one output and no bias.
 
     Args:
         num_clients: Number of clients.
         dim: Number of unknowns.
         examples_per_client: Rows of each A_i, at least `dim`.
-        heterogeneity: Standard deviation of a coordinate of the clients' minimisers; 0 makes
+        heterogeneity: Standard deviation of a coordinate of the clients' minimizers; 0 makes
             all clients agree.
         condition: Condition number of every Hessian, >= 1.
         seed: Same seed, same problem.
 
     Returns:
-        float64 data, `client_ids` 0..num_clients-1, no test set. `optimum` [dim] is the minimiser
+        float64 data, `client_ids` 0..num_clients-1, no test set. `optimum` [dim] is the minimizer
         of the uniform mean of the clients' objectives.
 
     Raises:

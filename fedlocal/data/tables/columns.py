@@ -131,7 +131,7 @@ def numbers_of(column: Column) -> FloatArray:
         if lost.any():
             # One word makes text of all numbers with a unit.
             words = lost & ~column.astype(str).str.fullmatch(r"[-+]?[\d.,]+ \S+")
-            why = "no number" if words.any() else "and not all cells have this unit"
+            why = "which is not a number" if words.any() else "and not all cells have this unit"
             raise BadCell(column[words if words.any() else lost], why)
         column = values
     values = column.to_numpy(dtype=np.float64, na_value=np.nan)

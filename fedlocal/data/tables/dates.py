@@ -53,7 +53,7 @@ def _as_text(cells: Column) -> Column | None:
     if texts.str.fullmatch(r"(19|20)\d\d(0[1-9]|1[0-2])([0-2]\d|3[01])").all():
         return texts_of(cells)
     if texts.str.fullmatch(r"\d{3,4}(19|20)\d\d|\d\d?\.(19|20)\d?\d?").all():
-        raise BadCell(cells, f"which seems to end in its year; {_ISO}")
+        raise BadCell(cells, f"which looks like a date that ends in the year; {_ISO}")
     return None
 
 
@@ -72,11 +72,13 @@ def _seconds(cells: Column) -> FloatArray:
         for form in _forms(different.head(20).tolist())
     ]
     times = max(tries, key=lambda each: each.count())
-    missing = f"if it stands for a missing one, say 'dataset.missing=[{cells.name}:VALUE]'"
+    missing = f"if it means a missing value, set 'dataset.missing=[{cells.name}:VALUE]'"
     if (lost := ~times.dt.year.between(*YEARS)).any():
-        raise BadCell(different[lost], f"no date; {missing if times.count() else _ISO}")
+        raise BadCell(different[lost], f"which is not a date; {missing if times.count() else _ISO}")
     for other in [each for each in tries if not each.hasnans and (each != times).any()]:
-        raise BadCell(different[times != other], f"in which no cell tells day from month; {_ISO}")
+        raise BadCell(
+            different[times != other], f"in which the order of day and month is ambiguous; {_ISO}"
+        )
     seconds = times.dt.tz_localize(None).to_numpy("datetime64[ms]").astype(np.int64) / 1000
     return seconds[pd.factorize(cells)[0]]
 

@@ -1,6 +1,6 @@
 """Detect differences between clients' files, such as different units or spellings.
 
-They look like heterogeneous clients, so they are named, and nothing is changed.
+Such differences look like non-IID data, so they are only reported; the data is not changed.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -85,7 +85,7 @@ def said(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list
         "ranges that do not overlap; are the units the same?": [
             f"{name} ({spans})" for name, spans in ranges.items() if spans
         ],
-        "values that only some clients have; are they written alike?": [
+        "values that only some clients have; are they spelled the same way?": [
             f"{value} ({listed(holders)})" for value, holders in lone.items()
         ],
     }

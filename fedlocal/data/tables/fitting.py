@@ -67,7 +67,7 @@ def split_fitted(
     inputs = tuple(column for column in fitted.values() if not isinstance(column, str))
     if not inputs:
         reasons = listed([f"{name} ({reason})" for name, reason in left_out.items()])
-        raise ValueError(f"no column is left as an input beside {target}: {reasons}")
+        raise ValueError(f"no column is left as an input apart from {target}: {reasons}")
     return inputs, left_out
 
 

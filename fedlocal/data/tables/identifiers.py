@@ -67,7 +67,7 @@ def say_groups(frame: Frame, columns: Collection[str], owners: IntArray | None) 
         # A few namesakes are not one person.
         if count > len(frame) / 2 * ("name" in name.lower()):
             return [
-                f"{count} rows share their {name} with others; if these are of one person,"
+                f"{count} rows share their {name} with others; if these rows belong to one person,"
                 f" dataset.group={name} keeps them from being both trained and tested on"
             ]
     return []

@@ -86,7 +86,7 @@ def say_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     cases = listed([f"{name} has {value:.10g} in {count} rows" for name, value, count in found])
     name, value, _ = found[0]
     return [
-        f"far from all other values: {cases}; if it stands for a missing one, say"
+        f"far from all other values: {cases}; if it means a missing value, set"
         f" 'dataset.missing=[{name}:{value:.10g}]', or [{value:.10g}] for all columns"
     ]
 

@@ -101,7 +101,9 @@ class Notation:
             )
             and not any(part._finds(sheet, columns) for sheet in sheets)
         ]
-        return [f"no cell has what this names, so it changes nothing: {listed(idle)}"] * bool(idle)
+        return [(f"these settings match no cell, so they have no effect: {listed(idle)}")] * bool(
+            idle
+        )
 
     def _finds(self, sheet: Sheet, columns: Collection[str]) -> bool:
         if self.missing:
@@ -120,7 +122,7 @@ def with_names(sheet: Sheet, wanted: Collection[str]) -> Sheet:
     if not names:
         return sheet
     taken = listed([f"{name} for {other}" for name, other in names.items()])
-    log.warning("%s: names of columns in other letter case are taken: %s", sheet.path, taken)
+    log.warning("%s: column names are matched ignoring case: %s", sheet.path, taken)
     return sheet._replace(
         frame=sheet.frame.rename(columns=names),
         units={names.get(name, name): unit for name, unit in sheet.units.items()},

@@ -30,7 +30,9 @@ def losses(sheet: Sheet, made: Preparation) -> list[str]:
         name = column.name
         if isinstance(column, Category) and (cells := column.unknown(frame[name])):
             values = listed(dict.fromkeys(cells))
-            lines.append(f"no input stands for the {name} {values} in {len(cells)} rows")
+            lines.append(
+                f"the column {name} has the unknown categories {values} in {len(cells)} rows"
+            )
         if isinstance(column, Range) and (count := column.outside(frame[name])):
             bounds = f"{column.low:g} to {column.high:g}"
             lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")

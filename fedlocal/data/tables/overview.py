@@ -82,7 +82,8 @@ class Overview(NamedTuple):
         ]
         if len(classes := self.target.classes or ()) == 2:
             shown.append(
-                f"{classes[1]} counts as positive; dataset.positive={classes[0]} takes the other"
+                f"{classes[1]} counts as positive; dataset.positive={classes[0]} selects the other"
+                " class"
             )
         return shown
 

@@ -194,7 +194,7 @@ class Preparation:
                 if isinstance(each, Range)
             ],
             "float32 cannot tell all values apart": [each.name for each in numbers if each.merged],
-            "inputs without a repeated value, to drop if they name the rows": [
+            "inputs without a repeated value, to drop if they are row identifiers": [
                 each.name for each in numbers if each.unique
             ],
         }

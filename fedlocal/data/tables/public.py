@@ -64,7 +64,7 @@ class Public:
             raise ValueError(f"{self.name}: {_NO_TARGET}")
         name = self.target.name
         if isinstance(given, str) and given.casefold() != name.casefold():
-            raise ValueError(f"{self.name}: the target is {name}, and you say target={given}")
+            raise ValueError(f"{self.name}: the target is {name}, but you set target={given}")
         return self.target
 
     def alone(self) -> Preparation:
@@ -96,8 +96,8 @@ class Public:
         inputs = {name: column for name, column in found.items() if name in may_be_input}
         if not inputs:
             raise ValueError(
-                f"{self.name}: says of no column that may be an input what it holds; fill in"
-                ' "columns": {"age": [0, 100], "sex": ["f", "m"]}'
+                f'{self.name}: describes none of the possible input columns; fill in "columns":'
+                ' {"age": [0, 100], "sex": ["f", "m"]}'
             )
         left_out = {name: f"not in {self.name}" for name in free if name not in inputs}
         left_out |= {name: f"empty in {self.name}" for name in self.empty if name in left_out}
@@ -131,7 +131,7 @@ class Public:
         except ValueError as error:
             raise ValueError(f"{error}; correct {self.name}, or these rows") from error
         for line in lost:
-            log.warning("%s: %s, by %s", path, line, self.name)
+            log.warning("%s: %s, according to %s", path, line, self.name)
         filled = {
             column.name: (column.fill, int(frame[column.name].isna().sum()))
             for column in made.columns
@@ -140,7 +140,7 @@ class Public:
         if any(count for _, count in filled.values()):
             each = [f"{name} by {fill:g} ({n})" for name, (fill, n) in filled.items() if n]
             log.warning(
-                '%s: missing values filled: %s; "fill" in %s says by what',
+                '%s: missing values filled: %s; "fill" in %s sets the fill value',
                 *(path, listed(each), self.name),
             )
 
@@ -154,7 +154,7 @@ class Public:
             return alike
         raise ValueError(
             f"{path}: there is no column {given}{did_you_mean(given, names)}, which {self.name}"
-            " has; write both alike, or delete it there"
+            " has; use the same name in both, or delete it there"
         )
 
     def _learnt_from(self, path: Path) -> tuple[str, ...]:
@@ -162,8 +162,8 @@ class Public:
         if not self.learnt or path.name not in re.split(r", | \(", self.source):
             return ()
         log.warning(
-            "%s was made of %s, so it is no public knowledge; if that was another table of this"
-            ' name, write "learnt": [] into it',
+            "%s was derived from %s, so it is not public knowledge; if that was another table of"
+            ' this name, write "learnt": [] into it',
             *(self.name, path.name),
         )
         return self.learnt

@@ -1,6 +1,6 @@
 """Read a file of public knowledge about a table's columns.
 
-They are written by hand, or are the `preparation.json` of a run on other data:
+Such a file is written by hand, or is the `preparation.json` of a run on other data:
 
     {"columns": {"age": [0, 100], "sex": ["f", "m"]}, "target": {"outcome": ["no", "yes"]}}
 """
@@ -76,7 +76,7 @@ def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
-            raise ValueError(f"{name} stands there twice")
+            raise ValueError(f"{name} appears twice")
         found[name] = value
     return found
 
@@ -119,7 +119,7 @@ def _column(place: str, name: str, spec: Any) -> Kind | None:
     values = _texts(place, spec, _COLUMN)
     known = [value for value in values if value is not None]
     if not known or (_are_numbers(spec) and len(spec) == 1):
-        raise ValueError(f"{place}: {json.dumps(spec)} says too little; {_COLUMN}")
+        raise ValueError(f"{place}: {json.dumps(spec)} is incomplete; {_COLUMN}")
     # A missing value is the last one.
     return Category(name, (*known, *([None] if None in values else [])))
 
@@ -133,7 +133,7 @@ def _target(name: str, given: Any, task: str) -> Target:
     if task == "numbers" and _are_numbers(spec) and len(spec) == 2:
         spec = {"low": spec[0], "high": spec[1]}
     if isinstance(spec, Mapping) != (task == "numbers") and task != "auto":
-        raise ValueError(f"{place}: {json.dumps(spec)}, and you say task={task}; {_TARGET}")
+        raise ValueError(f"{place}: {json.dumps(spec)}, but you set task={task}; {_TARGET}")
     if isinstance(spec, Mapping):
         found = _of_numbers(place, column, spec, _TARGET)
         if isinstance(found, Number):
@@ -142,7 +142,7 @@ def _target(name: str, given: Any, task: str) -> Target:
     classes = _texts(place, spec, _TARGET)
     known = tuple(each for each in classes if each is not None)
     if len(known) < 2 or len(known) < len(classes):
-        raise ValueError(f"{place}: {json.dumps(spec)} are not two classes or more; {_TARGET}")
+        raise ValueError(f"{place}: {json.dumps(spec)} has fewer than two classes; {_TARGET}")
     return Target(column, known)
 
 

@@ -193,7 +193,7 @@ def _owners(
 def _unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
     """Return warnings about columns that seem to name the clients or the splits."""
     lines = [
-        f"the column {name} seems to name the clients, and is not used for that; give"
+        f"the column {name} seems to name the clients, but is not used for that; give"
         f" dataset.client={name}"
         for name in (rows.frame if rows.owners is None else ())
         if _CLIENT.fullmatch(name) and name not in (rows.target, rows.roles.group)
@@ -227,7 +227,7 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
     if rows.owners is not None:
         lower = Counter(name.casefold() for name in rows.names)
         if alike := [name for name in rows.names if lower[name.casefold()] > 1]:
-            lines.append(f"different clients, whose names seem to be one: {listed(alike)}")
+            lines.append(f"different clients, whose names seem to be the same: {listed(alike)}")
         lines += between(rows.frame, [rows.target, *inputs], rows.owners, rows.names)
     lines += _unused_roles(rows, inputs)
     if roles.group is None:

@@ -39,8 +39,8 @@ def files_of(path: Path) -> list[Path]:
     parts = [each for each in files if name_of(each).lower() in PARTS]
     if parts:
         raise ValueError(
-            f"{path}: each file of a folder is a client, and {parts[0].name} is no name of one;"
-            " give the files as path=FILE and test=FILE"
+            f"{path}: each file of a folder is a client, and {parts[0].name} is not a client's"
+            " name; give the files as path=FILE and test=FILE"
         )
     if others := [each.name for each in visible if each not in files]:
         log.warning("%s: not read: %s", path, listed(others))
@@ -110,7 +110,9 @@ def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str,
         written = {file: sheet.units.get(name, "") for file, (sheet, _) in cells.items()}
         units[name] = common_unit(name, written, lambda k, of=cells: span_of(numbers_of(of[k][1])))
         if units[name] and (bare := [file for file, unit in written.items() if not unit]):
-            log.warning("%s: %s has no unit, and counts as in %s", listed(bare), name, units[name])
+            log.warning(
+                "%s: %s has no unit, and is assumed to be in %s", listed(bare), name, units[name]
+            )
     return {name: unit for name, unit in units.items() if unit}
 
 

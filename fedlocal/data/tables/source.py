@@ -146,7 +146,11 @@ class Source:
         if roles.group in tests.frame:
             check_apart(path, tests.frame[roles.group], rows.frame[roles.group])
         elif roles.group is not None:
-            log.warning("%s has no column %s; its groups count as other ones", path, roles.group)
+            log.warning(
+                "%s has no column %s; its groups are assumed to differ from the training groups",
+                path,
+                roles.group,
+            )
         lost = {f"{count} of {path.name}": why for count, why in tests.lost.items()}
         layouts = {**known.layouts, **{TEST + sheet.path.name: sheet.layout for sheet in sheets}}
         rows = replace(rows, lost={**rows.lost, **lost})

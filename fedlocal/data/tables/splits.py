@@ -24,7 +24,12 @@ def groups_of(column: Column) -> IntArray:
 
     groups, values = pd.factorize(in_one_case(column))
     if merged := column.nunique() - len(values):
-        log.warning("%d values of %s are others in another letter case", merged, column.name)
+        log.warning(
+            "%d values of %s differ from other values only in letter case, and are merged with"
+            " them",
+            merged,
+            column.name,
+        )
     if alone := int((groups < 0).sum()):
         log.warning("%d rows have no %s, and each is a group of its own", alone, column.name)
         groups[groups < 0] = len(values) + np.arange(alone)
@@ -40,7 +45,9 @@ def ties_of(rows: Rows) -> Ties | None:
     if group is not None and rows.owners is not None:
         pairs = np.unique(groups * len(rows.names) + rows.owners)
         if shared := int((np.bincount(pairs // len(rows.names)) > 1).sum()):
-            log.warning("%d values of %s are at several clients; each is one group", shared, group)
+            log.warning(
+                "%d values of %s occur at several clients; each is one group", shared, group
+            )
     return Ties(groups, None if date is None else times_of(rows.sheets, str(date))[0][frame.index])
 
 
@@ -129,7 +136,8 @@ def owners_of_tests(
     unknown: Column = column[codes < 0]
     if len(others := texts_of(unknown.drop_duplicates().dropna())):
         log.warning(
-            "%s: %d rows are of clients without training examples, and test the shared model: %s",
+            "%s: %d rows belong to clients without training examples, and are used to test the"
+            " global model: %s",
             *(path, (codes < 0).sum(), listed(others)),
         )
     return np.where(codes < 0, len(rows.names), codes) if (codes >= 0).any() else None

@@ -34,9 +34,9 @@ class Table:
     """Examples of a table, ready for a model.
 
     Attributes:
-        x: Inputs, float32 [n, d], filled, encoded and scaled.
-        y: Class indices, int64 [n]; or the numbers to predict as they are in the file, float64 [n].
-        preparation: What was fitted; its `inputs(frame)` are those of other rows.
+        x: Inputs, float32 [n, d], imputed, encoded and scaled.
+        y: Class indices, int64 [n]; or unscaled regression targets, float64 [n].
+        preparation: The fitted preprocessing; its `inputs(frame)` applies it to other rows.
         client_ids: Client of each example, an index of `client_names`, [n]; or None.
         client_names: Names of the clients; ("",) for a table without clients.
         groups: Group of each example, a number from 0, [n]; or None.
@@ -56,7 +56,7 @@ class Table:
 
     @property
     def class_names(self) -> tuple[str, ...] | None:
-        """Names of the classes; None for numbers."""
+        """Names of the classes; None for regression."""
         return self.preparation.target.classes
 
     @property
@@ -90,19 +90,20 @@ def read_table(
     """Read examples from a table; all of them are training examples.
 
     Args:
-        path: See `csv`, as for all others.
+        path: The file or folder. See `csv` for details of this and the other arguments.
         target: Column to predict.
         client: Column that names the client of each row.
-        drop: Columns that are no inputs.
-        keep: Columns that are inputs though they look like names of records.
+        drop: Columns to exclude from the inputs.
+        keep: Columns to keep as inputs although they look like record identifiers.
         task: "classes", "numbers" or "auto".
-        preparation: Public knowledge about the columns, in place of what these rows tell: a file,
-            or its content. See `fedlocal.data.tables.public_file`.
-        group: Column whose rows of one value stay together where clients set some aside.
-        missing: Values that stand for a missing one.
-        units: Conversions of units.
-        positive: The class that becomes the second of two.
-        indicators: Whether missing numbers are marked.
+        preparation: Public knowledge about the columns, used in place of statistics of these rows:
+            a file, or its content. See `fedlocal.data.tables.public_file`.
+        group: Grouping column. Rows with the same value stay together when clients hold out
+            examples.
+        missing: Codes that mean a missing value.
+        units: Unit conversions.
+        positive: The positive class (index 1) in binary classification.
+        indicators: Whether to add missing-value indicators for numeric columns.
         reading: `header`, `encoding` and `decimal`.
 
     Raises:
@@ -147,9 +148,9 @@ def csv(
 ) -> Dataset:
     """Read a table for a simulation.
 
-    Missing numbers become the median, categories one column a value, and numbers are standardised,
-    all by the training examples of all clients. So are targets that are numbers. Public knowledge
-    may stand in place of what the examples tell.
+    Missing numbers are imputed with the median, categories are one-hot encoded, and numeric columns
+    and regression targets are standardized. This preprocessing is fitted on the training examples
+    of all clients, unless `preparation` provides public values instead.
 
     Args:
         path: A file (.csv, .tsv, .txt, .data, .gz, .xlsx, .parquet), or a folder with one for each
@@ -157,39 +158,43 @@ def csv(
         target: Column to predict, by name or by number from 1. By default the one called target,
             label, class or y, or else the last.
         client: Column that names the client of each row.
-        drop: Columns that are no inputs.
-        keep: Columns that are inputs though they look like names of records. In the columns of the
-            target and the client, `None` and `NA` are then names.
-        task: Whether the target has "classes" or "numbers". "auto": numbers are fractions, and
-            whole numbers of more than 20 values.
+        drop: Columns to exclude from the inputs.
+        keep: Columns to keep as inputs although they look like record identifiers. In the columns
+            of the target and the client, `None` and `NA` are then names, not missing values.
+        task: Whether the target has "classes" or "numbers". "auto" selects regression for
+            fractional values, and for integers with more than 20 distinct values.
         test: File with test examples, which has the same columns, or a folder with one for each
             client. Where it names the clients, each has test examples of its own.
-        test_fraction: Share of the examples to test on, of each class and client; not used with
+        test_fraction: Fraction of the examples to test on, of each class and client; not used with
             `test`.
-        seed: Of the split.
-        header: Whether the first line names the columns; None: its cells decide.
-        encoding: Of text that is neither UTF-8 nor UTF-16.
-        decimal: Decimal sign; None: the numbers decide.
+        seed: Seed of the train/test split.
+        header: Whether the first line is a header; None detects it from the cells.
+        encoding: Encoding of text that is neither UTF-8 nor UTF-16.
+        decimal: Decimal separator; None detects it from the numbers.
         preparation: File with ranges, categories and classes that are public knowledge; see
-            `fedlocal.data.tables.public_file`. None fits them.
-        group: Column, such as the patient, whose rows of one value stay together in every split.
-            Shares are then those of the groups.
-        split_by: Column of dates or numbers; the latest rows are tested on. With `group` the groups
-            that begin last are, and later rows of others are left out.
-        test_from: Time from which `split_by` tests, in place of `test_fraction`.
-        missing: Values that stand for a missing one, in all inputs and the target, `[-999]`, or in
+            `fedlocal.data.tables.public_file`. None fits them on the training examples.
+        group: Grouping column, such as the patient. Rows with the same value stay together in every
+            split, and fractions then count groups.
+        split_by: Column of dates or numbers; the latest rows form the test set. With `group`, the
+            groups that begin last form the test set, and later rows of other groups are dropped.
+        test_from: Value of `split_by` at which the test set begins, in place of `test_fraction`.
+        missing: Codes that mean a missing value, in all inputs and the target, `[-999]`, or in
             some, `["chol:0"]`.
-        units: Conversions, such as `["weight: 1 lb = 0.4536 kg"]`; two units in a column of several
-            files are refused without one.
-        positive: Of two classes the one with the index 1; by default the later in the alphabet.
-        indicators: Whether each column with missing numbers has a further input that marks them.
-        stored: `preparation.json` of a run that goes on; files are read as it says.
-        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
+        units: Conversions, such as `["weight: 1 lb = 0.4536 kg"]`; without a conversion, a column
+            whose unit differs between files is rejected.
+        positive: The positive class (index 1) in binary classification; by default the later in the
+            alphabet.
+        indicators: Whether to add a missing-value indicator for each numeric column that has
+            missing values.
+        stored: `preparation.json` of a run that is being resumed; the files are read as it
+            specifies.
+        reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
+            docs/formats.md.
 
     Raises:
         FileNotFoundError: Nothing at `path` or `test`.
         ValueError: No such column, a target that cannot be predicted, files with different columns,
-            or what the reader refuses.
+            or a file that cannot be parsed.
     """
     import pandas as pd
 
@@ -225,7 +230,8 @@ def csv(
         train, tested = at_random(labels, owners, ties, test_fraction, seed)
         if ties is not None and test_fraction and not len(tested):
             raise ValueError(
-                f"group={group} leaves none to test on: each client needs its only one"
+                f"group={group} leaves no group to test on: each client needs its only group for"
+                " training"
             )
     source.say_lost(draft.rows)
     _say_untrained("classes", goal.classes or (), y[train])
@@ -255,9 +261,12 @@ def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> 
     if split_by is None and test_from is not None:
         raise ValueError(f"test_from={test_from} needs the column of dates; give split_by=COLUMN")
     if split_by is not None and test is not None:
-        raise ValueError("test and split_by both say what is tested on; leave one out")
+        raise ValueError("test and split_by both define the test set; leave one out")
     if split_by is not None and test_from is None and preparation is not None:
-        raise ValueError("beside public knowledge no row decides on a date; give test_from=DATE")
+        raise ValueError(
+            "with public preprocessing (preparation), the split date cannot be derived from the"
+            " rows; give test_from=DATE"
+        )
 
 
 def _targets(target: Target, rows: Rows) -> NDArray[Any]:

@@ -104,15 +104,15 @@ def fit_target(column: Column, task: str) -> Target:
     name, different = str(column.name), column.drop_duplicates()
     if len(different) < 2:
         raise ValueError(
-            f"the target {name} has one value in all examples; target=COLUMN gives another"
+            f"the target {name} has one value in all examples; target=COLUMN selects another column"
         )
     numeric = task == "auto" and column.dtype.kind in "if"
     if task == "numbers" or (numeric and not _are_classes(different, len(column))):
         return Target(name)
     if task == "auto" and len(different) == len(column) > 2:
         raise ValueError(
-            f"each example has another value in the column {name}: is it the target? target=COLUMN"
-            " gives another, and task=classes takes these as classes"
+            f"each example has a different value in the column {name}: is it the target?"
+            " target=COLUMN selects another column, and task=classes treats the values as classes"
         )
     classes = tuple(texts_of(different.sort_values()))
     check_different(name, classes)
@@ -132,5 +132,6 @@ def check_different(column: str, texts: Collection[str]) -> None:
         same = known.setdefault(text.lower().rstrip("."), text)
         if same != text:
             raise ValueError(
-                f"the column {column} has {same} and {text}, which seem to be one; write them alike"
+                f"the column {column} has {same} and {text}, which seem to be the same value; use"
+                " one spelling"
             )

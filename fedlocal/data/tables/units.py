@@ -170,4 +170,4 @@ def common_unit(
 def _advice(name: str, source: str, unit: str) -> str:
     source, unit = (unit, source) if not unit else (source, unit)
     equation = " ".join(f"1 {source} = FACTOR {unit}".split())
-    return f"""to convert, say 'dataset.units=["{name}: {equation}"]'"""
+    return f"to convert, set 'dataset.units=[\"{name}: {equation}\"]'"

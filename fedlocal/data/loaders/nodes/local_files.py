@@ -105,7 +105,7 @@ def read_local(
     else:
         check_unpacked(regular_file(path))
         raise ValueError(
-            f"{path}: local data is a table ({', '.join(SUFFIXES)}), a .npz or a folder of pictures"
+            f"{path}: local data is a table ({', '.join(SUFFIXES)}), a .npz or a folder of images"
         )
     targets, count, found = _targets(path, y, names, num_classes)
     preparation = replace(made, target=Target(made.target.name, found))
@@ -179,8 +179,8 @@ def _check_found(path: Path, y: NDArray[Any], found: list[str], num_classes: int
     check_case(found, str(path))
     if num_classes is not None and len(found) != num_classes:
         raise ValueError(
-            f"{path}: has {len(found)} names of classes, dataset.num_classes is {num_classes}; list"
-            f" all of them in {_CLASSES} beside the data, the same on every machine"
+            f"{path}: has {len(found)} class names, but dataset.num_classes is {num_classes}; list"
+            f" all of them in {_CLASSES} next to the data, the same on every machine"
         )
 
 
@@ -197,13 +197,13 @@ def _read_pictures(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArr
     found, listed = class_names(folder), pictures_of(folder)
     if not listed:
         raise FileNotFoundError(
-            f"{folder}: no pictures; it should hold one subfolder of pictures per class, and has "
-            f"the subfolders {found}"
+            f"{folder}: no images; it should hold one subfolder of images per class, and has the"
+            f" subfolders {found}"
         )
     if names is None and (inside := shared_inside(folder, listed)):
         log.warning(
-            "%s: the folders %s are taken as the classes, and share the subfolders %s; if these are"
-            " the classes, give the folder of this machine",
+            "%s: the folders %s are treated as the classes, but share the subfolders %s; if these"
+            " are the classes, give the folder of this machine",
             *(folder, ", ".join(found), ", ".join(inside)),
         )
     files = [file for file, _ in listed]
@@ -213,8 +213,8 @@ def _read_pictures(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArr
     odd = next((i for i, image in enumerate(images) if image.shape != images[0].shape), None)
     if odd is not None:
         raise ValueError(
-            f"{files[odd]} is {_size(images[odd])} but {files[0]} is {_size(images[0])};"
-            " all pictures must have one size"
+            f"{files[odd]} is {_size(images[odd])} but {files[0]} is {_size(images[0])}; all"
+            " images must have one size"
         )
     pixels = np.stack(images).transpose(0, 3, 1, 2)
     # As for the dataset imagefolder: the same picture gives the same numbers.

@@ -33,7 +33,10 @@ log = logging.getLogger(__name__)
 _TARGETS = ("y", "label")
 # Names of a column that counts the rows.
 _COUNTERS = ("id", "index", "row")
-_DESCRIBE = "`fedlocal-deploy describe` or dataset.preparation prepares such columns alike"
+_DESCRIBE = (
+    "`fedlocal-deploy describe` or dataset.preparation preprocesses such columns in the same way"
+    " on every machine"
+)
 
 
 def shared_columns(
@@ -60,7 +63,7 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
         names = sheet.frame.columns.tolist()
         made = given.prepares(path, names, [name for name in names if name not in (goal, group)])
         if made.left_out:
-            log.warning("%s: no inputs are %s", path, listed(made.left_out))
+            log.warning("%s: columns not used as inputs: %s", path, listed(made.left_out))
     sheet = made.adopted(sheet, goal)
     if not (known := sheet.frame[goal].notna()).all():
         log.warning("%s: %d rows without %s are left out", path, (~known).sum(), goal)
@@ -121,7 +124,11 @@ def _target(path: Path, names: list[str]) -> str:
         )
     target = named[0] if named else names[-1]
     if not named or "x" in map(str.lower, names):
-        log.warning("%s: the target is %s, and would be a column called label", path, target)
+        log.warning(
+            "%s: the target is %s; to set the target explicitly, name its column label",
+            path,
+            target,
+        )
     return target
 
 
@@ -134,9 +141,9 @@ def _check_numbers(path: Path, column: Column) -> None:
         found = f"has no value in example {int(missing.argmax()) + 1}"
     elif not is_numeric_dtype(column):
         other = next((cell for cell in column if not is_number(cell, ".")), column.iloc[0])
-        found = f"has {other!r}, no number"
+        found = f"has {other!r}, which is not a number"
     elif is_integer_dtype(column) and (column.astype("float32") != column).any():
-        found = f"has {column.abs().max()}, which float32 does not hold"
+        found = f"has {column.abs().max()}, which float32 cannot represent"
     else:
         return
     raise ValueError(f"{path}: the column {column.name} {found}; {_DESCRIBE}")
@@ -154,7 +161,7 @@ def _check_records(path: Path, frame: Frame, inputs: list[str]) -> None:
             )
     if records:
         log.warning(
-            "%s: a model may learn the examples by heart from %s; `fedlocal-deploy describe` leaves"
-            " such columns out",
+            "%s: a model may memorize the examples from %s; `fedlocal-deploy describe` leaves such"
+            " columns out",
             *(path, listed([f"{name} ({reason})" for name, reason in records.items()])),
         )

@@ -53,30 +53,34 @@ def on_nodes(
     indicators: bool = False,
     tested: Sequence[int] | None = None,
 ) -> Dataset:
-    """Load the data of a deployment on the machine that holds them, placeholders elsewhere.
+    """Load the data of a deployment on the machine that holds it, and placeholders elsewhere.
 
     Client i is the machine of partition id i. Only that machine reads its examples; the
-    server knows how many there are, and so cannot measure a train loss.
+    server knows only their number, so it cannot measure a training loss.
 
     Args:
         num_clients: K, the number of machines.
-        input_shape: Of one input, without the batch dimension; None where `columns` tells it.
-        num_classes: Over all machines; None for regression, or where `columns` tells it.
-        test: On the server, a test set as `read_local` reads it; None for none.
-        sizes: On the server, examples of each machine, [K]; None before they are known.
-        own: On a machine, where its data lie.
+        input_shape: Shape of one input, without the batch dimension; None if `columns` defines it.
+        num_classes: Number of classes over all machines; None for regression, or if `columns`
+            defines it.
+        test: On the server, a test set as `read_local` reads it; None for no test set.
+        sizes: On the server, the number of examples of each machine, [K]; None before they are
+            known.
+        own: On a machine, the path of its local data.
         own_client: On a machine, its partition id.
         own_classes: On a machine, a file with the names of all classes; see `read_local`.
-        columns: File with the preparation of the tables of all machines; see `read_local`.
-        learnt: On the server, what the machines have taken from their examples; see `Dataset`.
+        columns: File with the preprocessing of the tables of all machines; see `read_local`.
+        learnt: On the server, the statistics that the machines have computed from their examples;
+            see `Dataset`.
         preparation: File with public knowledge about the tables of all machines, or its content; it
-            goes before `columns`. See `fedlocal.data.tables.public_file`.
+            takes precedence over `columns`. See `fedlocal.data.tables.public_file`.
         group: See `fedlocal.data.csv`, as for the next four; they add to what `columns` says.
-        missing: Values that stand for a missing one.
-        units: Conversions of units.
-        positive: Of two classes the one with the index 1.
-        indicators: Whether each column of numbers has a further input that marks missing ones.
-        tested: On the server, examples that each machine is tested on, where its groups decide.
+        missing: Codes that mean a missing value.
+        units: Unit conversions.
+        positive: The positive class (index 1) in binary classification.
+        indicators: Whether to add a missing-value indicator for each numeric column.
+        tested: On the server, the number of test examples of each machine, if its groups determine
+            that number.
 
     Raises:
         FileNotFoundError: Nothing at `own`, `test` or `columns`.
@@ -84,8 +88,9 @@ def on_nodes(
     """
     if own is not None and own_client >= num_clients:
         raise ValueError(
-            f"this machine has the partition id {own_client}, and K={num_clients} has the clients 0"
-            f" to {num_clients - 1}; each machine is a client, so give K as many as there are"
+            f"this machine has the partition id {own_client}, but K={num_clients} has the clients"
+            f" 0 to {num_clients - 1}; each machine is a client, so set K to the number of"
+            " machines"
         )
     common = columns if preparation is None else read_public(preparation)
     common = shared_columns(own or test, common)
@@ -97,8 +102,10 @@ def on_nodes(
             raise ValueError(
                 "give dataset.columns, or dataset.input_shape and dataset.num_classes"
                 if own is None
-                else f"there is no {COLUMNS} beside {own}, by which this run prepares tables; the"
-                " coordinator of the run has it"
+                else (
+                    f"there is no {COLUMNS} next to {own}, and this run needs that file to"
+                    " preprocess tables; the coordinator of the run has a copy"
+                )
             )
         input_shape = [len(shared.feature_names)]
         num_classes = None if shared.target.classes is None else len(shared.target.classes)
@@ -153,7 +160,8 @@ def _with_settings(
     if common is None:
         raise ValueError(
             "dataset.group, missing, units, positive and indicators are for tables with"
-            " dataset.columns or dataset.preparation; `fedlocal-deploy describe` makes the first"
+            " dataset.columns or dataset.preparation; `fedlocal-deploy describe` writes the file"
+            " for dataset.columns"
         )
     target = common.target_for() if isinstance(common, Public) else common.target
     names = [column.name for column in common.columns]

@@ -1,7 +1,8 @@
 """Locate the assistant's answers in the text that a chat template renders.
 
-The template writes the conversation again with placeholders for the answers, so it needs no marks
-of its own. All answers are replaced at once, which takes time linear in the number of turns.
+The conversation is rendered a second time with placeholders for the answers, so the chat template
+needs no answer markers. All answers are replaced at once, which takes time linear in the number of
+turns.
 """
 
 import re

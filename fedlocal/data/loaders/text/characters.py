@@ -1,12 +1,12 @@
 """Next-character prediction on any text, with speakers as natural clients.
 
 An example is a window: `sequence_length` characters and the one that follows them, its class. This
-is the form of LEAF's Shakespeare. One target a window and not one a position: so every prediction
-has the full context, a batch of B windows has B targets for loss and accuracy to count, and label
-skew has a label. The price is that a window of 80 characters trains one prediction.
+is the form of LEAF's Shakespeare. There is one target per window, not one per position, so every
+prediction has the full context, a batch of B windows has B targets for loss and accuracy to count,
+and label skew has a label. The drawback is that a window of 80 characters trains one prediction.
 
 The label that partitions by label (dirichlet, shards, ...) see is the target: the next character.
-The owner that `partition=natural` sees is the speaker.
+The client that `partition=natural` sees is the speaker.
 
     Caldas et al. LEAF: A Benchmark for Federated Settings. 2018. https://arxiv.org/abs/1812.01097
 
@@ -55,22 +55,23 @@ def text(
 ) -> Dataset:
     """Read a text file, plain or gzipped, as windows of characters.
 
-    The last part of each speaker's words is for testing, the first for training; windows lie
-    within one of them, so that no character of a test window is in a training window. A speaker
-    whose training part is shorter than a window is left out.
+    The first part of each speaker's text is for training and the last part for testing. Each window
+    lies within one part, so no character of a test window is in a training window. A speaker whose
+    training part is shorter than a window is left out.
 
     Args:
         path: The file, UTF-8.
-        sequence_length: Characters that a prediction sees.
-        stride: Characters from one window to the next; 1 takes every character as a target. n
-            characters of speakers take 8 n sequence_length / stride bytes of memory, and those of
-            one stream 8 n, as its windows share them.
-        test_fraction: Share of each speaker's characters, rounded up, for testing; 0 for none.
+        sequence_length: Context length in characters.
+        stride: Characters from one window to the next; 1 takes every character as a target. With
+            speakers, n characters take 8 n sequence_length / stride bytes of memory. A single
+            stream takes 8 n bytes, because its windows share memory.
+        test_fraction: Fraction of each speaker's characters, rounded up, for testing; 0 for none.
         speakers: True reads speeches, see this module's docstring, and gives every speaker a
             client id, in the order in which they first speak. False reads one stream.
-        vocabulary: All characters in the order of their indices; None takes those of the text in
-            the order of their code points.
-        reading: 2 reads as fedlocal 0.4 and 1 as 0.2, for runs they began; see docs/formats.md.
+        vocabulary: All characters in the order of their indices; None uses the characters of the
+            text in the order of their code points.
+        reading: Loader version, for resuming older runs: 2 is fedlocal 0.4 and 1 is 0.2; see
+            docs/formats.md.
         preparation: A public text, whose characters are the vocabulary where `vocabulary` is None;
             or the vocabulary.json of a run.
 
@@ -99,20 +100,20 @@ def text(
 def tiny_shakespeare(
     path: str | Path, sequence_length: int = 80, stride: int = 10, test_fraction: float = 0.2
 ) -> Dataset:
-    """Load Tiny Shakespeare: 1,115,394 characters of plays, 65 different ones, 299 speakers.
+    """Load Tiny Shakespeare: 1,115,394 characters of plays, 65 distinct ones, 299 speakers.
 
     Names of speakers are read but not predicted. At `sequence_length` 80 and `test_fraction` 0.2,
     247 speakers say enough for a training window. Otherwise as `text`.
 
     Args:
         path: `input.txt`, plain or gzipped.
-        sequence_length: Characters that a prediction sees.
+        sequence_length: Context length in characters.
         stride: Characters from one window to the next.
-        test_fraction: Share of each speaker's characters, rounded up, for testing; 0 for none.
+        test_fraction: Fraction of each speaker's characters, rounded up, for testing; 0 for none.
 
     Raises:
         FileNotFoundError: No file at `path`.
-        ValueError: A file with other characters; others as `text`.
+        ValueError: The file has other characters, or any cause listed for `text`.
 
     Source: Karpathy. 2015. https://github.com/karpathy/char-rnn/tree/master/data/tinyshakespeare
     """
@@ -184,7 +185,7 @@ def _load(
             f"dataset {name}: sequence_length and stride must be at least 1, got"
             f" {sequence_length} and {stride}"
         )
-    with in_memory(path, "a larger dataset.stride needs less" if speakers else ""):
+    with in_memory(path, "a larger dataset.stride needs less memory" if speakers else ""):
         return _read(
             name, path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
         )

@@ -1,6 +1,6 @@
 """Tokenize a conversation with a chat template, and mark the tokens of the answers.
 
-The text is cut into tokens as a whole, as it is when the model is asked.
+The rendered text is tokenized as a whole, as it is at inference time.
 """
 
 import logging
@@ -26,7 +26,7 @@ PLAIN = (
     "{{ (eos_token if message.role == 'assistant' else '') + '\n\n' }}"
     "{% endfor %}{{ '### Assistant:\n' if add_generation_prompt else '' }}"
 )
-_OTHER = "give dataset.template=plain, or a file with another"
+_OTHER = "give dataset.template=plain, or a file with another template"
 _SPACES = re.compile(r"\s*")
 
 
@@ -65,7 +65,7 @@ class Chat:
             text = self.text(example.messages)
             spans = answer_spans(self.text, example.messages, example.answers, text)
             if spans is None:
-                raise self._refusal(example, "does not write the answer in one piece")
+                raise self._refusal(example, "does not write the answer as one contiguous text")
             # A half of an emoji fails here with its cause, and in the tokenizer without.
             text.encode()
             cut = self.tokenizer(
@@ -97,7 +97,7 @@ class Chat:
         follows = next(_SPACES.finditer(text, end)).end()
         first, last = np.searchsorted(ends, [start, follows], "right")
         if last == len(ids) or ids[last] not in self.ends:
-            raise self._refusal(example, "has no special token after an answer, which would end it")
+            raise self._refusal(example, "has no special token after an answer to mark its end")
         return range(first, last + 1)
 
     def _refusal(self, example: Conversation, what: str) -> FileRefused:
@@ -128,13 +128,13 @@ def _tokenizer(name: str) -> Any:
         raise ImportError(
             "dataset=instructions needs a package: uv pip install 'fedlocal[language]'"
         ) from error
-    advice = "give a folder of save_pretrained, or a name on Hugging Face if it is in reach"
+    advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
     with parsing(Path(name), "a tokenizer", advice), _without_retries_told():
         tokenizer = AutoTokenizer.from_pretrained(
             str(Path(name).expanduser()) if name.startswith("~") else name, trust_remote_code=False
         )
         if not tokenizer.is_fast:
-            raise ValueError("it does not tell the characters of its tokens")
+            raise ValueError("it is not a fast tokenizer, so it gives no character offsets")
         # transformers makes one of special tokens alone for a folder that has only a model.
         if len(tokenizer) <= len(tokenizer.added_tokens_decoder) + 1:
             raise ValueError("it has no vocabulary")
@@ -157,7 +157,8 @@ def _plain(name: str, tokenizer: Any) -> str:
     """Return the plain template, with a first token if the tokenizer gives one to every text."""
     if tokenizer.eos_token is None:
         raise ValueError(
-            f"dataset.tokenizer={name} has no token that ends a text; take that of a causal model"
+            f"dataset.tokenizer={name} has no end-of-sequence token; use the tokenizer of a causal"
+            " language model"
         )
     begins = tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]
     shown = f"### User:\n...\n\n### Assistant:\n...{tokenizer.eos_token}"

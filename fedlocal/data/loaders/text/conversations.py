@@ -79,8 +79,8 @@ def _records(path: Path) -> Iterator[tuple[str, Any]]:
             record, end = _DECODER.raw_decode(text, start)
         except (json.JSONDecodeError, RecursionError) as error:
             raise FileRefused(
-                f"{path}, line {line}: the example that begins here is no JSON ({error}); write"
-                " each with json.dumps"
+                f"{path}, line {line}: the example that begins here is not valid JSON ({error});"
+                " write each with json.dumps"
             ) from None
         yield f"{path}, line {line}", record
 

@@ -72,7 +72,7 @@ def _content(path: Path, encoding: str | None) -> str:
         if note:
             log.warning("%s: %s", path, note)
     for kind in [kind for begins, kind in _OTHER.items() if data.startswith(begins)]:
-        raise ValueError(f"{path}: no table of texts but {kind}")
+        raise ValueError(f"{path}: not a table of texts but {kind}")
     with parsing(path, f"text in {encoding or 'UTF-8'}", "set dataset.encoding, such as cp1252"):
         mark, encoding, _ = first_text(path, io.BytesIO(data), encoding)
         try:
@@ -155,14 +155,14 @@ def _numbers(
             numbers.add(place)
     texts = [name for place, name in enumerate(names) if place not in {target, *numbers}]
     if sample and not texts:
-        raise ValueError(f"{path} has no column of text; for a table of numbers take dataset=csv")
+        raise ValueError(f"{path} has no column of text; for a table of numbers use dataset=csv")
     log.warning("%s: the class is %s, and the text %s", path, names[target], ", ".join(texts))
     if unread := [names[place] for place in sorted(numbers - {target}) if sample and names[place]]:
         log.warning("%s: columns of numbers are not read: %s", path, ", ".join(unread)[:200])
     if misread := [name for name in texts if _ABOUT_ROWS.fullmatch(name.strip())]:
         log.warning(
-            "%s: %s is read as part of the text, and chooses no clients or test rows; remove the"
-            " column, and give a folder with train.csv and test.csv for a fixed split",
+            "%s: %s is read as part of the text, and is not used to assign clients or test rows;"
+            " remove the column, and give a folder with train.csv and test.csv for a fixed split",
             *(path, ", ".join(misread)),
         )
     return numbers
@@ -182,19 +182,20 @@ def _rows(
             elif not first and (columns.name or not _number(row[0], reading)):
                 first = row
                 if not columns.name:
-                    odd["taken as names of columns: column 1 has no class number"].append(line)
+                    odd["treated as the header: column 1 has no class number"].append(line)
             elif reading > 2 and row == first and (columns.name or not whole(row[0])):
-                odd["left out: the names of the columns again"].append(line)
+                odd["left out: a repeated header"].append(line)
             else:
                 first = first or row
                 cell = _class(f"{path}, line {line}", row, first, columns, first_class, reading)
                 text = " ".join(each for at, each in enumerate(row) if at not in columns.left_out)
                 if columns.separator == "\t" and "\n" in text and "\t" in text:
-                    odd["quotes make one text of several lines with tabs"].append(line)
+                    odd["quotes join several lines with tabs into one text"].append(line)
                 yield Row(line, sys.intern(cell), text)
     except csv.Error as error:
         raise ValueError(
-            f'{path}, {error}; a text with a quote stands in quotes, and has "" for each of its own'
+            f"{path}, {error}; put a text that contains a quote in quotes, and write each quote"
+            ' inside it as ""'
         ) from None
     for what, lines in odd.items():
         tell(path, lines, what)

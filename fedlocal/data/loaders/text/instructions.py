@@ -40,33 +40,35 @@ def instructions(
     fields: Mapping[str, str | None] | None = USUAL_FIELDS,
     reading: int = 2,
 ) -> Dataset:
-    """Read conversations for a language model that learns their answers.
+    """Read conversations for instruction tuning, with the loss on the answers only.
 
-    Longer ones lose their end. Those with no token of an answer left are not used; a line counts
-    both.
+    Conversations longer than `context` are truncated, and are dropped if no answer token remains.
+    Both counts are logged.
 
     Args:
         path: JSON lines, or an array. An example has `messages`, each with a `role` (system, user
             or assistant) and a `content`; or `instruction` and `output`, and perhaps `input` and
             `system`. The keys of Dolly, ShareGPT and prompt/completion files are read too. An
-            answer that is empty, or has a mark such as `"weight": 0`, is no target; see
+            answer that is empty, or has a mark such as `"weight": 0`, is not a target; see
             docs/adapters.md.
         tokenizer: A name on Hugging Face, or a folder that `save_pretrained` has written.
-        context: Tokens of a row.
+        context: Sequence length in tokens.
         client: Key that names the client of each example; None for no natural clients.
         test: File to test on.
-        test_fraction: Without such a file, the share of each client's examples; 0 for none.
+        test_fraction: Without a test file, the fraction of each client's examples to test on; 0 for
+            no test set.
         seed: Seed of this split, which depends on neither tokenizer nor context.
-        template: "plain", or a file of Jinja. None takes the tokenizer's chat template, or where it
-            has none `fedlocal.data.loaders.text.chat_template.PLAIN`.
-        test_windows: Largest number of test examples, which are evenly spaced; None for all.
+        template: "plain", or a Jinja template file. None takes the tokenizer's chat template, or,
+            if the tokenizer has none, `fedlocal.data.loaders.text.chat_template.PLAIN`.
+        test_windows: Maximum number of test examples, which are evenly spaced; None for all.
         fields: The file's own keys for messages, role, content, system, instruction, input and
             output, such as {"instruction": "question"}; the others keep their usual keys.
-        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
+        reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
+            docs/formats.md.
 
     Returns:
         Inputs and targets, int64 [n, context], padded on the right. A target is the next token if
-        that belongs to an answer or ends it, and else -100.
+        that token belongs to an answer or ends it, and -100 otherwise.
 
     Raises:
         FileNotFoundError: No file at `path`, `test` or `template`.
@@ -121,11 +123,11 @@ def _read(
     """Return the examples of both files."""
     file = existing_file(path, "instructions", _CONTENT)
     if test is None:
-        warn_of_unused_splits(file, "dataset.test=FILE tests on one")
+        warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
         return read_conversations(file, client, True, fields, reading), []
     if file.samefile(tested := existing_file(test, "instructions", _CONTENT)):
         raise ValueError(
-            f"{test} is the file to test on and the one to train on; give another dataset.test"
+            f"{test} is both the test file and the training file; give another dataset.test"
         )
     train = read_conversations(file, client, True, fields, reading)
     return train, read_conversations(tested, client, False, fields, reading)
@@ -179,8 +181,8 @@ def _rows(
 def _tell(path: str | Path, lengths: IntArray, answered: np.ndarray, context: int) -> None:
     long, empty = lengths > context, int((lengths == 0).sum())
     log.warning(
-        f"{path}: of {len(lengths):,} examples dataset.context={context} cuts"
-        f" {(long & answered).sum():,} short, and leaves out {(long & ~answered).sum():,} that lose"
+        f"{path}: of {len(lengths):,} examples dataset.context={context} truncates"
+        f" {(long & answered).sum():,}, and leaves out {(long & ~answered).sum():,} that lose"
         f" their answer; the longest needs {lengths.max():,}"
         + f"; {empty:,} with only empty or masked answers are left out"
         * bool(empty)

@@ -87,10 +87,16 @@ def tell_doubtful(path: Path, rows: list[Row], column: str) -> None:
     for name in sorted(lines, key=lambda name: -len(lines[name])):
         other = usual.setdefault(name.casefold().rstrip("."), name)
         if other != name:
-            what = f"{name!r} and {other!r} are two classes; if they are one, write them alike"
+            what = (
+                f"{name!r} and {other!r} are two classes; if they are the same class, use one"
+                " spelling"
+            )
             tell(path, lines[name], what, column)
         elif numbers and not re.fullmatch(r"[-+]?[\d.]+", name):
-            what = f"{name[:40]!r} is no number as the other classes are, and a class of its own"
+            what = (
+                f"{name[:40]!r} is not a number, unlike the other classes, and becomes a class of"
+                " its own"
+            )
             tell(path, lines[name], what, column)
         elif len(lines[name]) == 1 and len(rows) > 2 * len(lines):
             single.append(name)
@@ -103,7 +109,8 @@ def check_shared(path: Path, rows: list[Row]) -> None:
     if 2 < len(rows) == len({row.cell for row in rows}):
         raise ValueError(
             f"{path}: each of the {len(rows)} texts has a class of its own; the first column must"
-            " be the class, not a number of the row, or dataset.target its name in the first line"
+            " be the class, not a row number; or set dataset.target to the name of the class"
+            " column in the header"
         )
 
 

@@ -83,5 +83,7 @@ def read_vocabulary(path: str | Path, needed: str = "") -> Vocabulary:
             if not isinstance(value, kind) or not all(isinstance(one, str) for one in value):
                 raise ValueError(f"{key} is not text")
     if needed and not getattr(found, needed):
-        raise ValueError(f"{path} has no {needed}; give that of a run whose tokens are {needed}")
+        raise ValueError(
+            f"{path} has no {needed}; give the vocabulary file of a run whose tokens are {needed}"
+        )
     return found

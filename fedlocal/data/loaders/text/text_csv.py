@@ -46,40 +46,41 @@ def text_csv(
     preparation: str | None = None,
     encoding: str | None = None,
 ) -> Dataset:
-    """Read classified texts as sequences of words, all of one length.
+    """Read a text classification dataset as word sequences of a fixed length.
 
-    Words are runs of letters, digits and apostrophes, in lower case, of all text columns one after
-    another; in Thai, Chinese and Japanese texts spaces must part them. The vocabulary is that of
-    the training examples: token 0 is padding, 1 any other word, then the words by falling
-    frequency, of equally frequent ones the first in the alphabet.
+    Words are runs of letters, digits and apostrophes, in lower case, taken from all text columns in
+    order. In Thai, Chinese and Japanese texts, spaces must separate the words. The vocabulary is
+    built from the training examples: token 0 is padding, token 1 is any unknown word, and the words
+    follow by descending frequency, with ties in alphabetical order.
 
-    Rows without a class are left out, and empty texts are examples; a line names both.
+    Rows without a class are dropped, and empty texts are kept as examples. Both cases are logged.
 
     Args:
         path: A CSV file, plain or gzipped; an .xlsx file; or a folder with train.csv and test.csv.
             Commas, semicolons, tabs or vertical bars separate the columns.
-        length: Words of an example. Longer texts are cut off; shorter ones are padded in front,
-            so that a recurrent model ends on the last word.
-        min_count: Least number of times that a word of the vocabulary occurs.
-        max_words: Most words of the vocabulary.
+        length: Number of words per example. Longer texts are truncated; shorter ones are padded in
+            front, so that a recurrent model ends on the last word.
+        min_count: Minimum number of occurrences of a word in the vocabulary.
+        max_words: Maximum number of words in the vocabulary.
         word_vectors: A text file of word vectors, whose words are the vocabulary in
-            their order, whatever their counts; None takes the vocabulary of the texts. Where they
-            have n't and 's, as GloVe's do, doesn't is does and n't.
-        first_class: Lowest class number, which becomes label 0. In a file that names its columns
-            classes may begin lower.
-        test_fraction: Share of each class to test on. Not used for a folder.
-        seed: Of the split.
-        target: Column of the class, by the name in the first line; None finds it.
-        reading: Lower numbers read as earlier versions did, for runs that they began; see
-            docs/formats.md.
+            their order, whatever their counts; None takes the vocabulary of the texts. If the
+            vectors include n't and 's, as GloVe's do, doesn't is split into does and n't.
+        first_class: Lowest class number, which becomes label 0. In a file with a header, classes
+            may begin lower.
+        test_fraction: Fraction of each class to test on. Not used for a folder.
+        seed: Seed of the train/test split.
+        target: Name of the class column in the header; None detects the column.
+        reading: Loader version. Lower numbers read as earlier releases did, to resume their runs;
+            see docs/formats.md.
         preparation: A public text, or a list of words, whose words are the vocabulary; or the
             vocabulary.json of a run, whose words and classes keep their indices. None takes the
             vocabulary of `word_vectors` or of the texts.
-        encoding: Of a file that is neither UTF-8 nor UTF-16; None takes cp1252 where the letters
-            are those of western languages.
+        encoding: Encoding of a file that is neither UTF-8 nor UTF-16; None uses cp1252 if the
+            letters are those of western languages.
 
     Returns:
-        int64 inputs [n, length]. The number of classes is that of the highest one, or of the names.
+        int64 inputs [n, length]. The number of classes follows from the highest class number, or is
+        the number of class names.
 
     Raises:
         FileNotFoundError: No file at `path`, or not both in the folder.
@@ -94,7 +95,8 @@ def text_csv(
         )
     if word_vectors is not None and preparation is not None:
         raise ValueError(
-            "dataset text_csv: word_vectors and preparation both give the words; leave one out"
+            "dataset text_csv: word_vectors and preparation both define the vocabulary; leave one"
+            " out"
         )
     path = Path(path).expanduser()
     files = (path / "train.csv", path / "test.csv") if path.is_dir() else (path,)

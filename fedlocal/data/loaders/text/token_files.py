@@ -50,7 +50,7 @@ def read_streams(
     elif 0 < len(texts) < len(paths):
         raise ValueError(
             f"{texts[0]} is text and another file has numbers; name the dataset.tokenizer that"
-            " made these, or give all files in one form"
+            " produced these token ids, or give all files in one form"
         )
     else:
         cut, size, known = _by_characters(texts, most) if texts else ([], None, Vocabulary())
@@ -85,7 +85,7 @@ def _binary(path: Path, most: int | None) -> np.memmap[Any, Any]:
     if len(start) >= 64 and start[1::2].max() < 4 and start[::2].max() >= 16:
         raise FileRefused(
             f"{path}: every second number of uint16 is near 0, as if its tokens had 32 or 64 bits;"
-            " write them with numpy.save to a .npy, which tells their type"
+            " write them with numpy.save to a .npy, which records their dtype"
         )
     return stream
 
@@ -125,7 +125,7 @@ def _text(path: Path, bytes_each: int, most: int | None = None) -> str:
     count = min(len(text), most or len(text))
     if (needed := bytes_each * count) > (free := free_memory()):
         raise FileRefused(
-            f"{path}: cutting {count:,} characters into tokens takes {needed / 1e9:.3g} GB, and"
+            f"{path}: tokenizing {count:,} characters takes {needed / 1e9:.3g} GB, and"
             f" {free / 1e9:.3g} GB are free; give a .bin or .npy of its tokens"
         )
     return text
@@ -175,7 +175,10 @@ def _tokenizer(name: str) -> Any:
         ) from error
     local = Path(name).expanduser()
     local = local / "tokenizer.json" if local.is_dir() else local
-    advice = "give characters, bytes, a tokenizer.json, or a name on Hugging Face if it is in reach"
+    advice = (
+        "give characters, bytes, a tokenizer.json, or a name on Hugging Face if the Hub is"
+        " reachable"
+    )
     with parsing(Path(name), "a tokenizer", advice):
         if local.suffix == ".json":
             return _for_whole_texts(Tokenizer.from_str(read_text(local)))

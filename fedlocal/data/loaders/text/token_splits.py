@@ -82,7 +82,7 @@ def split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles
     )
     if not train:
         raise ValueError(
-            f"{test} is the file to test on and the one to train on; give another dataset.test"
+            f"{test} is both the test file and the training file; give another dataset.test"
         )
     return SplitFiles(train, validation, [tested])
 

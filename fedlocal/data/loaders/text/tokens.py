@@ -1,7 +1,8 @@
 """Next-token prediction: windows of a stream of tokens, with a target at every position.
 
-A window's targets are its inputs one place later, and the next window begins where these inputs
-end. So no token is a target twice. No window reaches into another file or into the test part.
+A window's targets are its inputs shifted by one position, and the next window begins where these
+inputs end. So no token is a target twice. No window reaches into another file or into the test
+part.
 """
 
 import logging
@@ -53,7 +54,7 @@ def tokens(
     test_windows: int | None = 256,
     reading: int = 2,
 ) -> Dataset:
-    """Read tokens as windows for a language model; files of numbers stay on the disk.
+    """Read tokens as windows for a language model; token files stay on disk.
 
     A .bin or .npy is memory-mapped, and must not be overwritten while the dataset is in use.
 
@@ -67,24 +68,27 @@ def tokens(
         path: A .bin of uint16 as nanoGPT or llm.c write it, a .npy of integers [n], or a text in
             UTF-8, plain or gzipped. In a folder each .bin and .npy is a client, or else each .txt
             and .txt.gz, except the validation and test files.
-        context: Tokens of a window.
+        context: Window length in tokens.
         test: File to test on; None finds the test files by their names.
-        test_fraction: Without a file to test on, the share at the end of each file; 0 for none.
-        tokenizer: What makes tokens of a text: "characters", also for None, "bytes", a name on
+        test_fraction: Without a test file, the fraction at the end of each file to test on; 0 for
+            no test set.
+        tokenizer: Tokenizer for text files: "characters" (also for None), "bytes", a name on
             Hugging Face, a tokenizer.json or its folder, or the vocabulary.json of a run on
             characters. It adds no special tokens.
-        vocabulary: Number of different tokens; None takes that of the tokenizer, or the largest
+        vocabulary: Vocabulary size; None uses the tokenizer's size, or the largest
             token of the windows plus 1.
         max_tokens: Whole number of tokens, such as 1e8, that are taken from the start of each file;
             None for all.
-        num_clients: Consecutive parts of a single file, which are its natural clients; None for 8.
-        test_windows: Largest number of test windows, and of those from validation files, which are
-            evenly spaced; None for all.
-        reading: 1 reads as fedlocal 0.4 did, for runs that it began; see docs/formats.md.
+        num_clients: Number of consecutive parts of a single file, each a natural client; None for
+            8.
+        test_windows: Maximum number of test windows, and of windows from validation files. The
+            windows are evenly spaced; None for all.
+        reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
+            docs/formats.md.
 
     Returns:
         Inputs and targets, int64 [n, context], which share their memory. Indexing reads the
-        windows that it selects; an operation on all of them loads them, at 8 bytes a token.
+        windows that it selects; an operation on all of them loads them, at 8 bytes per token.
 
     Raises:
         FileNotFoundError: No file at `path` or `test`.

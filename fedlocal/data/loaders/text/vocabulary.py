@@ -108,9 +108,15 @@ def _have_escapes(texts: Collection[str]) -> bool:
             # \r and \t come with both.
             lone += not escape and found not in "rt\\"
     if escapes > lone:
-        log.warning(r"texts: \n is a break and \u00e9 a letter, in %d places", escapes)
+        log.warning(
+            "texts: \\n is read as a line break and \\u00e9 as a letter, in %d places", escapes
+        )
     elif escapes:
-        log.warning(r"texts: a backslash alone parts words, also in %d places like \n", escapes)
+        log.warning(
+            "texts: a lone backslash is read as a word separator, even in %d places that look like"
+            " \\n",
+            escapes,
+        )
     return escapes > lone
 
 
@@ -190,7 +196,7 @@ def read_word_vectors(
     words, vectors = read_npz(path, "words", "vectors").values()
     if words.dtype.kind != "U" or vectors.dtype.kind != "f":
         raise ValueError(
-            f"{path}: words must be text and vectors floating, got {words.dtype} and"
+            f"{path}: words must be text and vectors floating-point, got {words.dtype} and"
             f" {vectors.dtype}"
         )
     if (
@@ -199,8 +205,8 @@ def read_word_vectors(
         or len(set(words)) < max(len(words), 1)
     ):
         raise ValueError(
-            f"{path}: needs different words [n] and vectors [n, d], got {len(set(words.flat))}"
-            f" different words in {list(words.shape)} and vectors {list(vectors.shape)}"
+            f"{path}: needs distinct words [n] and vectors [n, d], got {len(set(words.flat))}"
+            f" distinct words in {list(words.shape)} and vectors {list(vectors.shape)}"
         )
     return words.tolist(), _finite(path, vectors)
 

@@ -21,24 +21,24 @@ def extract_features(
 
         network = torchvision.models.resnet18(weights="DEFAULT")
         network.fc = torch.nn.Identity()
-        extract_features(network, fedlocal.data.imagefolder("pictures", size=224), "features.npz")
+        extract_features(network, fedlocal.data.imagefolder("images", size=224), "features.npz")
 
-    `imagefolder` standardises as torchvision's weights expect; other sets come as near as their own
-    means and deviations do.
+    `imagefolder` standardizes as torchvision's weights expect; other datasets are standardized with
+    their own mean and standard deviation, which may differ.
 
     Args:
-        backbone: Runs as it is, where its parameters are, in evaluation mode.
-        data: Inputs for the backbone, bytes as the numbers they mean; targets, test set and client
-            ids are kept.
-        path: Of the file, ending in .npz; its folder exists.
-        batch_size: Examples at once.
+        backbone: Feature extractor. It runs unchanged, on its own device, in evaluation mode.
+        data: Dataset whose inputs go through the backbone; uint8 images are normalized first.
+            Targets, test set and client ids are kept.
+        path: Output file, ending in .npz; its folder must exist.
+        batch_size: Examples per forward pass.
 
     Returns:
         The path. Features are the flattened outputs, [n, d].
 
     Raises:
-        ValueError: Another ending than .npz, features that are not numbers or not one row an
-            example, or NaN or inf among them.
+        ValueError: The path does not end in .npz, or the features are not numeric, are not one row
+            per example, or contain NaN or inf.
     """
     path = Path(path).expanduser()
     if path.suffix != ".npz":
@@ -74,7 +74,7 @@ def _features(
     features = torch.cat(parts)
     if len(features) != len(x) or not torch.isfinite(features).all():
         raise ValueError(
-            f"the backbone must give one finite row an example; {len(x)} examples gave"
+            f"the backbone must give one finite row per example; {len(x)} examples gave"
             f" {list(features.shape)}, finite: {bool(torch.isfinite(features).all())}"
         )
     return features.flatten(1).numpy()

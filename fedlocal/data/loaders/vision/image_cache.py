@@ -47,7 +47,7 @@ def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]
     from PIL import Image
 
     with (
-        parsing(file, "a picture", "save or download it again"),
+        parsing(file, "an image", "save or download it again"),
         Image.open(regular_file(file), formats=_FORMATS) as picture,
     ):
         _check_lossless(file, picture)
@@ -65,13 +65,13 @@ def is_deep(picture: "Image") -> bool:
 def _check_lossless(file: Path, picture: "Image") -> None:
     if is_deep(picture):
         raise FileRefused(
-            f"{file} has more than 8 bits a channel (mode {picture.mode}), which RGB does not"
-            " hold; convert it to 8 bits a channel, or bring numbers as dataset=npz"
+            f"{file} has more than 8 bits per channel (mode {picture.mode}), which RGB cannot"
+            " represent; convert it to 8 bits per channel, or load the raw values with dataset=npz"
         )
     # A camera's MPO is a JPEG with previews behind it.
     frames = getattr(picture, "n_frames", 1)
     if frames > 1 and picture.format != "MPO":
-        raise FileRefused(f"{file} has {frames} frames; a picture of one frame is needed")
+        raise FileRefused(f"{file} has {frames} frames; an image of one frame is needed")
 
 
 def _on(file: Path, picture: "Image", background: Colour | None) -> "Image":
@@ -85,7 +85,7 @@ def _on(file: Path, picture: "Image", background: Colour | None) -> "Image":
         return layer
     if background is None:
         raise FileRefused(
-            f"{file} has transparent pixels; say what they lie on, with imagefolder"
+            f"{file} has transparent pixels; set a background color with imagefolder"
             " dataset.background=[255,255,255], or convert it to RGB"
         )
     return Image.alpha_composite(Image.new("RGBA", layer.size, (*background, 255)), layer)
@@ -132,8 +132,8 @@ def read_pictures(
             images = np.empty(shape, dtype=np.uint8)
         except MemoryError as error:
             raise ValueError(
-                f"dataset {name}: {len(files)} pictures of {size} x {size} pixels take"
-                f" {3e-9 * len(files) * size**2:.0f} GB of memory; take a smaller dataset.size"
+                f"dataset {name}: {len(files)} images of {size} x {size} pixels take"
+                f" {3e-9 * len(files) * size**2:.0f} GB of memory; use a smaller dataset.size"
             ) from error
         _decode(name, files, size, fit, images, background)
         return torch.from_numpy(images)
@@ -149,7 +149,7 @@ def read_pictures(
 
         write_atomically(kept, write)
     # Copy on write: torch has no tensors that cannot be written to.
-    with parsing(kept, "pictures decoded before", "delete it"):
+    with parsing(kept, "a cache of decoded images", "delete it"):
         return torch.from_numpy(np.load(regular_file(kept), mmap_mode="c"))
 
 
@@ -181,7 +181,7 @@ def say_cmyk(name: str, files: Sequence[Path], modes: Sequence[str]) -> None:
     """Log how many pictures were printers' colours, whose conversion is approximate."""
     if "CMYK" in modes:
         log.warning(
-            "dataset %s: %d pictures are CMYK, the first is %s; they became RGB without a colour"
+            "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"
             " profile",
             *(name, modes.count("CMYK"), files[modes.index("CMYK")]),
         )

@@ -35,36 +35,39 @@ def imagefolder(
     clients: bool | None = None,
     reading: int = 3,
 ) -> Dataset:
-    """Read pictures as RGB, resized to size x size, standardised like ImageNet.
+    """Read images as RGB, resized to size x size, standardized like ImageNet.
 
     Args:
-        path: Either `path/CLASS/picture.png`, or `path/train/CLASS/...` with `path/test/CLASS/...`;
+        path: Either `path/CLASS/image.png`, or `path/train/CLASS/...` with `path/test/CLASS/...`;
             these may also be called training, and testing, val, valid or validation.
-            Classes are numbered in the order of their names; hidden folders and files are none.
-        size: Height and width in pixels. The picture is stretched, not cropped.
-        test_fraction: Share of each class to test on. Not used where path/test exists.
-        seed: Of the split.
-        background: Red, green and blue, 0 to 255, that transparent pixels lie on; None refuses
-            pictures with transparent pixels.
-        clients: True reads `CLIENT/CLASS/picture.png` in place of `CLASS/picture.png`, and gives
-            every example a client id. None is False, and names folders that may be either.
-        reading: 1 and 2 read as earlier versions did, for their runs; see docs/formats.md.
+            Classes are numbered in the order of their names; hidden folders and files are not
+            classes.
+        size: Height and width in pixels. The image is stretched, not cropped.
+        test_fraction: Fraction of each class to test on. Not used where path/test exists.
+        seed: Seed of the train/test split.
+        background: Background color for transparent pixels: red, green and blue, 0 to 255. None
+            rejects images with transparent pixels.
+        clients: True reads `CLIENT/CLASS/image.png` in place of `CLASS/image.png`, and gives
+            every example a client id. None acts like False, but warns if the folders could be
+            either clients or classes.
+        reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
+            docs/formats.md.
 
     Returns:
         float32 inputs [n, 3, size, size].
 
     Raises:
-        FileNotFoundError: No folder at `path`, no class folder in it, or a class without pictures.
-        ValueError: A picture that cannot be read without loss, only one of train/ and test/,
+        FileNotFoundError: No folder at `path`, no class folder in it, or a class without images.
+        ValueError: An image that cannot be read without loss, only one of train/ and test/,
             train/ and test/ with different classes or clients, classes that differ in case only,
-            or pictures outside of the class folders.
+            or images outside of the class folders.
     """
     path = Path(path).expanduser()
     colour = () if reading == 1 and background is None else _colour(background)
     if not path.is_dir():
         raise FileNotFoundError(
-            f"dataset imagefolder: no folder {path}; it should hold one subfolder of pictures "
-            "per class, or such folders inside train/ and test/"
+            f"dataset imagefolder: no folder {path}; it should hold one subfolder of images per"
+            " class, or such folders inside train/ and test/"
         )
     if parts := _parts(path, reading):
         train, test = (_read(part, size, colour, clients, reading) for part in parts)
@@ -92,7 +95,7 @@ def imagefolder(
 
 
 class _Pictures(NamedTuple):
-    """Bytes, class and client of each picture, and the names of all classes and clients."""
+    """Bytes, class and client of each image, and the names of all classes and clients."""
 
     x: NDArray[np.uint8]
     y: NDArray[np.int64]
@@ -143,16 +146,16 @@ def _read(
     empty = sorted(set(classes) - set(labels))
     if empty:
         raise FileNotFoundError(
-            f"dataset imagefolder: the class folders {', '.join(empty)} in {folder} have no"
-            " pictures in a format that is read, such as PNG; convert them, or move folders that"
-            " are no classes elsewhere"
+            f"dataset imagefolder: the class folders {', '.join(empty)} in {folder} have no images"
+            " in a format that is read, such as PNG; convert them, or move folders that are not"
+            " classes elsewhere"
         )
     inside = shared_inside(folder, pictures) if clients is None else []
     if inside:
         log.warning(
-            "dataset imagefolder: the folders %s are taken as the classes, and share the subfolders"
-            " %s; if these are the classes, of several clients, set dataset.clients=true, otherwise"
-            " false",
+            "dataset imagefolder: the folders %s are treated as the classes, but share the"
+            " subfolders %s; if the folders are clients and the subfolders are the classes, set"
+            " dataset.clients=true, otherwise false",
             *(", ".join(classes), ", ".join(inside)),
         )
     files = [file for file, _ in pictures]
@@ -213,46 +216,46 @@ def class_names(folder: Path, reading: int = 2) -> list[str]:
     in different code points, which make no different class.
 
     Raises:
-        ValueError: Names that differ in case only, the parts of a data set in place of classes, or
-            pictures beside the subfolders.
+        ValueError: Names that differ in case only, the parts of a dataset in place of classes, or
+            images beside the subfolders.
     """
     names = sorted({name for name, _ in subfolders(folder, reading)})
     check_case(names, str(folder))
     parts = [part.name for part in train_and_test(folder, reading) if part is not None]
     if len(parts) == 2:
         raise ValueError(
-            f"{folder} has the parts {parts[0]} and {parts[1]}, which are not classes; give the"
+            f"{folder} has the splits {parts[0]} and {parts[1]}, which are not classes; give the"
             " folder of one of them"
         )
     beside = sorted(path.name for path in folder.iterdir() if path.is_file() and _is_picture(path))
     if beside:
         raise ValueError(
-            f"{folder} has {len(beside)} pictures outside of the class folders, the first is"
+            f"{folder} has {len(beside)} images outside of the class folders, the first is"
             f" {beside[0]}; move them into the folder of their class"
         )
     return names
 
 
 def pictures_of(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
-    """List each picture in the class folders, however deep, with its class; hidden ones are none.
+    """List each image in the class folders, however deep, with its class; hidden ones are none.
 
-    A warning counts the files that are no pictures, or in formats that are not read.
+    A warning counts the files that are no images, or in formats that are not read.
     """
     files = [(file, name) for name, path in subfolders(folder, reading) for file in _below(path)]
     left = [file for file, _ in files if not _is_picture(file)]
     if left:
         endings = sorted({file.suffix.lower() or "without ending" for file in left})
         log.warning(
-            "%s: %d files are left out (%s), the first is %s; convert pictures to PNG",
+            "%s: %d files are left out (%s), the first is %s; convert images to PNG",
             *(folder, len(left), ", ".join(endings), left[0].relative_to(folder)),
         )
     return [(file, name) for file, name in files if _is_picture(file)]
 
 
 def shared_inside(folder: Path, pictures: Iterable[tuple[Path, str]]) -> list[str]:
-    """Return the subfolders that class folders share, as CLIENT/CLASS/picture does.
+    """Return the subfolders that class folders share, as CLIENT/CLASS/image does.
 
-    There are none where class folders hold pictures themselves, or each a single folder `images`.
+    There are none where class folders hold images themselves, or each a single folder `images`.
     """
     depth = len(folder.parts) + 1
     inside = {(name, file.parts[depth:-1][:1]) for file, name in pictures}

@@ -28,15 +28,15 @@ def tiny_imagenet(root: str | Path, size: int = 64, cache: str | None = None) ->
     Args:
         root: Folder `tiny-imagenet-200` as published: `train/WNID/images/*.JPEG`, and `val/images/`
             with `val/val_annotations.txt`; or `val/WNID/...` sorted as `train` is.
-        size: Height and width in pixels; the pictures have 64.
-        cache: As of `imagenet`.
+        size: Height and width in pixels; the images have 64.
+        cache: See `imagenet`.
 
     Returns:
-        Bytes, with the validation set to test on. The published test set has no labels.
+        uint8 images, with the validation set as the test set. The published test set has no labels.
 
     Raises:
         FileNotFoundError: A folder or file is missing.
-        ValueError: A picture that cannot be read, or a class that is not in train.
+        ValueError: An image that cannot be read, or a class that is not in train.
     """
     return _load("tiny_imagenet", root, size, cache)
 
@@ -44,22 +44,24 @@ def tiny_imagenet(root: str | Path, size: int = 64, cache: str | None = None) ->
 def imagenet(root: str | Path, size: int = 64, cache: str | None = None) -> Dataset:
     """ImageNet (ILSVRC 2012): 1,281,167 + 50,000 photographs, 1000 classes, or a part of it.
 
-    Classes are numbered in the order of their WordNet ids. All pictures are held in memory, on the
+    Classes are numbered in the order of their WordNet ids. All images are held in memory, on the
     device: 16 GB at 64 x 64 pixels, 193 GB at 224 x 224.
 
     Args:
         root: Folder with `train/WNID/*.JPEG` and `val/WNID/*.JPEG`. The published validation
-            pictures lie in one folder and have to be sorted by class first.
-        size: Height and width in pixels: the shorter side is resized to it, and the middle cut out.
-        cache: A folder that keeps the decoded bytes, so that the next run starts at once; on the
-            CPU they are mapped, and need not fit into memory. None decodes in every run.
+            images lie in one folder and have to be sorted by class first.
+        size: Height and width in pixels: the shorter side is resized to it, and the center is
+            cropped.
+        cache: Folder that caches the decoded images, so that the next run starts at once. On the
+            CPU the cache is memory-mapped, so it need not fit into memory. None decodes in every
+            run.
 
     Returns:
-        Bytes, with the validation set to test on.
+        uint8 images, with the validation set as the test set.
 
     Raises:
         FileNotFoundError: A folder is missing or empty.
-        ValueError: A picture that cannot be read, or a class that is not in train.
+        ValueError: An image that cannot be read, or a class that is not in train.
     """
     return _load("imagenet", root, size, cache)
 
@@ -86,10 +88,10 @@ def _load(name: str, root: str | Path, size: int, cache: str | None) -> Dataset:
 
 
 def _by_folder(name: str, folder: Path) -> list[tuple[Path, str]]:
-    """List every picture below folder/WNID, however deep, with its WNID."""
+    """List every image below folder/WNID, however deep, with its WNID."""
     if not folder.is_dir():
         raise FileNotFoundError(
-            f"dataset {name}: no folder {folder}; it should hold one subfolder of pictures per"
+            f"dataset {name}: no folder {folder}; it should hold one subfolder of images per"
             " class, named by its WordNet id"
         )
     wnids = sorted(path.name for path in folder.iterdir() if path.is_dir() and not hidden(path))
@@ -101,8 +103,8 @@ def _by_folder(name: str, folder: Path) -> list[tuple[Path, str]]:
     ]
     if not listed:
         raise FileNotFoundError(
-            f"dataset {name}: no pictures in {folder}/WNID/; it has the subfolders {wnids[:5]}."
-            " Sort the pictures into one subfolder per class"
+            f"dataset {name}: no images in {folder}/WNID/; it has the subfolders {wnids[:5]}. Sort"
+            " the images into one subfolder per class"
         )
     return listed
 
@@ -112,7 +114,7 @@ def _within_hidden(file: Path, folder: Path) -> bool:
 
 
 def _annotated(name: str, folder: Path) -> list[tuple[Path, str]]:
-    """List the pictures of val/images with their WNIDs: a line has the file, WNID and a box."""
+    """List the images of val/images with their WNIDs: a line has the file, WNID and a box."""
     lines = read_text(folder / _ANNOTATIONS).splitlines()
     fields = [line.split("\t") for line in lines if line.strip()]
     short = next((line for line in fields if len(line) < 2), None)
@@ -121,7 +123,7 @@ def _annotated(name: str, folder: Path) -> list[tuple[Path, str]]:
             f"{folder / _ANNOTATIONS}: a line must have a file and a WordNet id, got {short}"
         )
     return [
-        (existing_file(folder / "images" / file, name, "a picture"), wnid)
+        (existing_file(folder / "images" / file, name, "an image"), wnid)
         for file, wnid, *_ in fields
     ]
 

@@ -35,7 +35,7 @@ def mnist(root: str | Path, download: bool = False) -> Dataset:
         download: Fetch them with torchvision if they are not there.
 
     Returns:
-        float32 inputs, standardised.
+        float32 inputs, standardized.
 
     Raises:
         FileNotFoundError: A file is missing and download is false.
@@ -47,7 +47,7 @@ def mnist(root: str | Path, download: bool = False) -> Dataset:
 
 
 def fashion_mnist(root: str | Path, download: bool = False) -> Dataset:
-    """Fashion-MNIST: 60,000 + 10,000 pictures of clothes; otherwise as `mnist`.
+    """Fashion-MNIST: 60,000 + 10,000 images of clothes; otherwise as `mnist`.
 
     The files are in `root/FashionMNIST/raw/`.
     Source: Xiao, Rasul, Vollgraf. 2017. https://arxiv.org/abs/1708.07747
@@ -76,7 +76,7 @@ def emnist(root: str | Path, split: str = "balanced", download: bool = False) ->
     """EMNIST: handwritten letters and digits; otherwise as `mnist`.
 
     The files are in `root/EMNIST/raw/`, named `emnist-SPLIT-train-images-idx3-ubyte` and so on.
-    They hold the images transposed; here they stand upright. The labels 1..26 of the split
+    They hold the images transposed; this loader returns them upright. The labels 1..26 of the split
     `letters` become 0..25.
 
     Args:
@@ -161,7 +161,7 @@ def cifar10(root: str | Path, download: bool = False) -> Dataset:
         download: Fetch it with torchvision if it is not there.
 
     Returns:
-        float32 inputs, standardised.
+        float32 inputs, standardized.
 
     Raises:
         FileNotFoundError: The files are missing, or fail torchvision's checksums.
@@ -193,7 +193,7 @@ def svhn(root: str | Path, download: bool = False) -> Dataset:
         download: Fetch them with torchvision if they are not there.
 
     Returns:
-        float32 inputs, standardised. The digit 0, which the files call 10, has label 0.
+        float32 inputs, standardized. The digit 0, which the files call 10, has label 0.
 
     Raises:
         FileNotFoundError: The files are missing, or fail torchvision's checksums.

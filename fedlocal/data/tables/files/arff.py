@@ -25,7 +25,7 @@ def arff_as_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
     names = [match[1] for match in map(NAME.match, lines[:start]) if match]
     rows = ["" if line.lstrip().startswith("%") else line for line in lines[start:]]
     if any(line.lstrip().startswith("{") for line in rows[:100]):
-        raise FileRefused(f"{path}: ARFF that leaves out zeros; save it as CSV in Weka")
+        raise FileRefused(f"{path}: sparse ARFF is not supported; save it as CSV in Weka")
     text = io.StringIO()
     quote = '"' if any(re.search(r'(^|,)\s*"', line) for line in rows) else "'"
     cells = csv.reader(rows, quotechar=quote, escapechar="\\", skipinitialspace=True)

@@ -178,8 +178,8 @@ def _as_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
     cell = next((cell for cell in present if "." in cell or "," in cell), "")
     if len(signs) > 1 and decimal is None and cell:
         raise ValueError(
-            f"cannot tell how much {cell} is; say decimal='.' or decimal=',' (on the command line"
-            """ dataset.decimal=. or 'dataset.decimal=","')"""
+            f"the decimal separator in {cell} is ambiguous; set decimal='.' or decimal=',' (on the"
+            " command line dataset.decimal=. or 'dataset.decimal=\",\"')"
         )
     sign = decimal if decimal in signs else signs[0]
     numbers = [_value(cell, sign) for cell in plain]

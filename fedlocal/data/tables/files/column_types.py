@@ -100,6 +100,6 @@ def _told(odd: Any, line: int) -> str:
     cell, advice = odd.iloc[0], "correct it or leave it empty"
     if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
         word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
-        advice = f"if it means a missing value, say 'dataset.missing=[{word}]'"
+        advice = f"if it means a missing value, set 'dataset.missing=[{word}]'"
     more = f" and {len(odd) - 1} more" * (len(odd) > 1)
     return f"{cell[:40]!r} in line {line}{more} ({_advice(cell) or advice})"

@@ -54,7 +54,7 @@ def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str,
     if 100 * len(_CONTROLS.findall(text)) > len(text):
         kinds.append("binary data; save it as CSV in the program that wrote it")
     if kinds:
-        raise FileRefused(f"{path}: no table but {kinds[0]}")
+        raise FileRefused(f"{path}: not a table but {kinds[0]}")
     return mark, encoding, text
 
 
@@ -80,8 +80,9 @@ def check_western(path: Path, file: BinaryIO, encoding: str) -> None:
         raise FileRefused(f"{path}: not {encoding}; save the file as UTF-8")
     if not plainly:
         raise FileRefused(
-            f"{path}, line {where}: not {encoding}; save the file as UTF-8, or say which encoding"
-            f" reads this right (on the command line dataset.encoding=...): {_readings(shown)}"
+            f"{path}, line {where}: not {encoding}; save the file as UTF-8, or set the encoding"
+            " that decodes it correctly (on the command line dataset.encoding=...):"
+            f" {_readings(shown)}"
         )
 
 

@@ -138,7 +138,7 @@ def _text(source: Source, given: Choices) -> Sheet:
             return _sheet(source, find_layout(source, mark, "cp1252", given), given)
     except FileRefused:
         if is_prose(text):
-            raise FileRefused(f"{source.path}: no table but running text") from None
+            raise FileRefused(f"{source.path}: not a table but running text") from None
         raise
 
 

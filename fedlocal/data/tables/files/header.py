@@ -27,12 +27,14 @@ def find_head(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row
         first = first._replace(cells=[name] * bool(name) + first.cells[1:])
     below = _likely_examples(first, below)
     if header is None and (header := _has_header(first, below)) is None:
-        doubt = f"cannot tell whether it names the columns or is an example ({first})"
+        doubt = f"cannot tell whether this line is the header or an example ({first})"
         on_line = "on the command line dataset.header=true or dataset.header=false"
-        raise source.refused(first.line, f"{doubt}; say header=True or header=False ({on_line})")
+        raise source.refused(first.line, f"{doubt}; set header=True or header=False ({on_line})")
     if titles and not header:
-        cause = f"no row of the table ({rows[0]}), and no names of columns follow"
-        raise source.refused(rows[0].line, f"{cause}; delete it, or write the names below")
+        cause = f"not a row of the table ({rows[0]}), and no header follows"
+        raise source.refused(
+            rows[0].line, f"{cause}; delete it, or write the column names below it"
+        )
     if (units := header and given.get("units")) is None:
         units = _has_units(below) and below[0].cells != first.cells
     return titles, first, bool(header), bool(units)

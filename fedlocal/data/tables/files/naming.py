@@ -19,7 +19,7 @@ def names_in(path: Path, name: str, column: Any, kept: bool) -> Any:
     if kept or not words.any():
         return column
     log.warning(
-        "%s, column %s: %s in %d rows counts as missing; if it is a name, say keep=%s (on the"
+        "%s, column %s: %s in %d rows counts as missing; if it is a name, set keep=%s (on the"
         " command line 'dataset.keep=[%s]')",
         *(path, name, " and ".join(sorted(column[words].unique())), words.sum(), name, name),
     )

@@ -81,14 +81,14 @@ def check_alike(outlines: Mapping[str, str]) -> None:
         common_unit(name, {machine: own.get(name, "") for machine, own in units.items()})
     if found := differing("scaling"):
         raise ValueError(
-            f"{found[0]} and {found[1]} prepare their tables by different numbers; each needs the"
-            " same columns.json"
+            f"{found[0]} and {found[1]} preprocess their tables with different statistics; each"
+            " needs the same columns.json"
         )
     if found := differing("classes"):
         one, other, a, b = found
         raise ValueError(
             f"{one} has the classes {listed(a)}, and {other} {listed(b)}; list all of them in"
-            " classes.txt beside the data, the same on every machine"
+            " classes.txt next to the data, the same on every machine"
         )
     if found := differing("columns"):
         one, other, a, b = found
@@ -98,6 +98,6 @@ def check_alike(outlines: Mapping[str, str]) -> None:
                 " describe` gives them one order"
             )
         log.warning(
-            "%s has the columns %s, and %s %s; they are taken for the same by their places",
+            "%s has the columns %s, and %s %s; the columns are matched by position",
             *(one, listed(a), other, listed(b)),
         )

@@ -44,8 +44,9 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
             if lacks or len(holders) == 1 < len(named):
                 lone[f"{name} = {text}"] = holders
     rare = [
-        f"{file} has a class of too few rows to name, and its machine refuses it unless another"
-        " names it; describe that table with --least 1, or take these rows out"
+        f"{file} has a class with too few rows to be listed, and its machine rejects that class"
+        " unless another description lists it; describe that table with --least 1, or take these"
+        " rows out"
         for parts in columns.values()
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]

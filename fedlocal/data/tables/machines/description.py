@@ -1,7 +1,7 @@
 """Describe a machine's table by summary statistics, so that no row leaves the machine.
 
 Each machine describes its table by names, kinds and statistics of the columns. `joining.join`
-makes of the descriptions the preparation that every machine applies.
+combines the descriptions into the preprocessing that every machine applies.
 """
 
 import re
@@ -159,8 +159,8 @@ def lines(description: Mapping[str, Any]) -> list[str]:
     ]
     rare = [f"{part['name']} ({part['unnamed']})" for part in parts if part.get("unnamed")]
     said = {
-        "it names these texts; look at them before you send it": texts,
-        "texts and classes of too few rows, which it does not name": rare,
+        "the description lists these text values; review them before you send it": texts,
+        "text values and classes with too few rows, which the description does not list": rare,
     } | Notation.of(**description["notation"]).lines()
     about = f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
     told = [f"{what}: {', '.join(names)}" for what, names in said.items() if names]

@@ -50,7 +50,7 @@ def join(
     goal, columns = _columns(descriptions)
     for (one, first), (other, second) in combinations(descriptions.items(), 2):
         if first == second:
-            log.warning("%s and %s are the same; its rows count twice", one, other)
+            log.warning("%s and %s are the same; their rows are counted twice", one, other)
     left_out = {name: why for each in told for name, why in each["left_out"].items()}
     left_out |= dict.fromkeys(find_columns([*columns], drop, "drop"), "as you say")
     gone = {name.casefold() for name in left_out} - {goal.casefold()}
@@ -89,7 +89,7 @@ def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
         names = other_case(parts, columns)
         if names:
             taken = listed([f"{name} for {other}" for name, other in names.items()])
-            log.warning("%s: names of columns in other letter case are taken: %s", file, taken)
+            log.warning("%s: column names are matched ignoring case: %s", file, taken)
         for name, part in parts.items():
             columns.setdefault(names.get(name, name), {})[file] = part
         goal: str = each["target"]["name"]
@@ -116,7 +116,10 @@ def _one(setting: str, given: Iterable[str | None]) -> str | None:
 def _notation(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
     own = {file: Notation.of(**each.get("notation", {})) for file, each in descriptions.items()}
     if len({frozenset(each.missing) for each in own.values()}) > 1:
-        log.warning("the descriptions differ in --missing; each code counts on all machines")
+        log.warning(
+            "the descriptions differ in --missing; every missing-value code is applied on all"
+            " machines"
+        )
     units = {}
     for name, parts in columns.items():
         numbers = {file: part for file, part in parts.items() if part["kind"] == NUMBERS}
@@ -131,8 +134,8 @@ def _kind(name: str, parts: Parts) -> str:
     if len(kinds) > 1:
         (one, first), (other, second), *_ = kinds.items()
         raise ValueError(
-            f"{second}: the column {name} has {other}, and {one} in {first}; write both alike, or"
-            " describe both tables with --drop"
+            f"{second}: the column {name} has {other}, and {one} in {first}; use the same format"
+            " in both, or describe both tables with --drop"
         )
     return next(iter(kinds), "")
 
@@ -145,7 +148,7 @@ def _joined_target(name: str, parts: Parts) -> Target:
     if len(classes) < 2:
         raise ValueError(
             f"the target {name} needs two classes, and the descriptions name"
-            f" {listed(classes) or 'none'}; --least 1 names those of few rows, too"
+            f" {listed(classes) or 'none'}; --least 1 also lists classes with few rows"
         )
     check_different(name, sorted(classes))
     named = [(file, set(part["values"])) for file, part in parts.items() if len(part["values"]) > 1]
@@ -153,7 +156,7 @@ def _joined_target(name: str, parts: Parts) -> Target:
         if own.isdisjoint(named[0][1]):
             raise ValueError(
                 f"{file}: the target {name} has {listed(sorted(own))}, and"
-                f" {listed(sorted(named[0][1]))} in {named[0][0]}; write both alike"
+                f" {listed(sorted(named[0][1]))} in {named[0][0]}; use the same spelling in both"
             )
     numbers = all(re.fullmatch(r"-?\d+(\.\d+)?", value) for value in classes)
     return Target(name, tuple(sorted(classes, key=float if numbers else str)))
