@@ -1,8 +1,9 @@
 """Flower: server app, client app, simulation engine and SuperNodes.
 
-`FlowerEngine` is `runtime=flower`; `strategy_of` and `local_round` bring
-a method into a user's own app; `FedLocal` is a strategy for fedlocal's ClientApp; `run_in_process`
-runs any app without the engine.
+- `FlowerEngine` implements `runtime=flower`.
+- `strategy_of` (server) and `local_round` (client) add a fedlocal method to your own Flower app.
+- `FedLocal` is a Flower strategy for your own ServerApp that works with fedlocal's ClientApp.
+- `run_in_process` runs any Flower app in one process, without the simulation engine.
 """
 
 from typing import TYPE_CHECKING

@@ -1,7 +1,7 @@
 """Write a Flower app folder that refers to an installed ServerApp and ClientApp.
 
 `flwr run` copies the folder, and nothing else, to where the app runs. It therefore holds only a
-pyproject.toml and two modules of a few lines; the code is that of the environment.
+pyproject.toml and two short modules, which import the apps from the installed packages.
 """
 
 import os
@@ -72,7 +72,9 @@ def write_app(
         ValueError: Flower does not accept a name or a value.
     """
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9-]*", name):
-        raise ValueError(f"an app's name has letters, digits and hyphens only, got {name!r}")
+        raise ValueError(
+            f"an app's name may contain letters, digits and hyphens only, got {name!r}"
+        )
     app = {
         "publisher": "fedlocal",
         "components": {"serverapp": "app_server:app", "clientapp": "app_client:app"},

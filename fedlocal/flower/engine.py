@@ -52,13 +52,14 @@ class _PortTaken(EngineError):
 
 @dataclass(frozen=True)
 class Engine:
-    """Simulated nodes, run by Ray actors in processes of their own.
+    """Settings of the simulated SuperNodes, which Ray actors run in separate processes.
 
     Attributes:
-        supernodes: Number of nodes. Each has a partition-id, which any actor may serve.
-        cpus: Cores that Ray reserves per actor; they determine the number of actors.
-        gpus: GPUs that Ray reserves per actor; 0.25 lets four actors share one, with 0 they see
-            none. None: a share that suits the device of fedlocal's job, and 0 for other apps.
+        supernodes: Number of nodes. Each node has a partition-id, and any actor may serve any node.
+        cpus: CPU cores that Ray reserves per actor, which determines the number of actors.
+        gpus: GPUs that Ray reserves per actor. With 0.25 four actors share one GPU, and with 0 the
+            actors see no GPU. None selects a share that suits the device of fedlocal's job, and 0
+            for other apps.
     """
 
     supernodes: int = 2
@@ -72,7 +73,9 @@ class Engine:
         if self.cpus < 1 or self.cpus != int(self.cpus):
             raise ValueError(f"cpus must be a whole number >= 1, got {self.cpus}")
         if self.gpus is not None and not self.gpus >= 0:
-            raise ValueError(f"gpus must be >= 0, got {self.gpus}; 0.5 lets two share one")
+            raise ValueError(
+                f"gpus must be >= 0, got {self.gpus}; 0.5 lets two nodes share one GPU"
+            )
 
     def federation_config(self) -> str:
         """Return the value of `flwr run --federation-config`."""
@@ -222,7 +225,7 @@ def _follow(lines: Iterable[str], mark: str, on_line: Callable[[str], None]) -> 
         if RAY_LATE in text:
             raise TooBusy(
                 "Ray, on which Flower's engine runs, has not started in 30 seconds, twice; the"
-                " machine may be busy: try again later, or take runtime=vmapped"
+                " machine may be busy: try again later, or use runtime=vmapped"
             )
         if text or not marked:
             tail.append(text)

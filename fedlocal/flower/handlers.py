@@ -82,7 +82,7 @@ def _for_the_server(error: Exception, data: str) -> str:
     if cause is None:
         return str(error)
     print(visible(str(cause)), flush=True)
-    return f"{data}{cause.where} cannot be used; the output of this machine says why"
+    return f"{data}{cause.where} cannot be used; this machine's own log gives the reason"
 
 
 def answer_as(node: Node, digest: str, node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
@@ -131,8 +131,8 @@ def _job(overrides: str, partition: int, data: str, classes: str, columns: str) 
     held_here = "own" in cfg.dataset
     if held_here != bool(data):
         raise ValueError(
-            f"it was started with data={data!r}; dataset=on_nodes needs that of every SuperNode,"
-            " any other dataset of none"
+            f"it was started with data={data!r}; dataset=on_nodes needs data= on every SuperNode,"
+            " and any other dataset needs SuperNodes without data="
         )
     if held_here:
         with open_dict(cfg.dataset):

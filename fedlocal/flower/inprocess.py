@@ -1,14 +1,14 @@
 """Run any Flower app in one process, without Ray, a SuperLink or SuperNodes.
 
 `run_in_process(server_app, client_app, num_supernodes=8)` runs an unmodified ServerApp, its
-strategy and a ClientApp. Nodes answer one after another while messages are pushed, each with random
-generators of its own, so a run is reproducible.
+strategy and a ClientApp. The nodes reply one after another while messages are pushed. Each node has
+its own random number generators, so a run is reproducible.
 
-Apps of Flower's earlier interface (`server_fn`, `client_fn`, NumPyClient, workflows) run, too.
-Their server adds models in an arbitrary order, so they are reproducible up to rounding.
+Apps that use Flower's legacy API (`server_fn`, `client_fn`, NumPyClient, workflows) run, too.
+Their server sums the models in an arbitrary order, so these apps are reproducible up to rounding.
 
-Where Flower's simulation and deployment differ, this follows the deployment: a message's id is the
-hash of its content, and errors carry the exception's type and text.
+Where Flower's simulation and deployment differ, this module follows the deployment: a message's id
+is the hash of its content, and errors carry the exception's type and text.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -57,23 +57,26 @@ def run_in_process(
     carry: Carry = faultless,
     seed: int = 0,
 ) -> Context:
-    """Run a whole app and return the ServerApp's Context at its end.
+    """Run a Flower app in this process and return the ServerApp's final Context.
 
     Args:
-        server_app: The serverapp of an app's pyproject.toml.
-        client_app: Its clientapp.
-        num_supernodes: Simulated nodes; their ids are `FIRST_NODE_ID` + partition id. Flower's
-            strategies wait for their min_available_nodes, 2 by default, without a time limit.
-        run_config: `context.run_config` on both sides.
-        node_configs: For each node, entries of its `context.node_config` besides partition-id and
-            num-partitions.
-        carry: The network; see `InProcessGrid`.
-        seed: Seed of all draws from unseeded generators of Python, NumPy and PyTorch; those of a
-            client also depend on its node id and on the number of messages it has answered.
+        server_app: The ServerApp, which an app's pyproject.toml names as `serverapp`.
+        client_app: The ClientApp, which the same file names as `clientapp`.
+        num_supernodes: Number of simulated nodes. A node's id is `FIRST_NODE_ID` + its partition
+            id. Flower's strategies wait without a time limit until `min_available_nodes` nodes (2
+            by default) are available.
+        run_config: The `context.run_config` of the server and the clients.
+        node_configs: For each node, the entries of its `context.node_config` in addition to
+            partition-id and num-partitions.
+        carry: A function that simulates the network. It receives each message in transit and
+            returns the messages that arrive at that moment; see `InProcessGrid`.
+        seed: Seed for the otherwise unseeded random number generators of Python, NumPy and PyTorch.
+            A client's random numbers also depend on its node id and on the number of messages that
+            it has answered.
 
     Raises:
-        ValueError: No nodes, a number of node configurations other than that of nodes, a nested
-            configuration, or a negative seed.
+        ValueError: There are no nodes, the number of node configurations differs from the number
+            of nodes, a configuration is nested, or the seed is negative.
     """
     grid = InProcessGrid(client_app, num_supernodes, run_config, node_configs, carry, seed)
     context = new_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, run_config or {})

@@ -24,7 +24,7 @@ class Mailbox:
         """Raise ValueError for an instruction that a SuperLink would refuse."""
         metadata, wrong = message.metadata, ""
         if metadata.run_id != self._run_id:
-            wrong = f"its run is {metadata.run_id}, this one is {self._run_id}"
+            wrong = f"its run is {metadata.run_id}, but the current run is {self._run_id}"
         elif metadata.reply_to_message_id or metadata.src_node_id != SUPERLINK_NODE_ID:
             wrong = "it is a reply; a ServerApp sends Message(content, node_id, message_type)"
         elif _expired(metadata):
@@ -44,7 +44,7 @@ class Mailbox:
         """Keep a reply; a late or second one, or one to no message, is logged and dropped."""
         answered = reply.metadata.reply_to_message_id
         if answered not in self._sent:
-            log.error("Dropped the reply %s: it answers no message under way", reply.metadata)
+            log.error("Dropped the reply %s: it answers no pending message", reply.metadata)
         elif answered in self._replies:
             log.error("Dropped the reply %s: the message has been answered", reply.metadata)
         else:

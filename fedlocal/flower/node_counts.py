@@ -26,7 +26,7 @@ def build_with_counts(job: Job, cfg: DictConfig, machines: tuple[Machine, ...]) 
         return job
     if len(examples) != cfg.K:
         raise ValueError(
-            f"{len(examples)} SuperNodes hold data of their own, and each is a client; give"
+            f"{len(examples)} SuperNodes hold local data, and each is one client; give"
             f" K={len(examples)} instead of K={cfg.K}"
         )
     outlines = {f"partition {machine.partition}": machine.outline for machine in machines}

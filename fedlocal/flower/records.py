@@ -68,8 +68,8 @@ def read_run_spec(content: RecordDict) -> RunSpec:
     record = content.config_records["pact"]
     if record["version"] != VERSION:
         raise ValueError(
-            f"the message is of version {record['version']}, this machine reads {VERSION};"
-            " install the same fedlocal on both ends"
+            f"the message is of version {record['version']}, this machine reads {VERSION}; install"
+            " the same fedlocal on the server and the nodes"
         )
     return RunSpec(str(record["overrides"]), str(record["digest"]))
 
@@ -124,7 +124,7 @@ def read_train_request(content: RecordDict) -> TrainRequest:
     run = str(head["run"])
     # It names a file on the node.
     if not re.fullmatch(r"\w{1,64}", run):
-        raise ValueError(f"{run[:80]!r} is no token of a run")
+        raise ValueError(f"{run[:80]!r} is not a valid run token")
     counted, rows = (np.array(head[key], dtype=np.int64) for key in ("counted", "rows"))
     delivery = Delivery(plan, counted, rows, bool(head["whole"]), payloads)
     return TrainRequest(run, read_run_spec(content), delivery)
@@ -139,7 +139,7 @@ def read_restart_seed(content: RecordDict) -> int | None:
     seed = content.config_records["pact"].get(RESTART_SEED)
     if seed is None or (isinstance(seed, int) and seed >= 0):
         return seed
-    raise ValueError(f"{str(seed)[:80]!r} is no seed")
+    raise ValueError(f"{str(seed)[:80]!r} is not a valid seed")
 
 
 def checksum(*records: Mapping[str, Any]) -> str:

@@ -184,7 +184,7 @@ class FlowerNodes:
             before = machines[machine.partition].outline if known else ""
             if before and machine.outline != before:
                 log.warning(
-                    "node %d is left out: it reads the data of partition %d by other columns or"
+                    "node %d is left out: it reads the data of partition %d with other columns or"
                     " classes than before",
                     *(machine.node, machine.partition),
                 )
@@ -243,7 +243,7 @@ def population(
     check_measured(sim, away=True)
     if sim.has_personal:
         log.warning(
-            "the columns %s stay empty: personal parts of the model never leave their machines",
+            "the columns %s stay empty: personalized parts of the model never leave their machines",
             ", ".join(empty_columns(sim, away=True)),
         )
     run_spec = RunSpec(with_preparation(overrides), shared_digest(sim))

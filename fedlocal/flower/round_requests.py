@@ -184,7 +184,7 @@ def _outcome(
     again = request._replace(attempts=request.attempts + 1) if everyone else None
     if (refused := read_refusal(content)) is not None:
         cause, text = refused
-        log.warning("a machine cannot do round %d: %s", request.plan.round_index, text)
+        log.warning("a node cannot run round %d: %s", request.plan.round_index, text)
         if cause == STALE and not request.whole:
             again = request._replace(whole=True)
         elif cause == LOST and not request.afresh:
@@ -219,10 +219,12 @@ def _afresh(sim: Simulation, request: Request, text: str) -> Request:
     kept = sim.fresh_client()
     if any(True for _ in leaves((kept.correction, kept.mixing, kept.own))):
         raise RuntimeError(
-            f"the run cannot go on: {text}, and the method cannot do without it. Start SuperNodes"
-            " with 'state=FOLDER' in --node-config: then it outlives them"
+            f"the run cannot continue: {text}, and the method needs that state. Start SuperNodes"
+            " with 'state=FOLDER' in --node-config, so that the state survives a restart"
         )
-    log.warning("its clients %s begin anew", request.plan.members.tolist())
+    log.warning(
+        "the node's clients %s restart from their initial state", request.plan.members.tolist()
+    )
     return request._replace(afresh=True)
 
 
@@ -231,7 +233,7 @@ def check_hope(again: dict[int, Request], late: bool) -> None:
     tried = [partition for partition, request in again.items() if request.attempts >= ATTEMPTS]
     if tried or (late and again):
         raise RuntimeError(
-            f"the machines of partitions {tried or sorted(again)} gave no answer that can be used,"
-            " and every client is needed: the log above says why. Restart them, or take a method"
-            " that allows clients to be missing (local_sgd, fedavg, slowmo)"
+            f"the machines of partitions {tried or sorted(again)} sent no usable reply (the log"
+            " above says why), and every client is needed. Restart these machines, or use a"
+            " method that allows clients to be missing (local_sgd, fedavg, slowmo)"
         )

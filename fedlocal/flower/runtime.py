@@ -31,15 +31,15 @@ CLIENT_APP = "fedlocal.flower.client_app:app"
 
 @dataclass(frozen=True)
 class FlowerEngine(Engine, PlansDevices):
-    """Execution of a job on Flower.
+    """Runtime that runs a job on Flower's simulation engine (`runtime=flower`).
 
     A few SuperNodes with many clients each are faster than one SuperNode per client.
 
     Attributes:
-        timeout_seconds: A node that does not answer within this time drops out of the round.
-        patience_seconds: Wait for nodes at the start and, in methods that need every client, for
-            one that dropped out.
-        inner: Runtime of the clients of a node.
+        timeout_seconds: A node that does not reply within this time drops out of the round.
+        patience_seconds: How long to wait for the nodes at the start of the run. A method that
+            needs every client also waits this long for a node that has dropped out.
+        inner: Runtime that trains the clients within each node.
     """
 
     timeout_seconds: float = 600.0
@@ -47,7 +47,7 @@ class FlowerEngine(Engine, PlansDevices):
     inner: Runtime = field(default_factory=Vmapped)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for invalid settings, and for the command on Windows."""
+        """Raise ValueError if a setting is invalid, or if the command runs on Windows."""
         super().__post_init__()
         # Only the command starts the engine; a ServerApp and nodes just read these settings.
         if is_command():
@@ -60,11 +60,14 @@ class FlowerEngine(Engine, PlansDevices):
     def run_job(
         self, job: Job, folder: Path, about: dict[str, Any], sweep: str | None
     ) -> list[Row]:
-        """See `fedlocal.cli.run.run_job`; every process builds the job again.
+        """Run the job on Flower and return its rows of metrics.
+
+        Every process rebuilds the job from its overrides. The arguments are those of
+        `fedlocal.cli.run.run_job`.
 
         Raises:
             ConfigError: The machine lacks the given GPUs, or is too busy for the engine to start.
-            EngineError: The run failed; the message holds the end of its log.
+            EngineError: The run failed; the message contains the end of its log.
         """
         engine = placed(self, about["config"]["device"], job.simulation.start.device)
         config = {

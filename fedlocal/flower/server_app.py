@@ -58,9 +58,9 @@ def _run(grid: Grid, line: str, folder: Path, sweep: str | None, met: dict[str, 
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     if job.simulation.account is not None and job.simulation.clients.here is not None:
         log.warning(
-            "the noise of privacy is drawn from seed=%d, and epsilon does not hold against anybody"
-            " who knows or guesses it, as the server and all nodes do; give each run a secret"
-            " random seed of 18 digits (docs/privacy.md)",
+            "the differential privacy noise is drawn from seed=%d, and epsilon does not hold"
+            " against anybody who knows or guesses it, as the server and all nodes do; give each"
+            " run a secret random seed of 18 digits (docs/privacy.md)",
             job.simulation.seed,
         )
     device, waits = composed.cfg.device, (engine.patience_seconds, engine.timeout_seconds)

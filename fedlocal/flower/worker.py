@@ -168,15 +168,16 @@ def log_shown(folder: Path | None) -> Iterator[None]:
 def _private(folder: Path) -> Path:
     if len(os.fsencode(folder / SOCKET)) > LONGEST:
         raise ValueError(
-            f"the worker's folder may have {LONGEST - len(SOCKET) - 1} bytes, for the sake of its"
-            f" socket; give a shorter one than {folder}"
+            f"the path of the worker's folder may have at most {LONGEST - len(SOCKET) - 1} bytes,"
+            f" because socket paths are limited; give a shorter path than {folder}"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     found = folder.stat()
     if found.st_uid != os.getuid() or found.st_mode & 0o077:
         raise PermissionError(
-            f"the worker's folder must be open to its user alone, but {folder} belongs to user"
-            f" {found.st_uid} with mode {found.st_mode & 0o777:o}; chmod 700 it or give another"
+            f"the worker's folder must be accessible to its user alone, but {folder} belongs to"
+            f" user {found.st_uid} with mode {found.st_mode & 0o777:o}; chmod 700 it or give"
+            " another folder"
         )
     return folder
 
@@ -250,6 +251,6 @@ def _answer(connection: Connection, request: bytes, folder: Path) -> bytes:
         return connection.recv_bytes()
     except GONE as error:
         raise WorkerError(
-            "the worker ended in the middle of a call, perhaps killed for want of memory; its last"
-            f" words are in {folder / LOG}, and the next call starts a new one"
+            "the worker ended in the middle of a call, perhaps killed for lack of memory; its"
+            f" last output is in {folder / LOG}, and the next call starts a new worker"
         ) from error

@@ -74,7 +74,10 @@ def test_describe_a_table_and_join_all(capsys, tmp_path):
         main(["describe", str(tmp_path / "east.json"), str(tmp_path / "west.json")])
     assert json.loads(capsys.readouterr().out)["columns"] == [{"name": "sex", "values": ["f", "m"]}]
     code, output = called(capsys, "describe", tmp_path / "east.json", tmp_path / "west.csv")
-    assert (code, "give one table to describe, or descriptions to join" in output) == (2, True)
+    assert (code, "give one table to describe, or several .json descriptions" in output) == (
+        2,
+        True,
+    )
 
 
 def test_superlink_prints_what_it_starts(capsys, deployment):
@@ -145,7 +148,10 @@ def test_what_is_supervised(capsys, deployment, monkeypatch):
         (["init", "{}", "--host", "a", "--nodes", "1"], "nothing is overwritten"),
         (["init", "{}/x", "--host", "a b", "--nodes", "1"], "neither an IP address nor"),
         (["init", "{}/x", "--host", "a"], "--nodes"),
-        (["init", "{}/x", "--host", "a", "--nodes", "1", "--port", "0"], "a port is 1 to 65535"),
+        (
+            ["init", "{}/x", "--host", "a", "--nodes", "1", "--port", "0"],
+            "a port must be 1 to 65535",
+        ),
         (["superlink", "{}/nodes/0"], "no file"),
         (["superlink", "{}/superlink", "--listen", "10.0.0.1"], "invalid choice"),
         (["supernode", "{}/superlink"], "no file"),

@@ -152,7 +152,7 @@ def test_another_authority(deployment, superlink_like, tmp_path):
     with served(deployment, superlink_like) as node:
         shutil.copy(tmp_path / "other/ca.crt", node)
         found = failures(node)
-    assert "another deployment's folder" in found.pop("SuperLink")
+    assert "the folder may be another deployment's" in found.pop("SuperLink")
     assert found == {}
 
 
@@ -234,8 +234,8 @@ def test_keys_without_a_meaning(deployment, superlink_like):
     with served(deployment, superlink_like) as node:
         set_node(node, room="red")
         found = findings(node)
-        assert found["keys"].text == "for apps of your own: room"
-        assert found["data"].text.startswith("none of its own")
+        assert found["keys"].text == "left to your own apps: room"
+        assert found["data"].text.startswith("no local data")
         set_node(node, dta="d.csv")
         assert "node-config.dta (did you mean data?)" in failures(node)["keys"]
 

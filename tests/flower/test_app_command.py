@@ -56,12 +56,18 @@ def test_any_app_runs_with_its_settings(here, capsys):
         (["new", "1st"], "must be that of a Python package, got '1st'"),
         (["new", "class"], "must be that of a Python package, got 'class'"),
         (["new", "None"], "must be that of a Python package, got 'None'"),
-        (["new", "types"], "types would hide the package types that it needs; try my_types"),
-        (["new", "torch"], "torch would hide the package torch that it needs; try my_torch"),
+        (
+            ["new", "types"],
+            "types would shadow the package types, which the app needs; try my_types",
+        ),
+        (
+            ["new", "torch"],
+            "torch would shadow the package torch, which the app needs; try my_torch",
+        ),
         (["new", "a\nb\x1b"], r"got 'a\nb\x1b'"),
         (["run", "nowhere"], "there is no nowhere/pyproject.toml"),
         (["run", ".", "--set", "foo=1"], "the app has no setting foo; it has lr, data.name"),
-        (["run", ".", "--set", "lr=a b"], "lr must be like 0.1, got a b"),
+        (["run", ".", "--set", "lr=a b"], "lr must have the same type as its default 0.1, got a b"),
     ],
 )
 def test_mistakes_are_one_line(here, capsys, arguments, words):

@@ -295,7 +295,7 @@ def test_what_flower_is_told_of_the_nodes(engine, cores, config, monkeypatch):
         ({"supernodes": 0}, "supernodes must be >= 1, got 0"),
         ({"cpus": 0}, "cpus must be a whole number >= 1, got 0"),
         ({"cpus": 1.5}, "got 1.5"),
-        ({"gpus": -1}, "gpus must be >= 0, got -1; 0.5 lets two share one"),
+        ({"gpus": -1}, "gpus must be >= 0, got -1; 0.5 lets two nodes share one GPU"),
     ],
 )
 def test_an_engine_that_cannot_run_is_refused(given, hint):

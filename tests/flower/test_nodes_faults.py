@@ -99,7 +99,7 @@ def test_a_method_that_needs_everyone_gives_up_in_words():
     in_process(simulation(vrl_sgd(0.1, 3), rounds=1))
     rig = Rig(simulation(vrl_sgd(0.1, 3)), NODES, carry=lost_reply(4, 0, times=99))
     rig.timeout_seconds, rig.patience_seconds = 2, 3
-    with pytest.raises(RuntimeError, match=r"partitions \[4\] gave no answer"):
+    with pytest.raises(RuntimeError, match=r"partitions \[4\] sent no usable reply"):
         rig.run()
 
 
@@ -130,9 +130,9 @@ def test_a_restarted_node_that_keeps_nothing(caplog):
     rig = Rig(simulation(STATEFUL, rounds=6), NODES)
     rig.carry = forgetful(rig, partition=3, after_round=2)
     over = rig.run()
-    assert "what clients [3] keep between rounds is gone here" in caplog.text
-    assert "its clients [3] begin anew" in caplog.text
-    assert "a change since round 2 came, and the anchor here is of round -1" in caplog.text
+    assert "has lost the state that clients [3] keep between rounds" in caplog.text
+    assert "the node's clients [3] restart from their initial state" in caplog.text
+    assert "since round 2, but this node's copy of the global model is from round -1" in caplog.text
     answered = [int((record.steps > 0).sum()) for record in over[2].records]
     assert answered == [NODES] * 6
 
@@ -141,7 +141,7 @@ def test_a_restarted_node_that_keeps_nothing(caplog):
 def test_half_of_a_pair_is_not_invented(strategy):
     rig = Rig(simulation(strategy), NODES)
     rig.carry = forgetful(rig, partition=3, after_round=1)
-    with pytest.raises(RuntimeError, match=r"clients \[3\].*is gone here.*state=FOLDER"):
+    with pytest.raises(RuntimeError, match=r"lost the state that clients \[3\].*state=FOLDER"):
         rig.run()
 
 

@@ -115,7 +115,7 @@ def test_every_machine_needs_data(tmp_path, machines, caplog):
     overrides = f"{COMMON} runtime=flower runtime.patience_seconds=6"
     with pytest.raises(Exception, match="refused by node 10000000002"):
         run(tmp_path, overrides, [*paths[:2], {}])
-    assert "dataset=on_nodes needs that of every SuperNode" in caplog.text
+    assert "dataset=on_nodes needs data= on every SuperNode" in caplog.text
 
 
 def test_a_label_out_of_range_is_said_by_the_machine(tmp_path, machines, caplog):
@@ -413,4 +413,4 @@ def test_metrics_are_measured_on_the_servers_test_set(tmp_path, machines, more):
 
 def test_a_private_run_warns_of_its_seed(tmp_path, machines, caplog):
     run(tmp_path, f"{COMMON} privacy=client", machines[0])
-    assert "the noise of privacy is drawn from seed=0" in caplog.text
+    assert "the differential privacy noise is drawn from seed=0" in caplog.text

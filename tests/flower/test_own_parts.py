@@ -293,7 +293,9 @@ def test_a_server_goes_on_from_its_checkpoint(tmp_path, kind):
 def test_personal_parts_that_are_gone_end_the_run(kind):
     rig = Rig(simulation(kind, local_sgd(0.1, 3)), len(SIZES))
     rig.carry = forgetful(rig, partition=3, after_round=1)
-    with pytest.raises(RuntimeError, match=r"clients \[3\] keep.* is gone here.*state=FOLDER") as e:
+    with pytest.raises(
+        RuntimeError, match=r"lost the state that clients \[3\] keep.*state=FOLDER"
+    ) as e:
         over_nodes(rig)
     assert "\n" not in str(e.value)
 

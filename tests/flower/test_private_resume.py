@@ -126,5 +126,5 @@ def test_a_deployment_resumes_with_new_noise_on_its_nodes(kill, machines):  # no
 
 @pytest.mark.parametrize("seed", [-1, "1", 0.5])
 def test_a_node_refuses_what_is_no_seed(seed):
-    with pytest.raises(ValueError, match="is no seed"):
+    with pytest.raises(ValueError, match="is not a valid seed"):
         read_restart_seed(RecordDict({"pact": ConfigRecord({RESTART_SEED: seed})}))

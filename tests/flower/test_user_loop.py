@@ -261,12 +261,12 @@ def test_unequal_numbers_of_steps_are_refused_where_they_matter(caplog):
     ("method", "words"),
     [
         (strategies.mime(), "gradients over all examples"),
-        (strategies.async_local_sgd(), "no rounds as Flower runs them"),
+        (strategies.async_local_sgd(), "no rounds of the synchronous kind"),
         (strategies.choco_sgd(), "the mean of models that clients keep"),
         (strategies.adacomm(), "decides the number of local steps"),
-        (strategies.pfedme(), "a model of each client's own"),
+        (strategies.pfedme(), "a personalized model on each client"),
         (strategies.one_shot(), "decides the number of local steps"),
-        (replace(strategies.local_sgd(), mixing=FLTrust()), "examples of its own"),
+        (replace(strategies.local_sgd(), mixing=FLTrust()), "server-side examples"),
         (strategies.fedproto(), "clients exchange features in place of their models"),
         (replace(strategies.local_sgd(), sampling=HighestLoss()), "learns from earlier"),
         (replace(strategies.local_sgd(), correction=SecondModel(0.1, 1.0)), "learns from earlier"),
@@ -514,8 +514,8 @@ def scaled(model, x, y):
     ("loop", "words"),
     [
         (restored, "by restoring its best epoch"),
-        (several_rates, "several step sizes"),
-        (own_rate, "equal step sizes on all clients"),
+        (several_rates, "several learning rates"),
+        (own_rate, "equal learning rates on all clients"),
         (scaled, "scaler.unscale_"),
     ],
 )
@@ -585,7 +585,7 @@ def test_the_reason_of_a_client_is_in_the_error():
     def with_adam(model, x, y):
         return plain_loop(model, x, y, torch.optim.Adam)
 
-    with pytest.raises(RuntimeError, match=r"client \d: .*Adam takes other steps"):
+    with pytest.raises(RuntimeError, match=r"client \d: .*Adam does not take plain SGD steps"):
         app(METHODS["vrl_sgd"], loop=with_adam)
     with pytest.raises(ValueError, match=r"write strategies.vrl_sgd\(\)"):
         strategy_of(strategies.vrl_sgd)

@@ -216,7 +216,7 @@ def test_killed_worker_is_replaced(node, run, number):
 
 def test_worker_killed_in_the_middle_of_a_call(run):
     pid = run("os:getpid")
-    with pytest.raises(WorkerError, match="the next call starts a new one"):
+    with pytest.raises(WorkerError, match="the next call starts a new worker"):
         run("worker_entries:die")
     assert run("os:getpid") != pid
 

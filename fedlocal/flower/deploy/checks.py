@@ -29,7 +29,10 @@ def secret(path: Path) -> str:
 
 def authority(path: Path) -> str:
     """Check that the authority's certificate is valid now."""
-    return f"valid until {_valid_until(folders.load_certificate(path), path, 'make all anew')}"
+    return (
+        "valid until"
+        f" {_valid_until(folders.load_certificate(path), path, 'create a new deployment')}"
+    )
 
 
 def server(folder: Path) -> str:
@@ -46,7 +49,7 @@ def server(folder: Path) -> str:
         certificates.load_signed(file.read_bytes(), key)
     except ValueError as error:
         raise ValueError(
-            f"{folders.SERVER_KEY} beside {file}: {error}; copy both together"
+            f"{folders.SERVER_KEY} next to {file}: {error}; copy both together"
         ) from error
     return f"for {', '.join(certificates.hosts_of(certificate))}; valid until {until}"
 
@@ -55,14 +58,18 @@ def public_keys(folder: Path) -> str:
     """Check that the SuperLink knows its nodes, by different keys."""
     files = folders.public_keys(folder)
     if not files:
-        raise ValueError(f"no public keys {folder}/nodes/*.pub; no node could ever be let in")
+        raise ValueError(
+            f"no public keys {folder}/nodes/*.pub; the SuperLink would reject every SuperNode"
+        )
     seen: dict[bytes, Path] = {}
     for file in files:
         key = file.read_bytes()
         if not key.startswith(b"ecdsa-sha2-nistp"):
             raise ValueError(f"{file} is not a public key on a NIST curve; copy it again")
         if key in seen:
-            raise ValueError(f"{file} and {seen[key]} are the same key; every node has its own")
+            raise ValueError(
+                f"{file} and {seen[key]} are the same key; every node needs its own key"
+            )
         seen[key] = file
     return f"{len(files)} nodes"
 
@@ -93,7 +100,7 @@ def keys(config: Mapping[str, Value]) -> str:
     for key in others:
         if near := did_you_mean(key, KEYS):
             raise ValueError(f"nothing reads node-config.{key}{near}; see node.toml")
-    return f"for apps of your own: {', '.join(others)}" if others else "all known"
+    return f"left to your own apps: {', '.join(others)}" if others else "all known"
 
 
 def unique_partitions(nodes: Sequence[NodeSettings]) -> str:
@@ -115,7 +122,7 @@ def check_covered(folder: Path, node: NodeSettings) -> str:
     if host not in hosts:
         raise ValueError(
             f"the SuperLink's certificate is for {', '.join(hosts)}, not for {host};"
-            f" `fedlocal-deploy renew DIR --host {host}` makes one"
+            f" `fedlocal-deploy renew DIR --host {host}` creates a certificate for this host"
         )
     return f"{host} is in the certificate"
 
@@ -123,7 +130,7 @@ def check_covered(folder: Path, node: NodeSettings) -> str:
 def data(config: Mapping[str, Value]) -> str:
     """Check that the machine's own data can be read."""
     if "data" not in config:
-        return "none of its own, so dataset=on_nodes cannot run here; see `data` in node.toml"
+        return "no local data, so dataset=on_nodes cannot run here; see `data` in node.toml"
     from fedlocal.data.loaders.nodes.local_files import read_local
     from fedlocal.data.tables.columns import listed
 

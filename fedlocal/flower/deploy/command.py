@@ -23,8 +23,9 @@ from fedlocal.utils.escaping import visible
 
 _DAYS = 365
 _ENDED = (
-    "It ended by itself. `fedlocal-deploy doctor {folder}` looks for the reason. If nothing is"
-    " wrong: after a node or its SuperLink was killed, the node can reconnect after one minute."
+    "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason. If"
+    " all checks pass, wait: after a node or its SuperLink was killed, the node can reconnect"
+    " after one minute."
 )
 
 
@@ -55,8 +56,8 @@ def _init(options: argparse.Namespace) -> int:
 def _renew(options: argparse.Namespace) -> int:
     superlink = folders.renew(options.folder, options.host, options.days)
     print(
-        f"{visible(str(superlink))}/server.crt and server.key are new; copy both to the SuperLink's"
-        " machine and start the SuperLink again. Nodes go on as they are."
+        f"{visible(str(superlink))}/server.crt and server.key are new; copy both to the"
+        " SuperLink's machine and start the SuperLink again. The nodes need no change."
     )
     return 0
 
@@ -149,86 +150,143 @@ def _setting(text: str) -> tuple[str, Value]:
 
 def _port(text: str) -> int:
     if not text.isdigit() or not 1 <= int(text) <= 65535:
-        raise argparse.ArgumentTypeError(f"a port is 1 to 65535, got {text}")
+        raise argparse.ArgumentTypeError(f"a port must be 1 to 65535, got {text}")
     return int(text)
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fedlocal-deploy",
-        description="Run federated learning on machines of your own, encrypted and authenticated.",
+        description="Run federated learning on your own machines, with TLS and authentication.",
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
-    init = commands.add_parser("init", help="make keys and certificates, a folder per machine")
-    init.add_argument(
-        "folder", type=Path, metavar="DIR", help="is made; must not exist or be empty"
+    init = commands.add_parser(
+        "init", help="create keys and certificates, in one folder per machine"
     )
     init.add_argument(
-        "--host", nargs="+", required=True, help="names and addresses of the SuperLink's machine"
+        "folder", type=Path, metavar="DIR", help="folder to create; it must be new or empty"
+    )
+    init.add_argument(
+        "--host",
+        nargs="+",
+        required=True,
+        help="host names and IP addresses of the SuperLink's machine",
     )
     init.add_argument("--nodes", type=int, required=True, help="number of SuperNodes")
-    init.add_argument("--port", type=_port, default=8000, help="the SuperLink's (%(default)s)")
     init.add_argument(
-        "--days", type=int, default=_DAYS, help="the certificate's life (%(default)s)"
+        "--port", type=_port, default=8000, help="port of the SuperLink (default: %(default)s)"
+    )
+    init.add_argument(
+        "--days",
+        type=int,
+        default=_DAYS,
+        help="validity of the SuperLink's certificate in days (default: %(default)s)",
     )
     init.set_defaults(run=_init)
 
-    again = commands.add_parser("renew", help="create a new certificate and key of the SuperLink")
-    again.add_argument("folder", type=Path, metavar="DIR", help="of init, with ca.key")
-    again.add_argument("--host", nargs="+", help="names and addresses (those of the old one)")
-    again.add_argument("--days", type=int, default=_DAYS, help="its life (%(default)s)")
+    again = commands.add_parser("renew", help="create a new certificate and key for the SuperLink")
+    again.add_argument(
+        "folder", type=Path, metavar="DIR", help="the folder that init created, with ca.key"
+    )
+    again.add_argument(
+        "--host",
+        nargs="+",
+        help="host names and IP addresses (default: those of the old certificate)",
+    )
+    again.add_argument(
+        "--days",
+        type=int,
+        default=_DAYS,
+        help="validity of the new certificate in days (default: %(default)s)",
+    )
     again.set_defaults(run=_renew)
 
     link = commands.add_parser("superlink", help="run the SuperLink and register the nodes' keys")
-    link.add_argument("folder", type=Path, metavar="DIR", help="DIR/superlink of init")
+    link.add_argument(
+        "folder", type=Path, metavar="DIR", help="the folder superlink/ that init created"
+    )
     link.add_argument("--port", type=_port, help="overrides the port in superlink.toml")
     link.add_argument(
         "--listen",
         choices=programs.LISTEN,
-        help="(0.0.0.0, all of the machine's; 127.0.0.1 if init named no other host)",
+        help="address to listen on (default: 0.0.0.0, all interfaces; 127.0.0.1 if init was given"
+        " only loopback hosts)",
     )
     link.add_argument(
         "--open",
         action="store_true",
-        help="let other machines start runs and add nodes too; Flower does not ask who they are",
+        help="let other machines start runs and add nodes too; Flower does not authenticate these"
+        " requests",
     )
     _add_common(link)
     link.set_defaults(run=_superlink)
 
     node = commands.add_parser("supernode", help="run a SuperNode")
-    node.add_argument("folder", type=Path, metavar="DIR", help="DIR/nodes/I of init")
-    node.add_argument("--superlink", metavar="HOST:PORT", help="flags override node.toml")
-    node.add_argument("--partition-id", type=int, help="which part of the data, from 0")
-    node.add_argument("--num-partitions", type=int, help="of how many")
-    node.add_argument("--data", help="this machine's own: a table, a .npz, a folder of pictures")
-    node.add_argument("--state", help="where it keeps what must survive a restart")
     node.add_argument(
-        "--set", type=_setting, action="append", default=[], metavar="KEY=VALUE", help="for the app"
+        "folder",
+        type=Path,
+        metavar="DIR",
+        help="the folder nodes/I that init created for this node",
     )
-    node.add_argument("--port", type=_port, help="of its local interface (a free one)")
+    node.add_argument(
+        "--superlink",
+        metavar="HOST:PORT",
+        help="address of the SuperLink; this flag and the following flags override node.toml",
+    )
+    node.add_argument(
+        "--partition-id", type=int, help="index of this node's data partition, from 0"
+    )
+    node.add_argument("--num-partitions", type=int, help="total number of data partitions")
+    node.add_argument(
+        "--data", help="this machine's local data: a table, a .npz file or a folder of images"
+    )
+    node.add_argument("--state", help="folder for the client state that must survive a restart")
+    node.add_argument(
+        "--set",
+        type=_setting,
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="add an entry to the app's node config (repeatable)",
+    )
+    node.add_argument(
+        "--port", type=_port, help="port of the SuperNode's local interface (default: a free port)"
+    )
     _add_common(node)
     node.add_argument("--stock", action="store_true", help="has no effect")
     node.set_defaults(run=_supernode)
 
     told = commands.add_parser(
-        "describe", help="make columns.json, by which nodes read tables alike"
+        "describe",
+        help="create columns.json, so that all nodes preprocess their tables identically",
     )
     add_arguments(told)
     told.set_defaults(run=describe)
 
     doctor = commands.add_parser("doctor", help="check a folder, its data and the SuperLink")
-    doctor.add_argument("folder", type=Path, metavar="DIR", help="of init, or one in it")
-    doctor.add_argument("--insecure", action="store_true", help="as started with")
+    doctor.add_argument(
+        "folder",
+        type=Path,
+        metavar="DIR",
+        help="the folder that init created, or one machine's folder from it",
+    )
+    doctor.add_argument(
+        "--insecure",
+        action="store_true",
+        help="skip the checks of TLS and authentication, for programs started with --insecure",
+    )
     doctor.set_defaults(run=_doctor)
     return parser
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--insecure", action="store_true", help="neither encryption nor authentication"
+        "--insecure", action="store_true", help="disable TLS encryption and node authentication"
     )
-    parser.add_argument("--dry-run", action="store_true", help="print the command, start nothing")
+    parser.add_argument(
+        "--dry-run", action="store_true", help="print the command without starting it"
+    )
 
 
 if __name__ == "__main__":

@@ -19,18 +19,60 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of the command."""
     add = parser.add_argument
     add(
-        "files", type=Path, nargs="+", metavar="FILE", help="a table, or descriptions of all tables"
+        "files",
+        type=Path,
+        nargs="+",
+        metavar="FILE",
+        help="one table to describe, or the .json descriptions of all tables to merge",
     )
-    add("--target", metavar="COLUMN", help="to predict (label, y, ... or the last)")
-    add("--drop", action="append", metavar="COLUMN", help="no input")
-    add("--keep", action="append", metavar="COLUMN", help="an input, whatever its name")
-    add("--task", choices=("classes", "numbers"), help="what the target has")
-    add("--least", type=int, metavar="N", help="rows that must share a text before it is named (5)")
-    add("--group", metavar="COLUMN", help="whose rows stay together, such as those of a patient")
-    add("--missing", action="append", metavar="VALUE", help="a code for none: -999, or chol:0")
-    add("--units", action="append", metavar="EQUATION", help="as in 'weight: 1 lb = 0.4536 kg'")
-    add("--positive", metavar="CLASS", help="of two classes the event")
-    add("--indicators", action="store_const", const=True, help="inputs that mark missing numbers")
+    add(
+        "--target",
+        metavar="COLUMN",
+        help="column to predict (default: a column named label, y, ..., or else the last column)",
+    )
+    add("--drop", action="append", metavar="COLUMN", help="exclude this column from the inputs")
+    add(
+        "--keep",
+        action="append",
+        metavar="COLUMN",
+        help="use this column as an input, whatever its name",
+    )
+    add(
+        "--task",
+        choices=("classes", "numbers"),
+        help="whether the target holds classes (classification) or numbers (regression)",
+    )
+    add(
+        "--least",
+        type=int,
+        metavar="N",
+        help="minimum number of rows that must share a text value for the description to name it"
+        " (default: 5)",
+    )
+    add(
+        "--group",
+        metavar="COLUMN",
+        help="column that identifies groups of rows that stay together, such as a patient's rows",
+    )
+    add(
+        "--missing",
+        action="append",
+        metavar="VALUE",
+        help="a code for missing values, in all columns (-999) or in one column (chol:0)",
+    )
+    add(
+        "--units",
+        action="append",
+        metavar="EQUATION",
+        help="a unit conversion, as in 'weight: 1 lb = 0.4536 kg'",
+    )
+    add("--positive", metavar="CLASS", help="the positive class in binary classification")
+    add(
+        "--indicators",
+        action="store_const",
+        const=True,
+        help="add indicator inputs that mark missing numbers",
+    )
 
 
 def describe(options: argparse.Namespace) -> int:
@@ -58,12 +100,12 @@ def _described(options: argparse.Namespace) -> tuple[str, list[str]]:
     given: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
     if all(file.suffix == ".json" for file in files):
         for name in [name for name in OF_ONE if given.pop(name, None) is not None]:
-            _tell(f"--{name} has no effect here; describe each table with it")
+            _tell(f"--{name} has no effect here; pass it when you describe each table")
         told = {str(file): description.read_description(file) for file in files}
         made = joining.join(told, **given)
         return made.to_json(), [*made.lines(), *comparison.overview_of_all(told, made).lines()]
     if len(files) > 1:
-        raise ValueError("give one table to describe, or descriptions to join, which end in .json")
+        raise ValueError("give one table to describe, or several .json descriptions to merge")
     found, overview = description.described(files[0], **given)
     text = json.dumps(found, indent=1, ensure_ascii=False) + "\n"
     return text, [*description.lines(found), *overview.lines()]

@@ -116,7 +116,7 @@ def _connection(superlink: str, ca: Path | None) -> list[Check]:
         about = network_checks.answer(superlink, ca)
     except (OSError, ValueError) as error:
         return [reached, Check("SuperLink", False, str(error))]
-    encrypted = "not encrypted" if ca is None else "encrypted, and the one of this deployment"
+    encrypted = "not encrypted" if ca is None else "encrypted, with this deployment's certificate"
     return [
         reached,
         Check("SuperLink", True, encrypted),

@@ -29,8 +29,9 @@ LOOPBACK = {"localhost", "127.0.0.1", "::1"}
 SUPERLINK, NODES = "superlink", "nodes"
 
 _NODE_COMMENT = (
-    "# Every key of node-config reaches the app. Here go data, a table, a .npz or a folder of\n"
-    "# pictures, and state, where the machine keeps what must survive a restart.\n"
+    "# Every key of node-config reaches the app. Add `data` here for the local data (a\n"
+    "# table, a .npz file or a folder of images), and `state` for the folder in which the machine\n"
+    "# keeps the client state that must survive a restart.\n"
 )
 
 

@@ -58,7 +58,7 @@ def load_node(node: Path) -> NodeSettings:
     odd = [key for key, value in config.items() if not isinstance(value, Value)]
     if odd:
         raise ValueError(
-            f"{file}: node-config takes text, numbers, true and false; {odd[0]} is not"
+            f"{file}: node-config takes text, numbers, true and false; {odd[0]} is none of these"
         )
     return NodeSettings(superlink, absolute_paths(config, node))
 

@@ -54,7 +54,7 @@ def ask(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> About:
         raise
     except (HTTPException, ValueError, KeyError, TypeError) as error:
         raise ValueError(
-            f"what answers at port {port} of {host} is not a SuperLink that fedlocal-deploy started"
+            f"the program at port {port} of {host} is not a SuperLink that fedlocal-deploy started"
         ) from error
     finally:
         connection.close()
@@ -89,7 +89,7 @@ def reachable(superlink: str) -> str:
         ) from error
     except TimeoutError as error:
         raise ValueError(
-            f"no answer from {superlink} for 5 s; does a firewall close port {number}?"
+            f"no answer from {superlink} for 5 s; does a firewall block port {number}?"
         ) from error
     except OSError as error:
         raise ValueError(
@@ -104,9 +104,9 @@ def answer(superlink: str, ca: Path | None) -> About:
         return ask(host, number, None if ca is None else require_file(ca))
     except ssl.SSLCertVerificationError as error:
         raise ValueError(
-            f"{superlink} has no certificate for this name from {CA} beside node.toml"
-            f" ({error.verify_message}); another deployment's folder, another name than those"
-            " given to init, or expired?"
+            f"{superlink} has no certificate for this name from {CA} next to node.toml"
+            f" ({error.verify_message}); the folder may be another deployment's, the host name may"
+            " not have been given to init, or the certificate may have expired"
         ) from error
     except ssl.SSLError as error:
         raise ValueError(
@@ -123,7 +123,7 @@ def same_software(about: About) -> str:
         if _compared(name, here[name]) != _compared(name, about.software.get(name, ""))
     ]
     if differ:
-        raise ValueError(f"{'; '.join(differ)}; install the same")
+        raise ValueError(f"{'; '.join(differ)}; install the same versions on both machines")
     return ", ".join(f"{name} {version}" for name, version in here.items())
 
 

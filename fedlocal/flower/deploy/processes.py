@@ -1,7 +1,7 @@
 """Start programs that can be terminated together with all of their child processes.
 
-Flower's programs start others, some of them detached. All inherit a mark in their environment, by
-which they are found.
+Flower's programs start others, some of them detached. All of these processes inherit a marker in
+their environment, which identifies them.
 """
 
 import os

@@ -2,11 +2,11 @@
 
 Flower serves three interfaces on one port, and only that of the SuperNodes authenticates its
 callers. A caller that reaches the other two can add nodes and start runs, and so run code on every
-machine. So Flower listens on loopback only, and the proxy, a server of its own, forwards to it what
-may pass. Without the proxy no other machine reaches anything. It also answers at /about which
-software runs here and what time it is, which the doctor compares.
+machine. So Flower listens on loopback only, and the proxy, a separate server, forwards the
+permitted calls to Flower. Without the proxy no other machine can connect. At /about the proxy also
+reports this machine's software versions and time, which `fedlocal-deploy doctor` compares.
 
-Run by path, since the package would bring torch into the server.
+This file is run by its path, because importing the package would load torch into the server.
 """
 
 import json
@@ -31,7 +31,7 @@ ABOUT = "/about"
 _COMPARED = ("fedlocal", "flwr", "torch")
 # Flower's command shows it.
 _REFUSAL = {
-    "detail": "Only the SuperLink's own machine may do this. Run it there, or come in through"
+    "detail": "Only the SuperLink's own machine may do this. Run it there, or connect through"
     " ssh -L (docs/deployment.md)."
 }
 

@@ -179,7 +179,7 @@ def _script(name: str, *arguments: str) -> list[str]:
 
 def _key(key: str) -> str:
     if not key.replace("-", "").replace("_", "").isalnum():
-        raise ValueError(f"{key!r} is not a key; it has letters, digits, - and _ only")
+        raise ValueError(f"{key!r} is not a key; a key may contain letters, digits, - and _ only")
     return key
 
 

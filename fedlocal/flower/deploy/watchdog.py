@@ -1,14 +1,14 @@
 """A watchdog that exits when flower-superlink or flower-supernode stops working.
 
-On a machine short of memory or time two things happen that no supervisor would see. A SuperNode
-whose connection breaks in the wrong moment leaves its loop, but its process stays. A server
-whose SuperExec dies stays too, and never starts an app again. Both end here with exit code 1, so
-that whoever supervises starts them anew.
+An overloaded machine can cause two failures that a process supervisor would not notice. A SuperNode
+whose connection breaks at the wrong moment leaves its main loop, but its process stays alive. A
+server whose SuperExec dies also stays alive, and never starts an app again. In both cases the
+watchdog exits with code 1, so that the supervisor restarts the program.
 
-It also ends when the process that started it was killed, whose id is in `FEDLOCAL_PARENT`.
+The watchdog also exits when its parent process, whose id is in `FEDLOCAL_PARENT`, is killed.
 
-A program of its own: `python -P watchdog.py [--proxy | --open-proxy HOST:PORT] PATH FLAGS...`.
-A proxy (`proxy_server.py`) listens at HOST:PORT, and forwards to the server what may pass.
+Usage: `python -P watchdog.py [--proxy | --open-proxy HOST:PORT] PATH FLAGS...`.
+A proxy (`proxy_server.py`) listens at HOST:PORT, and forwards permitted calls to the server.
 """
 
 import os
@@ -65,11 +65,11 @@ def _end_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
     # An ended SuperExec is a zombie until it is waited for, and then absent.
     while all((known := dict.fromkeys(known, False) | _superexecs()).values()):
         if proxy is not None and proxy.poll() is not None:
-            print("the proxy has ended, without which no node is reached", file=sys.stderr)
+            print("the proxy has ended, and no node can connect without it", file=sys.stderr)
             _exit(1)
         time.sleep(1)
     time.sleep(_GRACE_SECONDS)
-    print("the SuperExec has ended, without which no app can start", file=sys.stderr)
+    print("the SuperExec has ended, and no app can start without it", file=sys.stderr)
     _exit(1)
 
 

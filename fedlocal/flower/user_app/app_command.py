@@ -34,7 +34,9 @@ def _new(options: argparse.Namespace) -> None:
     if not name.isidentifier() or iskeyword(name):
         raise ValueError(f"the name must be that of a Python package, got {name!r}; try my_app")
     if name in sys.stdlib_module_names or name in IMPORTED:
-        raise ValueError(f"{name} would hide the package {name} that it needs; try my_{name}")
+        raise ValueError(
+            f"{name} would shadow the package {name}, which the app needs; try my_{name}"
+        )
     (folder / name).mkdir(parents=True, exist_ok=False)
     (folder / name / "__init__.py").touch()
     for file in ("pyproject.toml", "task.py", "apps.py"):
@@ -44,7 +46,7 @@ def _new(options: argparse.Namespace) -> None:
         (place / file).write_text(text, encoding="utf-8")
     shown = visible(str(folder))
     print(
-        f"{shown}: task.py has the method, the model and the loop. Run it with\n"
+        f"{shown}: task.py has the method, the model and the training loop. Run it with\n"
         f"    fedlocal-app run {shown}      in this process\n"
         f"    flwr run {shown}              on Flower"
     )
@@ -94,7 +96,7 @@ def _value(key: str, text: str, default: Any) -> Any:
         value = text
     kinds = [int | float if type(one) in (int, float) else type(one) for one in (value, default)]
     if kinds[0] != kinds[1]:
-        raise ValueError(f"{key} must be like {default!r}, got {text}")
+        raise ValueError(f"{key} must have the same type as its default {default!r}, got {text}")
     return value
 
 
@@ -106,16 +108,23 @@ def _load(reference: str) -> Any:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="fedlocal-app", description=__doc__)
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
-    new = commands.add_parser("new", help="write a new app: two files and a pyproject.toml")
+    new = commands.add_parser("new", help="create a new app: task.py, apps.py and pyproject.toml")
     new.add_argument("name", help="name of the folder and of the package")
     new.set_defaults(run=_new)
     run = commands.add_parser("run", help="run a Flower app in this process, without a SuperLink")
     run.add_argument("folder", type=Path, help="folder with the app's pyproject.toml")
     run.add_argument(
-        "--nodes", type=int, default=2, help="number of SuperNodes (%(default)s, as on Flower)"
+        "--nodes",
+        type=int,
+        default=2,
+        help="number of SuperNodes (default: %(default)s, as on Flower)",
     )
     run.add_argument(
-        "--set", action="append", default=[], metavar="KEY=VALUE", help="a setting, as in TOML"
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="override a key of the app's run config; the value is read as TOML (repeatable)",
     )
     run.set_defaults(run=_run)
     return parser

@@ -119,7 +119,7 @@ class CorrectedSteps:
             ValueError: No step was taken, or something else has changed the parameters since.
         """
         if not self.taken.rates:
-            raise ValueError("no optimiser of the model took a step in this round")
+            raise ValueError("no optimizer of the model took a step in this round")
         x = self.flat(self._named())
         self._check_unchanged(x)
         return x
@@ -138,8 +138,8 @@ class CorrectedSteps:
         gone = [name for name in self._spec.names if name not in named]
         if gone:
             raise ValueError(
-                f"{gone[0]} was a parameter of the model at the start of the round and is none now;"
-                " prune, parametrise or replace layers before local_round"
+                f"{gone[0]} was a parameter of the model at the start of the round and no longer"
+                " is; prune, parametrize or replace layers before local_round"
             )
         return named
 
@@ -160,7 +160,7 @@ class CorrectedSteps:
             return None
         if self._linear and len(held) < len(self._spec.names):
             raise ValueError(
-                f"{self._method.correction} needs one optimiser for the whole model, and this"
+                f"{self._method.correction} needs one optimizer for the whole model, and this"
                 f" {type(optimiser).__name__} has {len(held)} of {len(self._spec.names)} trained"
                 " tensors; freeze others with requires_grad_(False) before local_round"
             )
@@ -201,7 +201,7 @@ class CorrectedSteps:
         self._after = None
         if self._linear and has_step_post_hooks(optimiser):
             raise ValueError(
-                f"{self._method.correction} needs parameters that the optimiser alone changes, and"
+                f"{self._method.correction} needs parameters that the optimizer alone changes, and"
                 f" this {type(optimiser).__name__} has a hook that runs after each step; remove it"
             )
         if plain:
@@ -251,8 +251,9 @@ class CorrectedSteps:
         # NaN equals nothing; the server names clients whose updates are not finite.
         if bool(self._after.isfinite().all()):
             raise ValueError(
-                f"{self._method.correction} needs parameters that the optimiser alone changes; this"
-                " loop also changes them otherwise, for example by restoring its best epoch"
+                f"{self._method.correction} needs parameters that the optimizer alone changes;"
+                " this loop also changes them outside optimizer.step(), for example by restoring"
+                " its best epoch"
             )
 
 
@@ -263,7 +264,7 @@ def _gradient(name: str, parameter: Tensor) -> Tensor:
         return torch.zeros_like(parameter)
     if grad.is_sparse:
         raise ValueError(
-            f"the gradient of {name} is sparse, and a correction has every entry; create the layer"
-            " with sparse=False"
+            f"the gradient of {name} is sparse, and a gradient correction is dense; create the"
+            " layer with sparse=False"
         )
     return grad

@@ -57,7 +57,7 @@ class Task(NamedTuple):
                     raise ValueError(CHANGED)
                 return task
         raise ValueError(
-            "the message has no task of a method; the ServerApp must use"
+            "the message does not come from a fedlocal method; the ServerApp must use"
             " fedlocal.flower.strategy_of"
         )
 
@@ -98,7 +98,7 @@ class Work(NamedTuple):
             raise ValueError("it is not the message that `local_round(...).reply` returns")
         work = _read(cls, content.config_records[RECORD])
         if not (work.steps >= 1 and all(map(isfinite, (work.lr, work.step_sum, work.length)))):
-            raise ValueError(f"it took {work.steps} steps of size {work.lr}")
+            raise ValueError(f"it took {work.steps} steps with learning rate {work.lr}")
         return work
 
 
@@ -158,15 +158,15 @@ def kept_state(context: Context, task: Task, fresh: ClientState) -> ClientState:
     if key not in context.state:
         if task.counted >= 0 and next(leaves(fresh), None) is not None:
             raise RuntimeError(
-                f"the state of client {task.client} after round {task.counted + 1} is gone, as its"
-                " SuperNode was started anew; start the run again"
+                f"the state of client {task.client} after round {task.counted + 1} is lost because"
+                " its SuperNode was restarted; start the run again"
             )
         return fresh
     before, after = read_tree(context.state.array_records[key], (fresh, fresh))
     if [leaf.shape for leaf in leaves(after)] != [leaf.shape for leaf in leaves(fresh)]:
         raise ValueError(
             "the model trains other layers than in the client's last round, and its state belongs"
-            " to those; freeze the same layers in every round"
+            " to the earlier layers; freeze the same layers in every round"
         )
     about = context.state.config_records[f"{key}-round"]
     return after if about["round"] == task.counted else before

@@ -33,8 +33,9 @@ def check_method(method: Strategy) -> None:
     correction, hooks = method.correction, Hooks(method)
     if method.companion is not None:
         raise ValueError(
-            f"{method.companion} trains or evaluates a model of each client's own, which your loop"
-            " does not know; use fedlocal's ClientApp (fedlocal.flower.client_app)"
+            f"{method.companion} trains or evaluates a personalized model on each client, which"
+            " your training loop does not support; use fedlocal's ClientApp"
+            " (fedlocal.flower.client_app)"
         )
     if hooks.reads_losses or hooks.clients_choose:
         raise ValueError(
@@ -43,13 +44,15 @@ def check_method(method: Strategy) -> None:
         )
     if hooks.delay:
         raise ValueError(
-            f"with delay={hooks.delay} clients send before their last step, which is unknown"
-            " in your loop; use delay=0, or fedlocal's ClientApp (fedlocal.flower.client_app)"
+            f"with delay={hooks.delay} clients send before their last step, and fedlocal cannot"
+            " tell which step of your loop is the last; use delay=0, or fedlocal's ClientApp"
+            " (fedlocal.flower.client_app)"
         )
     if isinstance(method.uplink, Shifted) or isinstance(method.downlink, Shifted):
         raise ValueError(
-            "a shifted link needs the same step sizes at both ends, and your loop has its own; use"
-            " fedlocal's ClientApp (fedlocal.flower.client_app)"
+            "shifted compression needs the same learning rates on the server and the clients, and"
+            " your loop sets its own learning rate; use fedlocal's ClientApp"
+            " (fedlocal.flower.client_app)"
         )
     if method.sends_gradients:
         raise ValueError(
@@ -63,8 +66,8 @@ def check_method(method: Strategy) -> None:
         )
     if hooks.learns_from is not None:
         raise ValueError(
-            f"with {method.mixing} the server trains on examples of its own, which your app does"
-            " not give it; use fedlocal's ServerApp (fedlocal.flower.server_app)"
+            f"with {method.mixing} the server trains on server-side examples, which your app does"
+            " not provide; use fedlocal's ServerApp (fedlocal.flower.server_app)"
         )
     if correction.reads_all_data or correction.needs_gradient_exchange:
         raise ValueError(
@@ -73,8 +76,9 @@ def check_method(method: Strategy) -> None:
         )
     if has_own(correction.control(torch.zeros(1))):
         raise ValueError(
-            f"{correction} sends each client a control of its own, and your app sends one to all;"
-            " use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app, .client_app)"
+            f"{correction} sends each client its own control variate, and your app sends the same"
+            " one to all clients; use fedlocal's ServerApp and ClientApp"
+            " (fedlocal.flower.server_app, .client_app)"
         )
     learns = next(leaves(hooks.init_sampling(1)), None) is not None
     for part, has_state in (
@@ -83,11 +87,15 @@ def check_method(method: Strategy) -> None:
     ):
         if has_state:
             raise ValueError(
-                f"{part} learns from earlier steps or rounds, which your own app does not tell it;"
-                " use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app, .client_app)"
+                f"{part} learns from earlier steps or rounds, and your own app does not report"
+                " them; use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app,"
+                " .client_app)"
             )
     if method.timing is Timing.ASYNCHRONOUS or method.mixing.polls:
-        raise ValueError(f"{method.mixing} has no rounds as Flower runs them; use `fedlocal`")
+        raise ValueError(
+            f"{method.mixing} has no rounds of the synchronous kind that a Flower strategy runs;"
+            " use the `fedlocal` command"
+        )
     named = type(method.mixing).consensus is not Mixing.consensus
     if method.mixing.memory(torch.zeros(1)) != () and not named:
         raise ValueError(
@@ -99,8 +107,8 @@ def check_method(method: Strategy) -> None:
     fixed = isinstance(period, SwitchPeriod) and period.at == 0
     if method.rounds is not None or not (fixed or isinstance(period, ConstantPeriod | Epochs)):
         raise ValueError(
-            f"{period} decides the number of local steps, and in your own loop you do; use"
-            " a method with a constant period, such as local_sgd"
+            f"{period} decides the number of local steps, but here your training loop sets that"
+            " number; use a method with a constant period, such as local_sgd"
         )
 
 
@@ -134,22 +142,25 @@ def check_optimiser(method: Strategy, optimiser: Optimizer, is_new: bool) -> Non
     reason, groups = "", optimiser.param_groups
     if is_new and groups[0].get("momentum") and optimiser.state:
         needed = (Guarantee.FRESH_BUFFERS, Guarantee.EQUAL_BUFFERS, Guarantee.LINEAR_STEPS)
-        reason = f"the momentum of this {type(optimiser).__name__} is that of an earlier round"
+        reason = (
+            f"the momentum of this {type(optimiser).__name__} is left over from an earlier round"
+        )
     else:
         needed = (Guarantee.LINEAR_STEPS,)
         keys = ("momentum", "dampening", "nesterov", "maximize")
         settings = {(float(g["lr"]), *(g.get(key) for key in keys)) for g in groups}
         if type(optimiser) is not torch.optim.SGD:
-            reason = f"{type(optimiser).__name__} takes other steps"
+            reason = f"{type(optimiser).__name__} does not take plain SGD steps"
         elif len(settings) > 1:
-            reason = "this SGD has several step sizes"
+            reason = "this SGD has several learning rates"
         elif groups[0]["maximize"]:
             reason = "this SGD has maximize=True"
     for _, part in method.components() if reason else ():
         for guarantee in part.requires.intersection(needed):
             raise ValueError(
-                f"{part} needs: {guarantee.value}; {reason}. Create a torch.optim.SGD with one step"
-                " size in every round, or take a method without drift correction, such as fedprox"
+                f"{part} needs: {guarantee.value}; {reason}. Create a torch.optim.SGD with one"
+                " learning rate in every round, or use a method without drift correction, such as"
+                " fedprox"
             )
 
 
@@ -163,6 +174,6 @@ NO_GRADIENTS = Gradients(_no_gradients, _no_gradients)
 def no_other_point(point: Tensor) -> Tensor:
     """Raise ValueError: a loop computes the gradient at the current model only."""
     raise ValueError(
-        "this method needs the gradient at a second point in every step, which a training loop of"
-        " your own does not compute; use fedlocal's ClientApp (fedlocal.flower.client_app)"
+        "this method needs the gradient at a second point in every step, which your training loop"
+        " does not compute; use fedlocal's ClientApp (fedlocal.flower.client_app)"
     )
