@@ -73,8 +73,8 @@ class Method:
             raise ValueError(_no_strategy(self.strategy))
         if isinstance(self.companion, Strategy):
             raise ValueError(
-                "companion is a whole method; give the models of its clients alone, for example"
-                " strategies.ditto().companion"
+                "companion is a whole method; pass only its personalized-model component, for"
+                " example strategies.ditto().companion"
             )
         check_types(
             mixing=(self.mixing, Mixing),

@@ -33,7 +33,7 @@ def check_full_gradients(sim: Simulation) -> None:
     if isinstance(sim.runtime, Loop) or objective.random[0] or not sim.pads:
         raise ValueError(
             f"a full gradient takes {shortage}; give runtime=vmapped with the default loss and a"
-            f" model without dropout, which computes it in parts, {_ADVICE}"
+            f" model without dropout, which uses gradient accumulation, {_ADVICE}"
         )
 
 
@@ -53,6 +53,6 @@ def _shortage(clients: Clients, loss: Any, accumulate: int) -> str:
     if (needed := _SCORE_BYTES * scores) <= (free := free_memory()):
         return ""
     return (
-        f"all {windows:,} windows of a client as one batch, whose scores need at least"
-        f" {needed / 1e9:.3g} GB, and {free / 1e9:.3g} GB are free"
+        f"all {windows:,} windows of a client as one batch, whose logits need at least"
+        f" {needed / 1000000000.0:.3g} GB, and {free / 1000000000.0:.3g} GB are free"
     )

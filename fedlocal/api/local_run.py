@@ -99,11 +99,12 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
         hint = "; loaders of fedlocal.data may need reading=1, 2 or 3, see docs/formats.md" * other
         if sim.account is not None and not other:
             hint = (
-                "; an epsilon gives another noise for more rounds: give privacy the first rounds="
+                "; with a target epsilon the noise depends on the number of rounds: set"
+                " privacy.rounds to the original number"
             )
         raise ValueError(
-            f"resume={folder} holds the checkpoint of another run: {difference} differs; give the"
-            f" same as before, or another folder{hint}"
+            f"resume={folder} holds the checkpoint of another run: {difference} differs; use the"
+            f" same settings as before, or another folder{hint}"
         )
     if reason := why_not_resumed(sim, saved.identity.version, now.version, can_restart(sim)):
         raise ValueError(f"resume={folder}: {reason}")
@@ -121,7 +122,7 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
         progress = from_checkpoint(sim, saved._replace(progress=progress), place, every)
         compared = "and so are its method and privacy"
     print(
-        f"fedlocal: {folder} was begun with fedlocal {saved.identity.version} and goes on with"
+        f"fedlocal: {folder} was begun with fedlocal {saved.identity.version} and resumes with"
         f" {now.version}; its data are the same, {compared}{other_draws(saved.identity, sim)}",
         file=sys.stderr,
     )

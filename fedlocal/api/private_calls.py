@@ -64,7 +64,7 @@ def from_checkpoint(sim: Simulation, saved: Checkpoint, place: Path, every: int)
     elif due < latest_next_checkpoint(done, last):
         log.warning(
             "%s stores no checkpoint schedule, so epsilon assumes that the interrupted call also"
-            " saved every %s; with a longer interval it may have computed more rounds",
+            " saved every %s; with a longer interval that call may have computed more rounds",
             *(place.parent, count_of(every, "round")),
         )
     return restart(sim, progress, max(due, rounds_in_files(place.parent)), place)

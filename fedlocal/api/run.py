@@ -85,80 +85,90 @@ def simulate(
     accumulate: int = 1,
     deterministic: bool | None = None,
 ) -> Result:
-    """Train `model` over `clients` with `strategy`.
+    """Simulate federated training of `model` on `clients` with `strategy`, in this process.
+
+    Ctrl-C stops the run after the current round and returns the result so far.
 
     Args:
-        model: Initial model, which is not changed. Local steps run it in train mode, evaluations in
-            eval mode. Parameters without `requires_grad` keep their values.
-        clients: One pair (x [n_i, ...], y [n_i, ...]) of tensors or numpy arrays, or one map-style
-            Dataset of items (x, y), per client; or prepared `Clients`.
-        strategy: Result of a function of `strategies`.
-        rounds: Number of synchronisations. A strategy with an end of its own (one_shot) ends
-            earlier.
-        batch_size: Examples in a local step; None or 0 takes all of the client's. Clients that hold
-            fewer use all of theirs.
-        loss: (output, target) -> scalar, any function of a whole batch; a module
-            (`fedlocal.objective.losses`, `torch.nn`) is copied to the run's device and dtype. None
-            is cross-entropy for classes, and half the squared error for numbers.
-        test: A pair (x, y) to evaluate on, or a Dataset, as for a client.
-        participation: Share of the clients in each round, in (0, 1].
-        seed: Seed of batches, cohorts, compressor noise, faults and the clock.
-        runtime: "vmapped" or "loop", or a runtime with settings of its own.
-        device: "auto" takes CUDA, then MPS, then the CPU.
-        dtype: Dtype of parameters and inputs, also by name; None keeps the model's.
-        clock: Law of the simulated seconds.
-        faults: Failures of cohort members.
-        evaluate: Schedule and size of evaluations.
-        on_round: Function called with each row of metrics.
-        deadline: Maximum length of a round, and treatment of late members.
-        diagnostics: Names of further columns, or True for all
-            (`fedlocal.rounds.extensions.diagnostics`).
+        model: The initial model, which is not modified. Local steps run it in train mode and
+            evaluations in eval mode. Parameters without `requires_grad` keep their values.
+        clients: The training data. For each client, either a pair (x [n_i, ...], y [n_i, ...]) of
+            tensors or numpy arrays, or a map-style Dataset of items (x, y). A prepared `Clients`
+            object is also accepted.
+        strategy: The federated method, as returned by a function of `strategies`.
+        rounds: Number of communication rounds. A strategy with a fixed number of rounds
+            (`one_shot`) ends earlier.
+        batch_size: Number of examples in a local step; None or 0 uses the full batch. A client with
+            fewer examples uses all of its examples.
+        loss: Any function (output, target) -> scalar of a whole batch. A loss module, for example
+            from `torch.nn`, is copied to the run's device and dtype. None uses cross-entropy for
+            class labels and half the squared error for numeric targets.
+        test: The test set: a pair (x, y) or a Dataset, as for a client.
+        participation: Fraction of the clients that is sampled in each round, in (0, 1].
+        seed: Random seed for mini-batches, client selection, compressor noise, faults and the
+            simulated clock.
+        runtime: "vmapped", "loop", or a runtime object with custom settings.
+        device: The device to train on. "auto" prefers CUDA, then MPS, then the CPU.
+        dtype: Dtype of parameters and inputs, or its name. None keeps the model's dtype.
+        clock: Model of compute and communication times, which gives the simulated seconds.
+        faults: Client dropout: failures of sampled clients.
+        evaluate: How often to evaluate, and on how many examples and clients.
+        on_round: Function that is called with each round's row of metrics.
+        deadline: Maximum duration of a round, and how stragglers are handled.
+        diagnostics: Names of additional metric columns, or True for all diagnostics.
         goal: Target value of a metric, and early stopping.
-        augment: Augmentation of the pictures of local steps (`fedlocal.objective.augment`).
-        precision: Precision of forward and backward passes: "full", "tf32" for matrix products on a
-            GPU, or "bf16" for autocast to bfloat16.
-        clip_norm: Largest norm of a client's mini-batch gradient; None does not clip.
-        spill: Folder for client states that do not fit into memory.
+        augment: Data augmentation for the images of local steps.
+        precision: Precision of the forward and backward passes: "full", "tf32" for matrix products
+            on a GPU, or "bf16" for mixed precision (autocast to bfloat16).
+        clip_norm: Gradient clipping: the maximum norm of a client's mini-batch gradient. None
+            disables clipping.
+        spill: Directory to which client states are offloaded when they do not fit into memory.
         frozen: Names or patterns of parameters that are neither trained nor sent.
-        personal: Names or patterns of parameters that stay with their client, are trained there
-            and never sent.
-        buffers: Treatment of buffers that `forward` changes, such as running statistics: "average",
-            "personal" (they stay with their client) or "frozen".
-        l2: Local steps minimise loss + l2 / 2 |parameters|^2; the losses of the history are
-            without that term. 0 takes the model's own attribute `l2`, if that is a positive number.
-        personal_steps: First local steps of each round, which train the personal parameters only;
-            the steps after them train the shared ones only, as in FedRep. 0 trains both in every
-            step, as in FedPer.
-        validation: A validation set apart from the test set, given like `test`.
-        client_test: For each client its own test examples, given like `clients`; None for a client
-            without any. Every client is then evaluated on its own. With `Evaluate(clients=True)`
-            and no `client_test` each client holds out a part of its examples; that is the default
-            where clients have models of their own beside the shared one.
-        metrics: Metrics besides loss and accuracy, by name: functions (outputs, targets) -> number
-            of a whole set, objects of `fedlocal.objective.metrics` or of torchmetrics.
-        callbacks: Objects with some of the methods of `fedlocal.Callback`.
-        checkpoint: Schedule of checkpoints, and the column by which the best round is kept.
-        resume: Folder for checkpoints. A run that was interrupted there goes on; without a
-            checkpoint it begins.
-        progress: Whether to show the progress, on a terminal or in a notebook.
-        guard: Treatment of updates that are not finite or too long. By default they end the run,
-            and `Result.divergence` says why.
-        mixing: Rule that takes the place of the strategy's mean, for example
+        personal: Names or patterns of personal parameters, which each client trains and never
+            sends.
+        buffers: How to handle buffers that `forward` changes, such as BatchNorm's running
+            statistics: "average", "personal" (each client keeps its buffers) or "frozen".
+        l2: L2 regularization: local steps minimize loss + l2 / 2 |parameters|^2. The losses in the
+            history exclude this term. 0 uses the model's attribute `l2` if that attribute is a
+            positive number.
+        personal_steps: Number of local steps at the start of each round that train only the
+            personal parameters. The remaining steps train only the shared parameters, as in FedRep.
+            0 trains both kinds in every step, as in FedPer.
+        validation: A validation set, separate from the test set and given like `test`.
+        client_test: Per-client test sets, given like `clients`, with None for a client that has no
+            test set. Each client is then evaluated on its own test set. With
+            `Evaluate(clients=True)` and no `client_test`, each client holds out a part of its
+            training examples; that is the default when clients have personalized models in addition
+            to the global model.
+        metrics: Metrics in addition to loss and accuracy, by name. Each is a function (outputs,
+            targets) -> number of a whole evaluation set, or a metric object of fedlocal or
+            torchmetrics.
+        callbacks: Objects that define some of the methods of `fedlocal.Callback`.
+        checkpoint: How often to save checkpoints, and the metric that selects the best round.
+        resume: Directory for checkpoints. The run resumes from the checkpoint in this directory, or
+            starts from the beginning if there is none.
+        progress: Whether to show a progress bar in a terminal or notebook.
+        guard: How to handle updates that are not finite or have too large a norm. By default a
+            non-finite update ends the run, and `Result.divergence` gives the reason.
+        mixing: Aggregation rule that replaces the strategy's mean, for example
             `fedlocal.slots.mixing.Median()`.
-        sampling: Rule that chooses the clients of each round (`fedlocal.slots.sampling`).
-        attack: What dishonest clients do (`fedlocal.rounds.attacks`).
-        privacy: Mechanism of differential privacy (`fedlocal.rounds.privacy`).
-        availability: Which clients can be invited (`fedlocal.rounds.extensions.availability`).
-        companion: Models of the clients' own beside the shared one, for example
-            `strategies.ditto(pull=1.0).companion`.
-        extensions: Your own features of the round; see `fedlocal.Extension`.
-        accumulate: Number of parts in which a mini-batch is computed, for less memory. They are
-            weighted by the targets that count, so the step is that of the whole batch.
-        deterministic: True asks cuDNN for deterministic kernels, and False turns on
-            `torch.backends.cudnn.benchmark`; both flags are restored afterwards. None leaves them
-            as the program has set them.
+        sampling: Client selection rule, from `fedlocal.slots.sampling`.
+        attack: Attack by Byzantine clients; see `fedlocal.Attack`.
+        privacy: Differential privacy mechanism: `fedlocal.ClientPrivacy`, `fedlocal.ExamplePrivacy`
+            or `fedlocal.TreePrivacy`.
+        availability: Which clients are available for sampling; see `fedlocal.Availability`.
+        companion: Component that trains personalized models in addition to the global model, for
+            example `strategies.ditto(pull=1.0).companion`.
+        extensions: Custom hooks into the round; see `fedlocal.Extension`.
+        accumulate: Gradient accumulation: the number of micro-batches into which each mini-batch is
+            split to save memory. Each micro-batch is weighted by its number of non-ignored targets,
+            so the step equals that of the whole mini-batch.
+        deterministic: True asks cuDNN for deterministic kernels, for reproducibility. False turns
+            on `torch.backends.cudnn.benchmark`. Both flags are restored after the run. None leaves
+            the flags unchanged.
 
-    Ctrl-C ends the run after the present round, and returns what there is.
+    Returns:
+        The trained model, the metrics of every round and the final states; see `Result`.
 
     Raises:
         ValueError: An argument is invalid; the message states the fix.

@@ -39,16 +39,16 @@ class Goal:
     """Target value of a metric, and early stopping.
 
     Attributes:
-        metric: Column of the metrics. None takes client_accuracy_mean in a run that evaluates
-            models of the clients' own beside the shared one, and test_accuracy in others.
-        target: Value to reach; rounds, bytes and simulated seconds until then go into the summary.
-            None sets no target.
-        stop: Whether to end the run at the target.
-        patience: Evaluations in a row without an improvement after which the run ends; None never
-            ends it.
+        metric: The metric column to monitor. None uses client_accuracy_mean in a run that evaluates
+            personalized models in addition to the global model, and test_accuracy otherwise.
+        target: Value to reach. The summary reports the rounds, bytes and simulated seconds needed
+            to reach it. None sets no target.
+        stop: Whether to end the run when the target is reached.
+        patience: Number of consecutive evaluations without improvement after which the run ends;
+            None disables early stopping.
         min_change: Smallest change that counts as an improvement.
-        mode: "max" if larger values are better, "min" if smaller ones are; "auto" takes it from the
-            metric.
+        mode: "max" if larger values are better, "min" if smaller values are better; "auto" infers
+            the direction from the metric.
     """
 
     metric: str | None = None
@@ -67,14 +67,14 @@ class Goal:
             )
         if self.patience is not None and self.patience < 1:
             raise ValueError(
-                f"goal.patience must be >= 1 evaluation, got {self.patience}; null (None) never"
-                " gives up"
+                f"goal.patience must be >= 1 evaluation, got {self.patience}; null (None) disables"
+                " early stopping"
             )
         check_number("goal.min_change", self.min_change, least=0)
 
     @property
     def column(self) -> str:
-        """The metric, where a run has not chosen another one."""
+        """The monitored column: `metric`, or test_accuracy if `metric` is None."""
         return self.metric or "test_accuracy"
 
     @property
@@ -84,7 +84,7 @@ class Goal:
 
     @property
     def ends_run(self) -> bool:
-        """Whether it may end the run before the last round."""
+        """Whether the goal may end the run before the last round."""
         return self.patience is not None or (self.target is not None and self.stop)
 
     def met(self, rows: Rows) -> bool:
@@ -101,7 +101,7 @@ class Goal:
         return self._signed(value) >= self._signed(self.target)
 
     def summary(self, rows: Rows) -> dict[str, float | None]:
-        """Return the cost of reaching the target, None where it was not reached; {} without one."""
+        """Return the cost of reaching the target: None values if missed, {} without a target."""
         if self.target is None:
             return {}
         spent = (_spent(row) for row in rows if self.reached(row))

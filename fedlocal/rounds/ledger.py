@@ -1,6 +1,7 @@
 """The ledger: bytes and local steps of every client in every round.
 
-A clock computes simulated seconds from it, during the run, or later with other compute times.
+A clock computes simulated seconds from the ledger, either during the run or afterwards with other
+compute times.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -71,13 +72,13 @@ def append_record(records: list[RoundRecord], record: RoundRecord) -> None:
 
 @dataclass(frozen=True)
 class Ledger:
-    """Records of a run.
+    """The communication and computation log of a run: bytes and local steps per client and round.
 
     Attributes:
-        records: One for each round.
-        examples: Examples in a mini-batch of each client, [K]; None in ledgers of versions before
-            0.4.
-        batch_size: That of the run; 0 for all examples of a client.
+        records: One record per round.
+        examples: Number of examples in a mini-batch of each client, [K]; None in ledgers written
+            before version 0.4.
+        batch_size: The run's batch size; 0 for full batches.
     """
 
     records: tuple[RoundRecord, ...] = ()
@@ -122,8 +123,8 @@ def load_ledger(path: Path) -> Ledger:
         missing = {*by_round([]), *BY_MEMBER} - set(file)
         if missing:
             raise ValueError(
-                f"{path} is not a ledger: it has no {', '.join(sorted(missing))}; a run's is"
-                " ledger.npz in its folder"
+                f"{path} is not a ledger: it has no {', '.join(sorted(missing))}; a run's ledger"
+                " is ledger.npz in its folder"
             )
         columns = {key: file[key] for key in file}
     members = [_split(columns[key], columns["members"]) for key in BY_MEMBER]

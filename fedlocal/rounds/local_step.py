@@ -163,8 +163,8 @@ class LocalStep:
 def _replaced(point: Tensor) -> Tensor:
     """Raise ValueError: the gradient that a correction asks for is not the one of the step."""
     raise ValueError(
-        "the correction takes a gradient at a second point, and this method replaces the gradient"
-        " at the model alone; leave the correction out, or take another method"
+        "the correction computes a gradient at a second point, but this method replaces only the"
+        " gradient at the current model; leave the correction out, or use another method"
     )
 
 

@@ -146,8 +146,9 @@ def _as_began(sim: Simulation, progress: Progress) -> Simulation:
         sim = replace(sim, strategy=replace(sim.strategy, timing=Timing.OVERLAPPED))
     if sim is not before:
         log.warning(
-            "the simulated seconds go on as an earlier version began them: steps on larger"
-            " mini-batches take no longer, and timing=overlapped hides the messages of any method"
+            "the resumed run keeps the timing rules of the earlier version that started it: steps"
+            " on larger mini-batches take no longer, and timing=overlapped hides the messages of"
+            " any method"
         )
     return sim
 

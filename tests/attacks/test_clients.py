@@ -28,8 +28,8 @@ def test_a_share_is_a_fixed_set_of_the_seed():
     ("options", "said"),
     [
         ({"clients": [6]}, r"attack.clients names client 6, and the clients are 0 to 5"),
-        ({"clients": range(6)}, r"all 6 clients are dishonest"),
-        ({"clients": [1], "share": 0.2}, r"both say who is dishonest; give one"),
+        ({"clients": range(6)}, r"all 6 clients are Byzantine"),
+        ({"clients": [1], "share": 0.2}, r"both specify the Byzantine clients; give one"),
         ({"clients": [-1]}, r"must be a whole number >= 0, got -1"),
         ({"share": 1}, r"attack.share must be in \[0, 1\), got 1"),
         ({"from_round": -1}, r"attack.from_round must be a whole number >= 0"),
@@ -47,7 +47,7 @@ def test_bad_input(options, said):
     [
         (Mimic, {"warmup": 0}, r"attack.warmup must be a whole number >= 1, got 0"),
         (Gaussian, {"std": 0}, r"attack.std must be positive"),
-        (ALIE, {"z": -1}, r"attack.z must be >= 0, got -1; null takes the paper's"),
+        (ALIE, {"z": -1}, r"attack.z must be >= 0, got -1; null uses the value from the paper"),
         (IPM, {"epsilon": 0}, r"attack.epsilon must be positive"),
         (MinMax, {"direction": "up"}, r"must be unit, deviation, sign, got 'up'"),
         (LabelFlip, {"source": 1}, r"give both classes, or neither"),

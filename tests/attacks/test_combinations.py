@@ -14,7 +14,7 @@ from tests.strategies_in_conf import one_of_each, strategy_of
 # One that reads nothing of others, one that does, one on data.
 FEW = [SignFlip((1, 3)), Mimic((1, 3)), LabelFlip((1, 3))]
 OTHERS = [Gaussian((1, 3), std=0.1), ALIE((1, 3)), IPM((1, 3)), MinMax((1, 3))]
-REFUSAL = r"attack=\w+ needs: .+; (mixing|uplink|timing)=.+ breaks that\. Take attack=label_flip"
+REFUSAL = r"attack=\w+ needs: .+; (mixing|uplink|timing)=.+ breaks that\. Use attack=label_flip"
 
 
 @pytest.mark.parametrize("name", one_of_each("mixing", "uplink"))

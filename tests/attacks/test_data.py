@@ -42,7 +42,7 @@ def test_two_classes_and_ignored_labels(dtype):
 
 def test_numbers_have_no_classes():
     clients = [(torch.randn(4, 2), torch.randn(4, 1)) for _ in range(3)]
-    with pytest.raises(ValueError, match="changes classes, and the targets of this run are num"):
+    with pytest.raises(ValueError, match="class labels, but the targets of this run are num"):
         fedlocal.simulate(nn.Linear(2, 1), clients, local_sgd(), attack=LabelFlip((0,)))
 
 
@@ -103,7 +103,9 @@ def test_attack_success_is_that_of_triggered_examples_of_other_classes():
 
 
 def test_a_backdoor_needs_pictures():
-    with pytest.raises(ValueError, match=r"into pictures \[C, H, W\], and an example is \[5\]"):
+    with pytest.raises(
+        ValueError, match=r"into images \[C, H, W\], but an example has shape \[5\]"
+    ):
         fedlocal.simulate(small_model(), ragged_clients(), local_sgd(), attack=Backdoor((0,)))
     with pytest.raises(ValueError, match=r"attack.target must be a class from 0 to 2, got 7"):
         attack = Backdoor((0,), target=7)

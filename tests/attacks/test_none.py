@@ -47,7 +47,10 @@ def test_settings_that_an_attack_refuses_leave_nobody_out(settings, caplog):
         fedlocal.simulate(*given, **GIVEN, attack=attack) for attack in (None, NoAttack(**settings))
     )
     assert none.history[-1]["train_loss"] == plain.history[-1]["train_loss"]
-    assert "attack=none counts all clients, since an attack is refused: attack" in caplog.text
+    assert (
+        "attack=none counts all clients, since these settings are invalid for an attack: attack"
+        in caplog.text
+    )
 
 
 def test_a_rule_stands_clients_that_are_honest():

@@ -99,7 +99,7 @@ def test_a_replayed_run_takes_as_long_as_one_under_that_clock(tmp_path):
     for clock in (FREE, Clock("exponential", 0.3), replace(FREE, seconds_per_example=0.01)):
         there = seconds(simulate(clock))
         assert replay(ledger, clock, 0) == pytest.approx(there, rel=1e-12)
-    with pytest.raises(ValueError, match="needs the examples of each step, which are unknown here"):
+    with pytest.raises(ValueError, match="number of examples in each step, which is unknown here"):
         replay(Ledger(ledger.records), replace(FREE, seconds_per_example=0.01), 0)
 
 
@@ -111,7 +111,7 @@ def test_a_run_that_an_earlier_version_began_keeps_its_clock(caplog):
     assert [end.sim_seconds for end in ends] == pytest.approx([4 * 1.5, 4 * 0.5])
     assert [end.present_clock for end in ends] == [True, False]
     (line,) = caplog.messages
-    assert line.startswith("the simulated seconds go on as an earlier version began them")
+    assert line.startswith("the resumed run keeps the timing rules of the earlier version")
 
 
 def test_rounds_that_an_earlier_version_overlapped_stay_so():

@@ -246,7 +246,9 @@ def test_without_a_choice_the_strategys_own_stands_alone():
 
 def test_a_second_gradient_is_refused_where_a_method_replaces_the_first():
     method = replace(per_fedavg(LR, H), correction=SharpnessAware(0.1))
-    with pytest.raises(ValueError, match="the correction takes a gradient at a second point, and"):
+    with pytest.raises(
+        ValueError, match="the correction computes a gradient at a second point, but"
+    ):
         simulate(PROBLEM, method, 1, batch_size=2)
     plain, pulled = (
         simulate(PROBLEM, replace(method, correction=one), 2, batch_size=2).params

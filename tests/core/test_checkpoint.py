@@ -78,6 +78,6 @@ def test_no_code_of_a_file_runs(tmp_path, capsys):
     with pytest.raises(ValueError, match="cannot read"):
         load_checkpoint(tmp_path, CPU)
     for kind in ("os:system", "subprocess:Popen", "builtins:print", "no_module:Name"):
-        with pytest.raises(ValueError, match="which this program lacks"):
+        with pytest.raises(ValueError, match="this program defines no such class"):
             from_plain([kind, ["true"]])
     assert capsys.readouterr().out == ""

@@ -1,5 +1,6 @@
 """Which examples each local step looks at."""
 
+from dataclasses import replace
 from itertools import pairwise
 from time import process_time
 from types import SimpleNamespace
@@ -13,9 +14,11 @@ from hypothesis import strategies as st
 from fedlocal import Clients
 from fedlocal.data.clients import LARGE_POOL
 from fedlocal.rounds.checkpoints.fingerprint import Identity, other_draws
+from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import PowerOfChoice
 from partitions.redundant import redundant
 from partitions.statistics import credit
+from strategies import fedavg
 
 
 def holding(*chunk_sizes):
@@ -90,14 +93,19 @@ def test_a_round_costs_what_it_draws():
 def test_a_run_of_an_earlier_version_is_told_that_its_batches_change():
     def told(version, size, pairs=False, sampling=None):
         strategy = SimpleNamespace(draws_pairs=pairs, sampling=sampling)
-        sim = SimpleNamespace(clients=holding([size]), strategy=strategy, batch_size=10)
+        hooks = sampling and Hooks(replace(fedavg(), sampling=sampling))
+        sim = SimpleNamespace(
+            clients=holding([size]), strategy=strategy, hooks=hooks, batch_size=10
+        )
         return other_draws(Identity("", "", 1, version), sim)
 
     assert told("0.2.0", LARGE_POOL).startswith("; clients that hold 65,536 examples or more")
     assert told("0.2.0", 40) == told("0.3.0", LARGE_POOL) == ""
     assert "; clients whose two mini-batches of a step had common" in told("0.3.0.dev0", 39, True)
     assert told("0.3.0.dev0", 40, True) == told("0.4.0", 39, True) == ""
-    assert "others come first" in told("0.3.0.dev0", 40, sampling=PowerOfChoice(losses="last"))
+    assert "sampled in a different order" in told(
+        "0.3.0.dev0", 40, sampling=PowerOfChoice(losses="last")
+    )
     assert told("0.3.0.dev0", 40, sampling=PowerOfChoice()) == ""
 
 

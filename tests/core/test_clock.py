@@ -330,8 +330,8 @@ def test_columns_that_are_not_the_clients_are_said(caplog):
         clock = Clock(Trace.of(np.ones((2, columns))))
         fedlocal.simulate(nn.Linear(2, 2), [(x, y)] * 2, fedavg(lr=0.1), rounds=1, clock=clock)
     assert caplog.messages == [
-        "clock: the trace has 2 rounds (rows) of 3 clients (columns) and the run 2 clients, which"
-        " take the columns in turn"
+        "clock: the trace has 2 rounds (rows) of 3 clients (columns) and the run has 2 clients; the"
+        " columns are assigned to the clients cyclically"
     ]
 
 
@@ -339,7 +339,7 @@ DAMAGED = {
     "words": ("a,b\n", "could not convert string to float: 'a'"),
     "ragged": ("1,2\n3\n", "line 2: 1 numbers, and 2 in the first line"),
     "a missing number": ("1,,2\n", "line 1: could not convert string to float: ''; give numbers"),
-    "columns of pandas": ("0,1,2\n0.5,0.6,1.7\n", r"the first line is 0, 1, \.\.\., numbers of cl"),
+    "columns of pandas": ("0,1,2\n0.5,0.6,1.7\n", r"the first line is 0, 1, \.\.\., which looks"),
     "index of pandas": ("0,0.6\n1,0.5\n", r"the first column is 0, 1, \.\.\., .*index=False"),
     "negative": ("1,-2\n", "numbers >= 0 only"),
     "nan": ("1,nan\n", "numbers >= 0 only"),

@@ -236,7 +236,7 @@ def test_equal_steps_are_named_where_they_are_broken():
 def test_states_tied_to_the_anchor_are_refused():
     for slot, strategy in {"correction": scaffold(LR, 5), "mixing": easgd(LR, 5, 0.1)}.items():
         line = message(strategy, "next_round")
-        assert line.startswith(f"{slot}=") and "valid for the round's own anchor only" in line
+        assert line.startswith(f"{slot}=") and "only for the global model of the same round" in line
     mine = type("Mine", (WeightedMean,), {"__module__": "builtins"})()
     line = message(replace(local_sgd(LR, 5), mixing=mine, timing=Timing.OVERLAPPED), "next_round")
     assert line.startswith("timing=overlapped already applies every update one round late")

@@ -161,7 +161,7 @@ def test_advice_for_masks_and_one_logit_leads_to_a_run():
 
 def test_a_backdoor_cannot_be_counted_on_masks():
     examples = clients(signs)
-    with pytest.raises(ValueError, match=r"Backdoor .* a target of this run is \[6, 9\]"):
+    with pytest.raises(ValueError, match=r"Backdoor .* a target of this run has shape \[6, 9\]"):
         run(pixelwise(0.3, -0.2), examples, test=examples[0], attack=Backdoor(clients=[0]))
 
 

@@ -89,6 +89,6 @@ def test_an_unknown_metric_is_refused_with_those_of_the_run():
 
 
 def test_a_metric_that_will_never_be_there_is_refused():
-    with pytest.raises(ValueError, match="not defined for this data set; it has train_loss, local"):
+    with pytest.raises(ValueError, match="not defined for this dataset; it has train_loss, local"):
         simulate(PROBLEM, local_sgd(0.05, 3), 2, goal=Goal(target=0.5))
     assert len(simulate(PROBLEM, local_sgd(0.05, 3), 2, goal=Goal()).history) == 2

@@ -17,5 +17,5 @@ def test_it_is_the_distance_to_the_solution_of_least_squares():
 
 
 def test_another_problem_is_refused():
-    with pytest.raises(ConfigError, match="has no minimiser of this run's data"):
+    with pytest.raises(ConfigError, match="has no minimizer for this run's data"):
         build(composed("experiment=exact_minimum", "extensions.minimum.problem.seed=5"))

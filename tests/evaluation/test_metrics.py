@@ -169,13 +169,13 @@ def test_a_metric_that_fails_leaves_its_cells_empty_and_is_named_once(caplog):
 @pytest.mark.parametrize(
     "metrics, reason",
     [
-        ({"loss": MSE()}, "the name 'loss' cannot be used; take letters, digits and underscores"),
+        ({"loss": MSE()}, "the name 'loss' cannot be used; use letters, digits and underscores"),
         ({"f 1": MSE()}, "the name 'f 1' cannot be used"),
         ({"tuned_f1": MSE()}, "'tuned_f1' cannot be used; .* and no tuned_ at the start"),
         ([MSE()], r"metrics must be a dict of metrics by name, got \[MSE\(\)\]"),
         ({"f1": MacroF1}, r"f1 is the class MacroF1; make an object: MacroF1\(\)"),
         ({"f1": "macro"}, r"f1 is 'macro'; it must be a function \(outputs, targets\) -> number"),
-        ({"f1": lambda outputs: 0}, "f1 must be a function .*; called with two: too many pos"),
+        ({"f1": lambda outputs: 0}, "f1 must be a function .* two arguments failed: too many pos"),
     ],
 )
 def test_what_is_no_metric_is_refused(metrics, reason):

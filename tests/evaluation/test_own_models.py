@@ -223,9 +223,9 @@ def test_a_pickled_result_keeps_what_clients_keep():
     again = pickle.loads(pickle.dumps(result))
     assert torch.equal(again.client_model(1)[0].weight, result.client_model(1)[0].weight)
     again = pickle.loads(pickle.dumps(simulate(STRATEGIES["adapted"])))
-    with pytest.raises(ValueError, match="take the models out before"):
+    with pytest.raises(ValueError, match="extract the models before pickling"):
         again.client_model(1)
-    with pytest.raises(ValueError, match="adapt before"):
+    with pytest.raises(ValueError, match="call adapted_model before"):
         again.adapted_model(*TESTS[0])
 
 
@@ -235,5 +235,5 @@ def test_own_models_that_diverge_are_told(capsys):
     model = torch.nn.Linear(3, 2)
     fedlocal.simulate(model, clients, ditto(0.1, 5, pull=100.0), rounds=4, batch_size=10)
     told = capsys.readouterr().err
-    assert told.count("the loss of the clients' own models is") == 1
+    assert told.count("the loss of the personalized models is") == 1
     assert "own_lr" in told

@@ -74,5 +74,5 @@ def test_the_clients_have_the_accuracy_of_their_own_models():
 
 
 def test_a_goal_without_values_is_refused():
-    with pytest.raises(ConfigError, match="client_accuracy_mean is not defined for this data set"):
+    with pytest.raises(ConfigError, match="client_accuracy_mean is not defined for this dataset"):
         simulation(f"{HEAD} {CLIENTS} dataset=quadratic model=mlp goal.target=0.5")

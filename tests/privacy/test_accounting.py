@@ -85,7 +85,7 @@ def test_noise_for_an_epsilon():
     assert Account(POISSON, noise, DELTA).epsilon(100) <= 8
     with pytest.raises(ValueError, match="would need less noise than"):
         noise_for(1e7, POISSON, DELTA, 100)
-    with pytest.raises(ValueError, match="no noise that leaves a model gives that"):
+    with pytest.raises(ValueError, match="no usable noise level reaches this epsilon"):
         noise_for(1e-9, POISSON, DELTA, 100)
 
 

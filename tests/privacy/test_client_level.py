@@ -191,7 +191,7 @@ def test_more_rounds_for_one_epsilon_name_the_way(tmp_path):
     private = ClientPrivacy(epsilon=30.0, delta=1e-3)
     given = {"resume": tmp_path, "checkpoint": Checkpointing(every=2, keep=True)}
     simulate(PROBLEM, local_sgd(0.05, 2), 2, **given, privacy=private)
-    with pytest.raises(ValueError, match=r"give privacy the first rounds="):
+    with pytest.raises(ValueError, match=r"set privacy.rounds to the original number"):
         simulate(PROBLEM, local_sgd(0.05, 2), 4, **given, privacy=private)
     same = replace(private, rounds=2)
     longer = simulate(PROBLEM, local_sgd(0.05, 2), 4, **given, privacy=same)
@@ -204,7 +204,7 @@ def test_noise_that_hides_the_clients_is_named(caplog, capsys):
     assert "0.05 clients are expected in a round" in caplog.text
     assert "the noise is 20 times privacy.clip" in caplog.text
     said = capsys.readouterr().err
-    assert "the initial one but for the noise of privacy" in said
+    assert "the initial one except for the privacy noise" in said
 
 
 def test_the_report_states_the_guarantee():
@@ -251,11 +251,11 @@ def test_other_releases_are_refused_by_name(strategy, options, said):
         ({"clip": 0}, "privacy.clip must be positive"),
         ({"epsilon": 0}, "privacy.epsilon must be positive"),
         ({"clip": "median"}, "must be a number or adaptive"),
-        ({"place": "clients", "clip": "adaptive"}, "leave privacy.place=server"),
+        ({"place": "clients", "clip": "adaptive"}, "keep privacy.place=server"),
         ({"answers": 3}, "is for privacy.place=clients"),
         ({"delta": 1}, "privacy.delta must be in"),
-        ({"delta": 0.3}, "allows to publish one of the 5 clients"),
-        ({"epsilon": 1e9}, "hides nobody"),
+        ({"delta": 0.3}, "large enough to reveal one of the 5 clients"),
+        ({"epsilon": 1e9}, "protects nobody"),
     ],
 )
 def test_impossible_numbers(options, said):

@@ -140,7 +140,7 @@ RARE = torch.tensor([0] * 200 + [1])
     ],
 )
 def test_a_loss_in_which_examples_act_on_one_another_is_refused(loss):
-    with pytest.raises(ValueError, match="do not act on one another"):
+    with pytest.raises(ValueError, match="do not affect one another"):
         simulate(model=nn.Linear(3, 2), clients=[(torch.randn(201, 3), RARE)], loss=loss)
 
 
@@ -259,7 +259,7 @@ def test_a_run_goes_on_after_an_interruption(tmp_path):
 def test_a_round_is_not_repeated_with_another_result():
     run = cast(Any, SimpleNamespace(account=object(), population=InProcess()))
     assert why_not_resumed(run, "1.0", "1.0") == ""
-    assert "fedlocal 1.1 may compute it otherwise" in why_not_resumed(run, "1.0", "1.1")
+    assert "fedlocal 1.1 may compute it differently" in why_not_resumed(run, "1.0", "1.1")
     run.population = object()
     assert "other nodes may answer" in why_not_resumed(run, "1.0", "1.0")
     run.account = None
@@ -300,9 +300,9 @@ class Looking(Correction):
             {"model": network(nn.BatchNorm1d(4, track_running_stats=False))},
             "use GroupNorm in place of BatchNorm",
         ),
-        (None, {"model": nn.Sequential(Centred(), nn.Linear(3, 1))}, "a batch together"),
+        (None, {"model": nn.Sequential(Centred(), nn.Linear(3, 1))}, "other examples of the batch"),
         (None, {"goal": Goal("train_loss", 0.1)}, "goal.metric=train_loss"),
-        (None, {"privacy": ExamplePrivacy(delta=0.1)}, "publish one of the 50 examples"),
+        (None, {"privacy": ExamplePrivacy(delta=0.1)}, "reveal one of the 50 examples"),
         (None, {"privacy": ExamplePrivacy(delta=1e-3, clip=0.5), "checkpoint":
             Checkpointing(strict=False)}, "leave it true"),
     ],

@@ -211,7 +211,10 @@ def test_python_does_not_know_whose_the_test_examples_are():
         checkpoint=Checkpointing(best="test_accuracy"),
     )  # fmt: skip
     (part,) = found.privacy["also_learnt"]
-    assert part["epsilon"] is None and "nothing if none of them is a client's" in part["instead"]
+    assert (
+        part["epsilon"] is None
+        and "no privacy cost if none of these examples belongs to a client" in part["instead"]
+    )
 
 
 def test_the_run_that_made_the_initial_weights_counts(tmp_path, caplog):

@@ -286,7 +286,7 @@ def test_a_mechanism_of_the_user_is_refused():
     sim = simulation(PRIVATE_RUNS["client"])
     own = replace(sim, strategy=replace(sim.strategy, mixing=Mine()))
     assert can_restart(sim) and not can_restart(own)
-    assert "a mechanism of your own" in why_not_resumed(own, "0.4.0", "0.5.0", False)
+    assert "a custom mechanism" in why_not_resumed(own, "0.4.0", "0.5.0", False)
 
 
 def test_cohorts_batches_and_the_noise_of_steps_are_drawn_anew():

@@ -196,7 +196,10 @@ def test_the_form_of_fedscale(tmp_path, caplog):
         assert at == {1: [0, 1, 3], 3: [0, 3], 7: [0, 1, 3], 21: [0, 3], 41: [0, 1, 3]}
         assert trace.end(4, 1e9) == "" and trace.wait(4, 32) == pytest.approx(3)
     simulate(PROBLEM, METHOD, 1, availability=trace)
-    assert "has 3 clients and the run 8, which take them in turn" in caplog.text
+    assert (
+        "has 3 clients and the run has 8; the traces are assigned to the clients cyclically"
+        in caplog.text
+    )
 
 
 @pytest.mark.parametrize(
@@ -208,9 +211,9 @@ def test_the_form_of_fedscale(tmp_path, caplog):
         ("client;start;end\na;01.03.2026 00:00;01.03.2026 06:00\nb;0;20\n", "'01.03.2026 00:00'"),
         ("client,start,end\n0,5,3\n", "from second 5 to 3; each start must be"),
         ("client,start,end\n0,5,\n1,1,2\n", "a row has no client, start or end"),
-        ("client,start,end\n-1,1,3\n", "names client -1, and they count from 0"),
+        ("client,start,end\n-1,1,3\n", "names client -1, but client ids start at 0"),
         ('{"a": [1]}', "it needs for each client the lists active and inactive"),
-        ('{"a": {"active": [], "inactive": [], "finish_time": 5}}', "no client is ever there"),
+        ('{"a": {"active": [], "inactive": [], "finish_time": 5}}', "no client is ever available"),
         ('{"a": {"active": [1], "inactive": [9], "finish_time": 5}}', "must be 9 or more"),
     ],
 )

@@ -25,12 +25,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Attack(ABC):  # noqa: B024 - they change data, updates or both
-    """An attack by some of the clients, the same ones in the whole run.
+    """Base class of attacks by Byzantine clients, which are the same throughout the run.
 
     Attributes:
-        clients: Ids of the dishonest clients.
-        share: Share of all clients that are dishonest, in place of `clients`: a fixed set drawn
-            from the run's seed. With neither it is 0.2.
+        clients: Ids of the Byzantine clients.
+        share: Fraction of all clients that are Byzantine, as an alternative to `clients`. The set
+            is drawn once from the run's seed. If neither is given, the fraction is 0.2.
         from_round: Index of the first round of the attack.
     """
 
@@ -44,8 +44,8 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
             raise ValueError(f"attack.clients must be a list of ids; write [{self.clients}]")
         if self.clients is not None and self.share is not None:
             raise ValueError(
-                f"attack.clients={list(self.clients)} and attack.share={self.share} both say who is"
-                " dishonest; give one of them"
+                f"attack.clients={list(self.clients)} and attack.share={self.share} both specify"
+                " the Byzantine clients; give one of them"
             )
         if self.share is not None:
             check_number("attack.share", self.share)
@@ -60,12 +60,12 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
 
     @property
     def ids(self) -> IntArray:
-        """Ids of the dishonest clients, which `among` determines."""
+        """Ids of the Byzantine clients, as resolved by `among`."""
         return np.array(self.clients or (), dtype=np.int64)
 
     @property
     def names(self) -> str:
-        """The first ids of the dishonest clients, for a message.
+        """The first ids of the Byzantine clients, formatted for a message.
 
         >>> from fedlocal.rounds.attacks import SignFlip
         >>> SignFlip(clients=range(8)).names
@@ -75,10 +75,14 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         return f"client{'s' * (len(self.ids) > 1)} {', '.join(map(str, self.ids[:NAMED]))}{more}"
 
     def among(self, num_clients: int, seed: int) -> Self:
-        """Return the attack with the ids of its clients.
+        """Return a copy of the attack in which `clients` lists the Byzantine clients.
+
+        Args:
+            num_clients: Total number of clients.
+            seed: Random seed of the run.
 
         Raises:
-            ValueError: One of them does not exist, or no client is honest.
+            ValueError: A Byzantine client does not exist, or no client is honest.
 
         >>> from fedlocal.rounds.attacks import SignFlip
         >>> SignFlip(share=0.3).among(num_clients=10, seed=0).clients
@@ -97,69 +101,72 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
             )
         if len(ids) == num_clients:
             raise ValueError(
-                f"attack: all {num_clients} clients are dishonest; at least one must be honest:"
-                " take fewer attackers or more clients"
+                f"attack: all {num_clients} clients are Byzantine; at least one must be honest:"
+                " use fewer attackers or more clients"
             )
         return replace(self, clients=ids, share=None)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """What a method must keep, so that the attack is defined."""
+        """The guarantees that a strategy must keep for the attack to be defined."""
         return frozenset()
 
     def check(self, strategy: Strategy) -> None:
-        """Raise ValueError if the method breaks what the attack requires."""
+        """Raise ValueError if the strategy breaks a guarantee that the attack requires."""
         parts = [(slot, part, part.breaks) for slot, part in strategy.components()]
         timing = strategy.timing
         for slot, part, breaks in [*parts, ("timing", timing.value, timing.breaks)]:
             for broken in sorted(self.requires & breaks, key=str):
                 raise ValueError(
                     f"attack={type(self).__name__} needs: {broken.value}; {slot}={part} breaks"
-                    " that. Take attack=label_flip, which needs nothing, or another method"
+                    " that. Use attack=label_flip, which works with every method, or another"
+                    " method"
                 )
 
 
 @dataclass(frozen=True)
 class DataAttack(Attack):
-    """An attack on the examples of the dishonest clients, which then train as others do."""
+    """Base class of data poisoning: Byzantine clients train normally on modified examples."""
 
     def chosen(self, rows: IntArray, seed: int) -> IntArray:
-        """Return which of the dishonest clients' examples are changed; by default all."""
+        """Return the indices of the Byzantine clients' examples to poison; by default all."""
         return rows
 
     @abstractmethod
     def poison(self, x: Tensor, y: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """Return changed copies of some examples.
+        """Return poisoned copies of the selected inputs and targets.
 
         Args:
             x: Inputs of all clients, [n, ...].
-            y: Their targets.
-            rows: The examples, [m].
+            y: Targets of all clients.
+            rows: Indices of the examples to poison, [m].
 
         Raises:
             ValueError: The attack is not defined for these data.
         """
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor] | None:
-        """Return test examples with the labels that the attack wants for them; None for none.
+        """Return test inputs with the labels that the attacker wants predicted, or None.
 
         Args:
             x: Inputs of all clients, [n, ...].
             test_x: Test inputs, [m, ...].
-            test_y: Their targets.
+            test_y: Test targets.
         """
         return None
 
 
 class Overheard(NamedTuple):
-    """What dishonest clients know when they decide what to send.
+    """The information that Byzantine clients have when they forge their updates.
 
-    honest: Decoded updates of the honest members, [n, P].
-    own: Updates that the dishonest members would send if they were honest, [m, P].
-    honest_ids, ids: Ids of both, [n] and [m].
-    weight: Weight of the dishonest members in the mean.
-    round_index: Index of the round.
-    seed: Seed of the run.
+    Attributes:
+        honest: Decoded updates of the honest clients of the cohort, [n, P].
+        own: Updates that the Byzantine clients would send if they were honest, [m, P].
+        honest_ids: Ids of the honest clients of the cohort, [n].
+        ids: Ids of the Byzantine clients of the cohort, [m].
+        weight: Total weight of the Byzantine clients in the mean.
+        round_index: Index of the round.
+        seed: Random seed of the run.
     """
 
     honest: Tensor
@@ -173,12 +180,14 @@ class Overheard(NamedTuple):
 
 @dataclass(frozen=True)
 class UpdateAttack(Attack):
-    """An attack that replaces the updates of the dishonest clients.
+    """Base class of model poisoning: the attack replaces the Byzantine clients' updates.
 
-    reads_others: Whether it reads the updates of honest clients. If a cohort has none, its
-        dishonest members send honest updates.
-    reads_own: Whether it reads the updates that the dishonest clients would send if they were
-        honest. They train for nothing else in most methods, and are NaN where it does not.
+    Attributes:
+        reads_others: Whether the attack reads the honest clients' updates. If it does and a cohort
+            has no honest client, the Byzantine clients send honest updates.
+        reads_own: Whether the attack reads the updates that the Byzantine clients would send if
+            they were honest. If False, most strategies skip the training of these clients, and
+            `Overheard.own` is NaN.
     """
 
     reads_others: ClassVar[bool] = True
@@ -192,7 +201,7 @@ class UpdateAttack(Attack):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Changes of the received model, and those of a whole cohort if the attack reads them."""
+        """Updates relative to the received model; also a barrier if `reads_others` is True."""
         together = {Guarantee.BARRIER} if self.reads_others else set()
         return frozenset({Guarantee.FRESH_PUBLIC_COPY} | together)
 
@@ -202,7 +211,7 @@ class UpdateAttack(Attack):
 
     @abstractmethod
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
-        """Return what the dishonest members send, [m, P] or one row [1, P], and the next state."""
+        """Return the forged updates, [m, P] or one row [1, P] for all, and the next state."""
 
 
 def rank_of(ids: IntArray, client: int) -> int | None:
@@ -232,7 +241,11 @@ class NoAttack(Attack):
             super().__post_init__()
             return super().among(num_clients, seed)
         except ValueError as reason:
-            log.warning("attack=none counts all clients, since an attack is refused: %s", reason)
+            log.warning(
+                "attack=none counts all clients, since these settings are invalid for an attack:"
+                " %s",
+                reason,
+            )
             return replace(self, clients=(), share=None)
 
 

@@ -17,11 +17,13 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class LabelFlip(DataAttack):
-    """Train on C - 1 - y in place of y, or on one class as if it were another one.
+    """Label-flipping attack: train on label C - 1 - y instead of y, or relabel a single class.
+
+    C is the number of classes.
 
     Attributes:
-        source: The class whose label changes; None changes all.
-        target: Its new label; None without a `source`.
+        source: The class to relabel; None flips all labels.
+        target: The new label of `source`; None if `source` is None.
     """
 
     source: int | None = None
@@ -62,8 +64,8 @@ def last_class(y: Tensor, attack: DataAttack) -> int:
     """
     if y.is_floating_point() and bool(((y != 0) & (y != 1)).any()):
         raise ValueError(
-            f"attack={type(attack).__name__} changes classes, and the targets of this run are"
-            " numbers; take attack=sign_flip or another one on updates"
+            f"attack={type(attack).__name__} changes class labels, but the targets of this run are"
+            " numbers; use attack=sign_flip or another attack on updates"
         )
     return int(y.max())
 
@@ -76,21 +78,22 @@ def check_class(key: str, given: int, last: int) -> None:
 
 @dataclass(frozen=True)
 class Backdoor(DataAttack, UpdateAttack):
-    """Train on some pictures with a white square in a corner and the label `target`.
+    """Backdoor attack: train on images that have a trigger and the label `target`.
 
-    The update is lengthened, so that the mean becomes the attackers' model if the others stand
-    still. The column `attack_success` is the share of test examples of other classes that get the
-    label `target` once they carry the square.
+    The trigger is a white square in a corner. The update is scaled up so that the mean equals the
+    attackers' model if the other updates are zero (model replacement). The column `attack_success`
+    is the fraction of test examples of other classes that are classified as `target` once they
+    carry the trigger.
 
     Reference: Bagdasaryan, Veit, Hua, Estrin, Shmatikov. How To Backdoor Federated Learning. 2018.
     https://arxiv.org/abs/1807.00459
 
     Attributes:
-        target: The class that the trigger stands for.
-        triggers: Share of the attackers' examples that carry it.
+        target: The class that the model should predict for images with the trigger.
+        triggers: Fraction of the attackers' examples that carry the trigger.
         size: Height and width of the square in pixels.
-        boost: Factor of the update; None takes one over the attackers' weight in the mean, and 1
-            sends it as it is.
+        boost: Scale factor of the update. None uses the inverse of the attackers' weight in the
+            mean; 1 sends the update unscaled.
     """
 
     target: int = 0
@@ -112,7 +115,7 @@ class Backdoor(DataAttack, UpdateAttack):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Nothing for plain updates; a cohort, if its weights determine the factor."""
+        """Nothing if `boost` is 1; with `boost=None` also a barrier, for the cohort's weights."""
         if self.boost == 1:
             return frozenset()
         return super().requires | ({Guarantee.BARRIER} if self.boost is None else set())
@@ -125,8 +128,8 @@ class Backdoor(DataAttack, UpdateAttack):
     def poison(self, x: Tensor, y: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
         if x.dim() != 4 or min(x.shape[2:]) < self.size:
             raise ValueError(
-                f"attack=Backdoor puts a square of {self.size} x {self.size} pixels into pictures"
-                f" [C, H, W], and an example is {list(x.shape[1:])}; take pictures (digits:"
+                f"attack=Backdoor puts a square of {self.size} x {self.size} pixels into images"
+                f" [C, H, W], but an example has shape {list(x.shape[1:])}; use images (digits:"
                 " dataset.flat=false model=cnn) or another attack"
             )
         check_class("target", self.target, last_class(y, self))
@@ -135,8 +138,9 @@ class Backdoor(DataAttack, UpdateAttack):
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor]:
         if test_y.dim() > 1:
             raise ValueError(
-                "attack=Backdoor counts the test images that get its class, and a target of this"
-                f" run is {list(test_y.shape[1:])}; take attack=label_flip or an attack on updates"
+                "attack=Backdoor counts the test images that are assigned its target class, but a"
+                f" target of this run has shape {list(test_y.shape[1:])}; use attack=label_flip or"
+                " an attack on updates"
             )
         others = test_y != self.target
         return self._marked(test_x[others], x), torch.full_like(test_y[others], self.target)

@@ -21,10 +21,10 @@ Direction = Literal["unit", "deviation", "sign"]
 
 @dataclass(frozen=True)
 class SignFlip(UpdateAttack):
-    """Send -scale times the honest update.
+    """Sign-flipping attack: send -scale times the honest update.
 
     Attributes:
-        scale: Length of what is sent, as a multiple of the honest update's.
+        scale: Norm of the forged update, as a multiple of the honest update's norm.
     """
 
     scale: float = 1.0
@@ -41,7 +41,7 @@ class SignFlip(UpdateAttack):
 
 @dataclass(frozen=True)
 class Gaussian(UpdateAttack):
-    """Send normal random numbers, new ones for each client and round.
+    """Gaussian attack: send random noise, drawn independently for each client and round.
 
     Attributes:
         mean: Mean of every coordinate.
@@ -67,14 +67,15 @@ class Gaussian(UpdateAttack):
 
 @dataclass(frozen=True)
 class IPM(UpdateAttack):
-    """Send -epsilon times the mean of the honest updates (inner product manipulation).
+    """Inner product manipulation: send -epsilon times the mean of the honest updates.
 
     Reference: Xie, Koyejo, Gupta. Fall of Empires: Breaking Byzantine-tolerant SGD by Inner Product
     Manipulation. 2019. https://arxiv.org/abs/1903.03936
 
     Attributes:
-        epsilon: A small one, such as 0.1, deceives rules that compare distances. One above the
-            number of honest clients over that of attackers reverses a plain mean.
+        epsilon: Strength of the attack. A small value, such as 0.1, deceives distance-based
+            aggregation rules. A value above the ratio of honest to Byzantine clients reverses the
+            direction of a plain mean.
     """
 
     epsilon: float = 0.1
@@ -91,14 +92,14 @@ class IPM(UpdateAttack):
 
 @dataclass(frozen=True)
 class ALIE(UpdateAttack):
-    """Send mean - z deviation of the honest updates, coordinate by coordinate ("a little").
+    """The attack "A Little Is Enough": send mean - z std of the honest updates, per coordinate.
 
     Reference: Baruch, Baruch, Goldberg. A Little Is Enough: Circumventing Defenses For Distributed
     Learning. 2019. https://arxiv.org/abs/1902.06156
 
     Attributes:
-        z: Distance from the mean in standard deviations. None takes the paper's, which is 0 where a
-            fifth of the clients or fewer attack in a small cohort.
+        z: Distance from the mean in standard deviations. None uses the paper's formula, which gives
+            0 in a small cohort where at most a fifth of the clients attack.
     """
 
     z: float | None = 1.5
@@ -108,7 +109,7 @@ class ALIE(UpdateAttack):
         """Raise ValueError for a negative z."""
         super().__post_init__()
         if self.z is not None:
-            check_number("attack.z", self.z, "; null takes the paper's", least=0)
+            check_number("attack.z", self.z, "; null uses the value from the paper", least=0)
 
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
         z = papers_z(len(known.honest), len(known.own)) if self.z is None else self.z
@@ -130,17 +131,18 @@ def papers_z(honest: int, dishonest: int) -> float:
 
 @dataclass(frozen=True)
 class MinMax(UpdateAttack):
-    """Send mean + gamma p, with the largest gamma at which no honest update is too far away.
+    """Min-max attack: send the honest mean plus the largest inconspicuous perturbation.
 
-    The largest distance to an honest update is that between two honest ones.
+    The forged update is mean + gamma p. Gamma is the largest value for which the forged update is
+    no further from any honest update than the two most distant honest updates are from each other.
 
     Reference: Shejwalkar, Houmansadr. Manipulating the Byzantine: Optimizing Model Poisoning
     Attacks and Defenses for Federated Learning. NDSS 2021.
     https://www.ndss-symposium.org/ndss-paper/manipulating-the-byzantine-optimizing-model-poisoning-attacks-and-defenses-for-federated-learning/
 
     Attributes:
-        direction: p: against the mean's unit vector ("unit"), against the standard deviations of
-            the coordinates ("deviation"), or against the signs of the mean ("sign").
+        direction: The perturbation p: the negative of the mean's unit vector ("unit"), of the
+            coordinates' standard deviations ("deviation"), or of the mean's signs ("sign").
     """
 
     direction: Direction = "unit"
@@ -195,17 +197,18 @@ class MimicState(NamedTuple):
 
 @dataclass(frozen=True)
 class Mimic(UpdateAttack):
-    """Send a copy of one honest client's update, always the same one's.
+    """Mimic attack: all Byzantine clients copy the update of one fixed honest client.
 
-    It is the client whose update reaches furthest along the direction in which honest updates
-    differ most. A power iteration estimates that direction in the first rounds. Where the client is
-    not in the cohort, the one that reaches furthest there is copied.
+    The copied client is the one whose update has the largest projection on the direction of
+    greatest variance among the honest updates. Power iteration estimates this direction in the
+    first rounds. If the copied client is not in a cohort, the attack copies the cohort's update
+    with the largest projection.
 
     Reference: Karimireddy, He, Jaggi. Byzantine-Robust Learning on Heterogeneous Datasets via
     Bucketing. 2022. https://arxiv.org/abs/2006.09365
 
     Attributes:
-        warmup: Rounds after which direction and client stay the same.
+        warmup: Number of rounds after which the direction and the copied client are fixed.
     """
 
     warmup: int = 1

@@ -17,11 +17,11 @@ METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
 
 
 class Snapshot:
-    """A run between two rounds. It is made of copies: writing to them does not change the run.
+    """A view of a run between two rounds. It returns copies, so changes do not affect the run.
 
     Attributes:
-        round: Number of finished rounds.
-        rounds: Number of rounds of the whole run.
+        round: Number of completed rounds.
+        rounds: Total number of rounds of the run.
     """
 
     def __init__(self, sim: Simulation, progress: Progress) -> None:
@@ -32,7 +32,7 @@ class Snapshot:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the run has reached its end."""
+        """Whether the run has completed."""
         return self._is_finished
 
     @property
@@ -57,12 +57,12 @@ class Snapshot:
 
     @cached_property
     def result(self) -> Result:
-        """The result that a run would have that ends here; computed when it is read."""
+        """The result as if the run ended after this round; computed on first access."""
         return result_of(self._sim, stored_progress(self))
 
     @property
     def model(self) -> nn.Module:
-        """The consensus model in eval mode."""
+        """The global model in eval mode, or the mean model if the clients' models differ."""
         return consensus_model(self._sim, self._progress.state)
 
     def client_model(self, client: int) -> nn.Module:
@@ -77,7 +77,7 @@ def stored_progress(run: Snapshot) -> Progress:
 
 
 class Callback:
-    """Follows a run. Override the methods that you need; each receives a `Snapshot`.
+    """Base class of callbacks. Override the methods that you need; each receives a `Snapshot`.
 
     Attributes:
         every: Rounds between two calls of `on_round`, which is also called after the last round.
@@ -86,7 +86,7 @@ class Callback:
     every: int = 1
 
     def on_start(self, run: Snapshot) -> None:
-        """Called before the first round, or before the next one of a resumed run."""
+        """Called before the first round, and when a run resumes."""
 
     def on_round(self, run: Snapshot) -> None:
         """Called after every `every`-th round."""
@@ -95,7 +95,7 @@ class Callback:
         """Called after every round with an evaluation, before `on_round`."""
 
     def on_end(self, run: Snapshot) -> None:
-        """Called after the last round, and where a run breaks off (`run.is_finished` is False)."""
+        """Called after the last round, or on an interruption (`run.is_finished` is then False)."""
 
 
 class OnRound(Callback):

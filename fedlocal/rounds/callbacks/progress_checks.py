@@ -75,9 +75,9 @@ class OwnModelCheck(Callback):
             return
         self._warned = True
         print(
-            f"fedlocal: round {run.round}: the loss of the clients' own models is {own:.3g}, and"
-            f" that of the shared one {shared:.3g}; a smaller step size of theirs (own_lr) or a"
-            " weaker pull usually helps",
+            f"fedlocal: round {run.round}: the loss of the personalized models is {own:.3g}, and"
+            f" that of the global model {shared:.3g}; a smaller learning rate for the personalized"
+            " models (own_lr) or a weaker pull usually helps",
             file=sys.stderr,
         )
 
@@ -95,11 +95,11 @@ class AnswerCheck(Callback):
     def on_round(self, run: Snapshot) -> None:
         if run.round > self.every or run.divergence or any(row["answered"] for row in run.history):
             return
-        noise = " but for the noise of privacy" if EPSILON in run.row else ""
+        noise = " except for the privacy noise" if EPSILON in run.row else ""
         print(
-            f"fedlocal: no client's update has counted in {run.round} rounds, and the model is"
-            f" still the initial one{noise}; check deadline.seconds, faults, participation and the"
-            " guard, or whether the nodes run",
+            f"fedlocal: no client's update has been aggregated in {run.round} rounds, and the"
+            f" model is still the initial one{noise}; check deadline.seconds, faults,"
+            " participation and the guard, or whether the nodes run",
             file=sys.stderr,
         )
 

@@ -1,9 +1,9 @@
 """Checkpoints: the state of a run between two rounds, in a file.
 
-States are stored as plain values, so that reading a file never runs code. Tensors, numbers, text,
-None, lists and dicts with text as keys stay as they are. A tuple with named fields becomes its
-class's name with its fields, and is made again only if that class belongs to a module that the
-program has loaded.
+States are stored as plain values, so loading a checkpoint never runs code. Tensors, numbers,
+strings, None, lists and dicts with string keys are stored unchanged. A named tuple is stored as its
+class name and fields, and is restored only if the program has already imported the module of that
+class.
 """
 
 import json
@@ -36,17 +36,18 @@ PLAIN = (bool, int, float, str, Tensor)
 
 @dataclass(frozen=True)
 class Checkpointing:
-    """Schedule of checkpoints.
+    """When to save checkpoints, and which checkpoints to keep.
 
     Attributes:
-        every: Rounds between two checkpoints; 0 saves one only when the run is interrupted.
-        keep: Keep the last checkpoint of a finished run, so that more rounds can be added. None
-            keeps a small one.
-        strict: Refuse to resume with other code or other versions. False only warns.
-        best: Column of the metrics by which the best round is kept. None keeps none, or with early
-            stopping (`goal.patience`) that of the goal's metric.
-        mode: "max" if larger values of `best` are better, "min" if smaller ones are; "auto" takes
-            it from the metric.
+        every: Rounds between two checkpoints; 0 saves a checkpoint only when the run is
+            interrupted.
+        keep: Whether to keep the last checkpoint of a finished run, so that the run can be extended
+            by more rounds. None keeps a small checkpoint, unless the run is private or diverged.
+        strict: Whether to refuse to resume with changed code or package versions. False only warns.
+        best: The metric column that selects the best round to keep. None keeps no best round,
+            unless early stopping (`goal.patience`) is on, which uses the goal's metric.
+        mode: "max" if larger values of `best` are better, "min" if smaller values are better;
+            "auto" infers the direction from the metric.
     """
 
     every: int = 0
@@ -223,5 +224,7 @@ def _named_tuple(kind: str, parts: list[Any]) -> Any:
     # Fields that a class has got since the file was written have defaults.
     least = len(names or ()) - len(getattr(found, "_field_defaults", ()))
     if names is None or not least <= len(parts) <= len(names):
-        raise ValueError(f"it holds a {kind} with {len(parts)} fields, which this program lacks")
+        raise ValueError(
+            f"it holds a {kind} with {len(parts)} fields, and this program defines no such class"
+        )
     return found(*parts)

@@ -78,7 +78,7 @@ def other_draws(saved: Identity, sim: Simulation) -> str:
             who.append("whose two mini-batches of a step had common examples")
     told = f"; clients {' and those '.join(who)} draw other mini-batches from here on" * bool(who)
     if began < (0, 4) and isinstance(sampling, PowerOfChoice) and not sim.hooks.polls_losses:
-        told += "; of clients that have no loss yet, others come first from here on"
+        told += "; clients that have no loss yet are sampled in a different order from here on"
     return told
 
 

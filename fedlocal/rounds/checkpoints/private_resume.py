@@ -21,7 +21,9 @@ log = logging.getLogger(__name__)
 KEY = "privacy restarts"
 # Relative difference of epsilon that another version of dp-accounting may cause.
 TOLERANCE = 1e-4
-ADVICE = "resume it with the version that began it, or run again in another folder and seed"
+ADVICE = (
+    "resume it with the version that started it, or run again in another folder with another seed"
+)
 
 
 def restarts_of(progress: Progress) -> list[Restart]:

@@ -22,9 +22,9 @@ from fedlocal.vectors.rng import Purpose, client_keys, generator
 
 @dataclass(frozen=True)
 class Law(ABC):
-    """Distribution of the durations of a client's consecutive local steps, in units of their mean.
+    """Base class of distributions of local step times, in units of the client's mean step time.
 
-    The first n durations do not depend on the number requested.
+    The first n durations must not depend on how many durations are requested.
     """
 
     def __init_subclass__(cls) -> None:
@@ -33,22 +33,22 @@ class Law(ABC):
 
     @abstractmethod
     def steps(self, count: int, client: int, round_index: int, seed: int) -> FloatArray:
-        """Return the length of each of a round's first `count` steps, [count]."""
+        """Return the duration of each of a round's first `count` steps, [count]."""
 
     def totals(
         self, counts: IntArray, clients: IntArray, round_index: int, seed: int
     ) -> FloatArray:
-        """Return the total length of each client's first `counts` [S] steps, [S]."""
+        """Return the total duration of each client's first `counts` [S] steps, [S]."""
         each = zip(counts.tolist(), clients.tolist(), strict=True)
         return np.array([self.steps(n, c, round_index, seed).sum() for n, c in each])
 
     def check(self, num_clients: int) -> None:  # noqa: B027
-        """Say before a run what does not suit its number of clients; most laws suit any."""
+        """Report before a run if the distribution does not suit the number of clients."""
 
 
 @dataclass(frozen=True)
 class Constant(Law):
-    """Equal durations."""
+    """Constant step times: every local step takes exactly the client's mean time."""
 
     def steps(self, count: int, client: int, round_index: int, seed: int) -> FloatArray:
         return np.ones(count)
@@ -61,10 +61,13 @@ class Constant(Law):
 
 @dataclass(frozen=True)
 class ShiftedExponential(Law):
-    """Shifted exponential law: `shift` plus an exponential of mean 1 - shift, per step.
+    """Shifted exponential step times: `shift` plus an exponential variable of mean 1 - shift.
 
-    The usual model of stragglers (Lee et al. 2018. https://arxiv.org/abs/1512.02673); with shift 0
-    that of the analysis of AdaComm (Wang, Joshi. 2019. https://arxiv.org/abs/1810.08313).
+    This is the usual model of stragglers (Lee et al. 2018. https://arxiv.org/abs/1512.02673). The
+    analysis of AdaComm uses shift 0 (Wang, Joshi. 2019. https://arxiv.org/abs/1810.08313).
+
+    Attributes:
+        shift: Minimum step time as a fraction of the mean, in [0, 1].
     """
 
     shift: float = 0.5
@@ -73,8 +76,8 @@ class ShiftedExponential(Law):
         """Raise ValueError unless the shift is in [0, 1]."""
         if not 0 <= self.shift <= 1:
             raise ValueError(
-                f"clock.law.shift must be in [0, 1], got {self.shift}; it is the share of the mean"
-                " that every step takes at least"
+                f"clock.law.shift must be in [0, 1], got {self.shift}; it is the minimum step time"
+                " as a fraction of the mean"
             )
 
     def steps(self, count: int, client: int, round_index: int, seed: int) -> FloatArray:
@@ -84,7 +87,11 @@ class ShiftedExponential(Law):
 
 @dataclass(frozen=True)
 class Pareto(Law):
-    """Heavy-tailed law: P(duration > t x shortest duration) = t^-shape."""
+    """Heavy-tailed (Pareto) step times: P(duration > t x shortest duration) = t^-shape.
+
+    Attributes:
+        shape: Tail index; a smaller value gives a heavier tail.
+    """
 
     shape: float = 2.5
 
@@ -103,21 +110,22 @@ NAMED = {"constant": Constant(), "exponential": ShiftedExponential(0.0)}
 
 @dataclass(frozen=True)
 class Clock:
-    """Compute time per local step or example, and travel time per message.
+    """Model of simulated time: compute time per local step and transfer time per message.
 
-    A list in place of a number gives values per client: client i takes entry i modulo its length,
-    so a short list makes equally large classes of clients.
+    A list instead of a number gives per-client values. Client i uses entry i modulo the length of
+    the list, so a short list divides the clients into groups of equal size.
 
     Attributes:
-        law: Law of compute times: an object, or the name of one without parameters.
-        seconds_per_step: Mean seconds of one local step; factor of a `Trace`.
-        latency_seconds: Seconds before the first byte of a message arrives, each way.
-        bandwidth_bytes: Bytes per second of a client's link, each way.
-        spread: Spread of client speeds: steps of a client take exp(spread z) times as long, with a
-            standard normal z drawn once per client and run.
-        seconds_per_example: Mean seconds that each example of a mini-batch adds to those of the
-            step. None adds none, and a step on more than the run's `batch_size` examples takes
-            longer in proportion.
+        law: Distribution of step times: a `Law`, or the name of a law without parameters.
+        seconds_per_step: Mean seconds of one local step. With a trace of measured step times, the
+            factor by which these times are multiplied.
+        latency_seconds: Seconds before the first byte of a message arrives, in each direction.
+        bandwidth_bytes: Bytes per second of a client's link, in each direction.
+        spread: Heterogeneity of client speeds: a client's steps take exp(spread z) times as long,
+            with a standard normal z drawn once per client and run.
+        seconds_per_example: Mean seconds that each example of a mini-batch adds to a step. With
+            None, a step on more than the run's `batch_size` examples takes proportionally longer,
+            and nothing else is added.
 
     >>> clock = Clock(seconds_per_step=[0.01, 0.05], bandwidth_bytes=1e6)
     >>> clock.compute_seconds(np.arange(3), np.full(3, 10), round_index=0, seed=0).round(6)
@@ -138,7 +146,8 @@ class Clock:
         if not isinstance(self.law, Law) and self.law not in NAMED:
             raise ValueError(
                 f"clock.law must be {' or '.join(NAMED)}, got {self.law!r}; clock=pareto,"
-                " clock=shifted_exponential and clock=trace bring laws with numbers of their own"
+                " clock=shifted_exponential and clock=trace select distributions that have"
+                " parameters"
             )
         steps, latency, bandwidth = (
             self.seconds_per_step,
@@ -153,7 +162,7 @@ class Clock:
         each = self.seconds_per_example
         if each is not None and not _all(each, lambda s: (s >= 0) & (s < inf)):
             raise ValueError(
-                f"clock.seconds_per_example must be >= 0 and finite, got {each}; null (None) says"
+                f"clock.seconds_per_example must be >= 0 and finite, got {each}; null (None) means"
                 " that clock.seconds_per_step is for batch_size examples"
             )
         if not _all(bandwidth, lambda b: b > 0):
@@ -164,11 +173,11 @@ class Clock:
         check_number("clock.spread", self.spread, "; 0 makes all clients equally fast", least=0)
 
     def on_batches(self, examples: IntArray, batch_size: int | None) -> "Clock":
-        """Return the clock of a run, whose steps take as long as their examples need.
+        """Return a clock whose step times account for each client's mini-batch size.
 
         Args:
-            examples: Examples in a mini-batch of each client, [K].
-            batch_size: That of the run; None or 0 for all examples of a client.
+            examples: Number of examples in a mini-batch of each client, [K].
+            batch_size: The run's batch size; None or 0 for full batches.
 
         >>> steps = Clock(seconds_per_step=0.01).on_batches(np.array([20, 32, 80]), 32)
         >>> steps.compute_seconds(np.arange(3), np.full(3, 10), round_index=0, seed=0).round(6)
@@ -186,7 +195,7 @@ class Clock:
         return replace(self, seconds_per_step=cast(Any, seconds), seconds_per_example=0.0)
 
     def seconds(self, record: RoundRecord, seed: int) -> float:
-        """Return the length of one round in simulated seconds."""
+        """Return the duration of one round in simulated seconds."""
         least, most = record.duration_bounds
         slowest = self.client_seconds(record, seed).max(initial=least)
         return float(min(slowest, most))
@@ -207,13 +216,14 @@ class Clock:
     def compute_seconds(
         self, clients: IntArray, steps: IntArray, round_index: int, seed: int
     ) -> FloatArray:
-        """Return the seconds of each client's local steps in a round, [S].
+        """Return the duration of each client's local steps in a round, in seconds, [S].
 
         Args:
             clients: Client ids, [S].
-            steps: Local steps of each, [S].
-            round_index: Index of the round, or of the client's own exchange.
-            seed: Seed of the run.
+            steps: Number of local steps of each client, [S].
+            round_index: Index of the round or, in an asynchronous run, of the client's exchange
+                with the server.
+            seed: Random seed of the run.
         """
         return self._means(clients, seed) * self._law.totals(steps, clients, round_index, seed)
 
@@ -254,8 +264,9 @@ class Clock:
         """Return the mean seconds of a step of each client, [S]."""
         if self.seconds_per_example is not None and np.any(cast(Any, self.seconds_per_example)):
             raise ValueError(
-                f"clock.seconds_per_example={self.seconds_per_example} needs the examples of each"
-                " step, which are unknown here; ledgers of fedlocal before 0.4 do not have them"
+                f"clock.seconds_per_example={self.seconds_per_example} needs the number of"
+                " examples in each step, which is unknown here; ledgers of fedlocal before 0.4 do"
+                " not record it"
             )
         if self.spread == 0:
             return _of(self.seconds_per_step, clients)

@@ -32,8 +32,8 @@ class Trace(Law):
         columns = len(self.rows[0])
         if columns != num_clients:
             log.warning(
-                "clock: the trace has %d rounds (rows) of %d clients (columns) and the run %d"
-                " clients, which take the columns in turn",
+                "clock: the trace has %d rounds (rows) of %d clients (columns) and the run has %d"
+                " clients; the columns are assigned to the clients cyclically",
                 *(len(self.rows), columns, num_clients),
             )
 
@@ -56,15 +56,15 @@ class Trace(Law):
 
 
 def read_trace(path: str) -> Trace:
-    """Read a trace from a .csv (a line per round) or .npy file.
+    """Read measured step times from a .csv or .npy file, for use as `Clock.law`.
 
     Args:
         path: A `.csv` or `.npy` file of measured step times, with one row per round and one column
             per client. Rows and columns repeat if the run has more rounds or clients.
 
     Raises:
-        ValueError: Not a table of times, or one with numbers of rows or columns. OSError: No such
-            file.
+        ValueError: The file is not a table of times, or includes row or column indices.
+        OSError: The file does not exist.
     """
     file = Path(path)
     if not file.is_file():
@@ -76,7 +76,7 @@ def read_trace(path: str) -> Trace:
     for kind, row in (("line", trace.rows[0]), ("column", [row[0] for row in trace.rows])):
         if len(row) > 1 and list(row) == list(range(len(row))):
             raise FileRefused(
-                f"{path}: the first {kind} is 0, 1, ..., numbers of clients or rounds and no times;"
-                " write the file without them: to_csv(header=False, index=False)"
+                f"{path}: the first {kind} is 0, 1, ..., which looks like client or round indices,"
+                " not times; write the file without them: to_csv(header=False, index=False)"
             )
     return trace

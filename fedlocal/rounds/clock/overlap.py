@@ -24,7 +24,7 @@ def timed(strategy: Strategy) -> Strategy:
         return strategy
     log.warning(
         "timing=overlapped is timed as a barrier: mixing=%s applies the updates of a round at its"
-        " end, so the next one waits for them; cocod_sgd and overlap_local_sgd do not wait",
+        " end, so the next round waits for them; cocod_sgd and overlap_local_sgd do not wait",
         type(strategy.mixing).__name__,
     )
     return replace(strategy, timing=Timing.BARRIER)

@@ -12,13 +12,15 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 
 @dataclass(frozen=True)
 class RegionClock(Clock):
-    """A clock with the links between the regions and the global server.
+    """A clock for hierarchical runs, with links between the regions and the global server.
 
-    Other clocks stand for one with these defaults. A list gives values per region.
+    A plain `Clock` behaves like a `RegionClock` with these defaults. A list gives per-region
+    values.
 
     Attributes:
-        region_latency_seconds: Seconds before the first byte of a message arrives, each way.
-        region_bandwidth_bytes: Bytes per second of a region's link, each way.
+        region_latency_seconds: Seconds before the first byte of a message arrives, in each
+            direction.
+        region_bandwidth_bytes: Bytes per second of a region's link, in each direction.
     """
 
     region_latency_seconds: float | Sequence[float] = 0.05

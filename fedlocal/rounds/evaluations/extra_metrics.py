@@ -49,8 +49,8 @@ class OwnMetrics:
         for name, metric in self.metrics.items():
             if not str(name).isidentifier() or name in TAKEN or str(name).startswith("tuned_"):
                 raise ValueError(
-                    f"metrics: the name {name!r} cannot be used; take letters, digits and"
-                    f" underscores, neither of {', '.join(TAKEN)}, and no tuned_ at the start"
+                    f"metrics: the name {name!r} cannot be used; use letters, digits and"
+                    f" underscores, none of {', '.join(TAKEN)}, and no tuned_ at the start"
                 )
             _check(name, metric)
         # Objects with a state of their own are not those of the caller.
@@ -235,7 +235,9 @@ def _check(name: str, metric: Any) -> None:
     try:
         signature(metric).bind(nan, nan)
     except TypeError as error:
-        raise ValueError(f"metrics: {name} must be {ADVICE}; called with two: {error}") from error
+        raise ValueError(
+            f"metrics: {name} must be {ADVICE}; calling it with two arguments failed: {error}"
+        ) from error
     except ValueError:
         # Functions in C have no signature.
         return

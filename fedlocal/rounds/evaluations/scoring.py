@@ -29,21 +29,22 @@ from fedlocal.vectors.rng import Purpose, generator
 
 @dataclass(frozen=True)
 class Evaluate:
-    """Schedule and size of evaluations.
+    """How often to evaluate, and on how many examples and clients.
 
     Attributes:
         every: Rounds between two evaluations; the last round is always evaluated.
-        train_examples: Size of the fixed random subset that the train loss is measured on; 0 takes
+        train_examples: Size of the fixed random subset on which the train loss is measured; 0 uses
             all examples.
-        batch_size: Number of examples evaluated at once; bounds the memory.
-        clients: Whether to evaluate every client on examples of its own. None does so where each
-            has a model of its own beside the shared one.
-        client_fraction: Share of each client's examples that it is tested on and does not train on,
-            in (0, 1); only used with `clients` and without given test examples of the clients.
-        client_limit: Number of clients that are evaluated, a fixed random sample of those with test
-            examples; 0 evaluates all.
-        fine_tune_steps: Local steps after which the clients are evaluated once more; 0 for none.
-        strict: Whether a metric that fails ends the run; otherwise its cell stays empty.
+        batch_size: Batch size of evaluations, which bounds their memory.
+        clients: Whether to evaluate every client on its own test set. None does so if clients have
+            personalized models in addition to the global model.
+        client_fraction: Fraction of each client's examples that is held out as its test set, in (0,
+            1). Used only with `clients`, when no per-client test sets are given.
+        client_limit: Maximum number of evaluated clients, a fixed random sample of the clients that
+            have test examples; 0 evaluates all clients.
+        fine_tune_steps: Number of local fine-tuning steps after which each client is evaluated a
+            second time; 0 disables fine-tuning.
+        strict: Whether an error in a metric ends the run. If False, the metric's value stays empty.
     """
 
     every: int = 1

@@ -53,18 +53,18 @@ class Trace(Availability):
         bad = ~((self.starts >= 0) & (self.ends > self.starts) & (self.ends < inf))
         late = self.ends > self.periods
         if len(self.entries) == 0:
-            raise FileRefused(f"{self.name}: no client is ever there")
+            raise FileRefused(f"{self.name}: no client is ever available")
         if bad.any():
             start, end = self.starts[bad][0], self.ends[bad][0]
             raise FileRefused(
-                f"{self.name}: a client is there from second {start:g} to {end:g}; each start must"
-                " be >= 0 and before its end"
+                f"{self.name}: a client is available from second {start:g} to {end:g}; each start"
+                " must be >= 0 and before its end"
             )
         if late.any():
             raise FileRefused(
-                f"{self.name}: a client is there until second {self.ends[late][0]:g}, and the trace"
-                f" repeats after {self.periods[late][0]:g}; availability.repeat_seconds must be"
-                f" {self.ends.max():g} or more"
+                f"{self.name}: a client is available until second {self.ends[late][0]:g}, and the"
+                f" trace repeats after {self.periods[late][0]:g}; availability.repeat_seconds must"
+                f" be {self.ends.max():g} or more"
             )
 
     def __repr__(self) -> str:
@@ -79,7 +79,8 @@ class Trace(Availability):
         if self.count is not None:
             if self.count != num_clients:
                 log.warning(
-                    "%s has %d client%s and the run %d, which take them in turn",
+                    "%s has %d client%s and the run has %d; the traces are assigned to the clients"
+                    " cyclically",
                     *(self.name, self.count, "s" * (self.count > 1), num_clients),
                 )
             return
@@ -90,7 +91,12 @@ class Trace(Availability):
         absent = np.setdiff1d(np.arange(num_clients), self.entries)
         if len(absent):
             more = f" and {len(absent) - 1} more" if len(absent) > 1 else ""
-            log.warning("%s has no times of client %d%s: never there", self.name, absent[0], more)
+            log.warning(
+                "%s has no times for client %d%s: treated as never available",
+                self.name,
+                absent[0],
+                more,
+            )
 
     def available(
         self, state: Tree, clients: IntArray, seed: int, round_index: int, seconds: float
@@ -119,21 +125,22 @@ class Trace(Availability):
 
 
 def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: float = 1.0) -> Trace:
-    """Read when clients are available, in seconds from the start of the run.
+    """Read a trace of client availability, with times in seconds from the start of the run.
 
-    Either a table with the columns client, start and end, and a row for each stay; or the form of
-    FedScale, as JSON or as it was pickled: for each client the lists `active` and `inactive`, of
-    the seconds at which it comes and goes, and `finish_time`, after which it repeats.
+    Two formats are accepted. The first is a table with the columns client, start and end, and one
+    row per interval of availability. The second is FedScale's format, as JSON or pickle: each
+    client has the lists `active` and `inactive`, the times at which it becomes available and
+    unavailable, and `finish_time`, after which its trace repeats.
 
     Args:
-        path: The file.
-        repeat_seconds: Time after which the trace begins again; None for the file's own, which a
-            table does not have.
-        wait_seconds: Length of a round in which nobody is available and nobody will come.
+        path: Path of the trace file.
+        repeat_seconds: Time after which the trace repeats. None uses the file's `finish_time`; a
+            table then does not repeat.
+        wait_seconds: Duration of a round in which no client is available or will become available.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: Other content, or times that do not exist.
+        FileNotFoundError: There is no file at `path`.
+        ValueError: The file has another format, or invalid times.
     """
     file = Path(path).expanduser()
     if not file.is_file():
@@ -186,7 +193,7 @@ def _of_table(file: Path) -> tuple[Columns, int | None]:
     by_id = clients.dtype.kind == "i"
     ids = clients.to_numpy() if by_id else clients.factorize()[0]
     if ids.min() < 0:
-        raise FileRefused(f"{file} names client {ids.min()}, and they count from 0")
+        raise FileRefused(f"{file} names client {ids.min()}, but client ids start at 0")
     times = starts.to_numpy(np.float64), ends.to_numpy(np.float64), np.full(len(ids), inf)
     return (ids.astype(np.int64), *times), None if by_id else int(ids.max()) + 1
 

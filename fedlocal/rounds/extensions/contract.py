@@ -90,7 +90,10 @@ class Checked:
         is_fewer = len(made.answers.members) < len(now.answers.members)
         is_named = len(made.left_out) > len(now.left_out)
         if not (is_same or (is_fewer and is_named and uploads is made.answers.uploads)):
-            self._refuse(f"changed the updates; use {LEAVE_OUT}, and a mixing for weights")
+            self._refuse(
+                f"changed the updates; use {LEAVE_OUT}, or an aggregation rule (mixing) to weight"
+                " them"
+            )
         return made
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
@@ -139,7 +142,9 @@ class Checked:
         for name, new, old in zip(before._fields, made, before, strict=True):
             if new is not old and name not in may_differ:
                 allowed = ", ".join(may_differ) or "nothing"
-                self._refuse(f"changed {name} of the {type(before).__name__}; it may: {allowed}")
+                self._refuse(
+                    f"changed {name} of the {type(before).__name__}; it may change only: {allowed}"
+                )
         return made
 
     def _ids(self, made: Any, before: IntArray) -> IntArray:

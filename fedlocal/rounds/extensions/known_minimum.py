@@ -25,8 +25,8 @@ class KnownMinimum(Extension):
         known = problem.optimum is not None and problem.optimum.shape == sim.start.shape
         if not (known and problem.x_train.to(x).equal(x) and problem.y_train.to(y).equal(y)):
             raise ValueError(
-                f"{self} has no minimiser of this run's data and model; give it the same data set,"
-                " and take model=linear"
+                f"{self} has no minimizer for this run's data and model; give it the same dataset,"
+                " and use model=linear"
             )
 
     def columns(self, sim: Simulation) -> dict[str, bool | None]:

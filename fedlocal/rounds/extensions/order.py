@@ -104,8 +104,8 @@ def _check_own(sim: Simulation, extension: Extension) -> None:
         raise ValueError(f"{name} has none of the methods {', '.join(Points._fields)}")
     if sim.find(Epsilon) is not None and points != ["measure"]:
         raise ValueError(
-            f"{name} has {points[0]}, which privacy does not account for; beside it an extension"
-            " may only measure"
+            f"{name} has {points[0]}, which privacy does not account for; in a private run an"
+            " extension may only measure"
         )
     if not has_cohorts(sim) and (lacking := defined(extension, *OF_COHORTS)):
         raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
@@ -115,10 +115,13 @@ def _check_own(sim: Simulation, extension: Extension) -> None:
         raise ValueError(f"columns of {name} must be like {{'x': True}}, if larger x are better")
     of_links = REGION_BYTES if sim.find(RegionLinks) else ()
     for column in sorted({*columns} & {*OF_ROUNDS, *of_links, *NAMES, *columns_of(others)}):
-        raise ValueError(f"{name} names the column {column}, which is taken; give it another name")
+        raise ValueError(
+            f"{name} names the column {column}, which is taken; give the column another name"
+        )
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(
                 f"{slot}={component} needs: {broken.value}; {name} may break that. Use another"
-                " method, or if it does not, write breaks = frozenset() into its class"
+                " method, or, if the extension keeps this guarantee, set breaks = frozenset() in"
+                " its class"
             )

@@ -61,13 +61,13 @@ class RegionLinks(Extension):
         for slot, part in (("inner", strategy.inner), ("correction", strategy.correction)):
             if part.control(x) != ():
                 raise ValueError(
-                    f"{slot}={part} needs one server that hears all clients in every round, and"
-                    f" {name} has one for each region; leave one of the two out"
+                    f"{slot}={part} needs one server that receives the updates of all clients in"
+                    f" every round, and {name} has one for each region; leave one of the two out"
                 )
         if setting := _on_one_clock(sim):
             raise ValueError(
-                f"{setting} needs one time for all clients, and with {name} each region has its"
-                " own; leave it out"
+                f"{setting} needs one clock for all clients, but with {name} each region has its"
+                " own clock; leave it out"
             )
 
     def init(self, sim: Simulation) -> Traffic:
@@ -89,7 +89,7 @@ class RegionLinks(Extension):
         if now.after.round_index == sim.rounds and not (after.up.any() or alone):
             log.warning(
                 "nothing has reached the global server in %d rounds, so the evaluated model is the"
-                " first one; lower strategy.global_every, or raise rounds",
+                " initial model; lower strategy.global_every, or raise rounds",
                 sim.rounds,
             )
         totals = size * int(after.up.sum()), size * int(after.down.sum())

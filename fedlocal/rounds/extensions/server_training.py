@@ -24,7 +24,7 @@ def split_root(count: int, valid: Examples | None, seed: int) -> tuple[Examples,
     at_hand = 0 if valid is None else len(valid.x)
     if valid is None or at_hand < count:
         raise ValueError(
-            f"mixing.root_examples={count} takes clean examples of the server from the validation"
+            f"mixing.root_examples={count} takes the server's clean examples from the validation"
             f" set, which has {at_hand}; give dataset.validation_fraction=0.1 or more, or fewer"
             " examples; from Python validation=(x, y), or FLTrust(root=(x, y))"
         )
@@ -51,8 +51,9 @@ class ServerTrains(Extension):
     def check(self, sim: Simulation) -> None:
         if sim.has_personal:
             raise ValueError(
-                f"mixing={type(sim.strategy.mixing).__name__} trains the server's model as a client"
-                " does, and parts of this model stay with the clients; use another rule"
+                f"mixing={type(sim.strategy.mixing).__name__} trains the server's model as a"
+                " client does, but parts of this model stay with the clients; use another"
+                " aggregation rule"
             )
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:

@@ -343,15 +343,15 @@ def noise_for(epsilon: float, cohorts: Cohorts, delta: float, rounds: int) -> fl
         if high > log(MOST):
             least = exp(excess(log(MOST))) * epsilon
             raise ValueError(
-                f"{given}: no noise that leaves a model gives that for delta={delta:g} and"
-                f" {rounds} rounds; take at least {least:.2g}, or fewer rounds"
+                f"{given}: no usable noise level reaches this epsilon for delta={delta:g} and"
+                f" {rounds} rounds; use at least {least:.2g}, or fewer rounds"
             )
     while excess(low) < 0:
         low, high = low - log(2), low
         if low < log(LEAST):
             raise ValueError(
-                f"{given} would need less noise than {LEAST:g}, which hides nobody; take an epsilon"
-                " of 10 or less, or give privacy.noise"
+                f"{given} would need less noise than {LEAST:g}, which protects nobody; use an"
+                " epsilon of 10 or less, or give privacy.noise"
             )
     exponent: Any = brentq(excess, low, high, xtol=1e-5) if low < high else low
     return _rounded_up(exp(exponent) * (1 + 2e-5))

@@ -27,43 +27,51 @@ class PrivateMethod(NamedTuple):
 
 @dataclass(frozen=True)
 class Privacy(ABC):
-    """A mechanism of differential privacy, which changes the method of a run."""
+    """Base class of differential privacy mechanisms, which modify the strategy of a run."""
 
     def sampled(self, strategy: Strategy) -> Strategy:
-        """Return the method with the sampling that stands where the run is given none."""
+        """Return the strategy with this mechanism's default client sampling."""
         return strategy
 
     @abstractmethod
     def method(
         self, strategy: Strategy, num_clients: int, participation: float, rounds: int
     ) -> PrivateMethod:
-        """Return the private form of a method.
+        """Return the differentially private version of a strategy, with its privacy accounting.
+
+        Args:
+            strategy: The strategy to make private.
+            num_clients: Total number of clients.
+            participation: Fraction of the clients that is sampled in each round.
+            rounds: Number of rounds of the run.
 
         Raises:
-            ValueError: The method has none.
+            ValueError: The strategy has no private version.
         """
 
     def applied(self, sim: "Simulation") -> "Simulation":
-        """Return the run with what the mechanism changes besides the method."""
+        """Return the simulation with the mechanism's changes outside the strategy."""
         return sim
 
     @abstractmethod
     def check(self, sim: "Simulation") -> None:
-        """Raise ValueError if something else in the run breaks the guarantee."""
+        """Raise ValueError if another setting of the run invalidates the privacy guarantee."""
 
 
 @dataclass(frozen=True)
 class GaussianNoise(Privacy):
-    """Privacy by clipping and Gaussian noise.
+    """Base class of the Gaussian mechanisms, which clip contributions and add noise to their sum.
 
     Attributes:
-        clip: C, the largest norm of what one who is protected adds to a sum.
-        noise: z; the noise of the sum has the standard deviation z C. None takes what `epsilon`
-            needs, or 1.
-        epsilon: Epsilon of the whole run, in place of `noise`.
-        delta: Probability for which epsilon need not hold; far below 1 / K.
-        rounds: Number of rounds that `epsilon` is for; None for those of the run. A run that is
-            made longer keeps its noise with the number with which it began.
+        clip: Clipping norm C: the maximum norm of one protected client's or example's contribution
+            to a sum.
+        noise: Noise multiplier z: the noise added to the sum has standard deviation z C. None
+            calibrates z to `epsilon`, or uses 1 without `epsilon`.
+        epsilon: Privacy budget of the whole run, as an alternative to `noise`.
+        delta: The delta of (epsilon, delta)-DP. It should be far below 1 / K for K clients.
+        rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
+            rounds of the run. To extend a run with unchanged noise, give its original number of
+            rounds.
     """
 
     clip: float = 1.0
@@ -76,15 +84,15 @@ class GaussianNoise(Privacy):
         """Raise ValueError for a number out of range, or for both noise and epsilon."""
         self._check_clip()
         if self.noise is not None:
-            check_number("privacy.noise", self.noise, "; 0 adds none", least=0)
+            check_number("privacy.noise", self.noise, "; 0 adds no noise", least=0)
         if self.epsilon is not None:
             check_number("privacy.epsilon", self.epsilon, above=0)
         if self.rounds is not None:
             check_whole("privacy.rounds", self.rounds, 1)
         if self.noise is not None and self.epsilon is not None:
             raise ValueError(
-                f"privacy.noise={self.noise:g} and privacy.epsilon={self.epsilon:g} say the same"
-                " thing twice; leave one of them out"
+                f"privacy.noise={self.noise:g} and privacy.epsilon={self.epsilon:g} both set the"
+                " noise multiplier; leave one of them out"
             )
         if not 0 < self.delta < 1:
             raise ValueError(f"privacy.delta must be in (0, 1), got {self.delta}; 1e-5 is usual")
@@ -92,7 +100,7 @@ class GaussianNoise(Privacy):
     def account(
         self, cohorts: Cohorts, strategy: Strategy, rounds: int, facts: Mapping[str, Any]
     ) -> Account:
-        """Return the account of a run, with its noise or the one that its epsilon needs."""
+        """Return the run's privacy accounting, with the noise given or calibrated to epsilon."""
         noise = 1.0 if self.noise is None else self.noise
         if self.epsilon is not None:
             planned = self.rounds or rounds
@@ -101,5 +109,5 @@ class GaussianNoise(Privacy):
         return Account(cohorts, noise, self.delta, facts, budget=self.epsilon)
 
     def _check_clip(self) -> None:
-        advice = "; the median norm of what is clipped is usual"
+        advice = "; the median norm of the clipped updates or gradients is a usual choice"
         check_number("privacy.clip", self.clip, advice, above=0)

@@ -27,8 +27,8 @@ def within_budget(sim: Simulation) -> Simulation:
         first = sim.account.epsilon(1)
         cost = "has no epsilon without noise" if first is None else f"costs {first:.3g}"
         raise ValueError(
-            f"goal.target={goal.target:g} of epsilon allows no round, as the first {cost}; take"
-            " more noise, or privacy.epsilon, which finds the noise"
+            f"goal.target={goal.target:g} of epsilon allows no round, as the first {cost}; use"
+            " more noise, or privacy.epsilon, which calibrates the noise"
         )
     budget = min(sim.account.left_for_rounds(goal.target), sim.account.budget or inf)
     return replace(sim, rounds=rounds, goal=Goal(), account=replace(sim.account, budget=budget))

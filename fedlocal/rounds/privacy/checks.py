@@ -46,8 +46,8 @@ def check_strategy(strategy: Strategy) -> None:
     """Raise ValueError for parts of a method that read more of the clients than their changes."""
     if isinstance(strategy.mixing, Screening):
         raise ValueError(
-            f"privacy adds noise for a mean, which one client moves by no more than clip, and"
-            f" mixing={strategy.mixing} may move further; leave one of the two out"
+            "privacy calibrates its noise to the sensitivity of a mean of clipped updates, and"
+            f" mixing={strategy.mixing} may have a larger sensitivity; leave one of the two out"
         )
     if type(strategy.mixing) is not WeightedMean:
         raise ValueError(
@@ -74,7 +74,7 @@ def check_other_releases(sim: "Simulation") -> None:
     strategy = sim.strategy
     _, (inner, correction, buffers, loss, *_) = sim.messages.upload.sample
     if _any(inner):
-        _refuse(f"inner={strategy.inner}", "the optimiser's buffers", "strategy.buffers=reset")
+        _refuse(f"inner={strategy.inner}", "the optimizer's buffers", "strategy.buffers=reset")
     if _any(correction):
         mend = "option II in place of option I, or strategy=local_sgd"
         _refuse(f"correction={strategy.correction}", "a report of each client", mend)
@@ -85,19 +85,20 @@ def check_other_releases(sim: "Simulation") -> None:
         _refuse(f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd")
     if (factor := guard_of(sim).factor) is not None:
         raise ValueError(
-            f"guard.factor={factor:g} lets one client decide whether others count, which"
-            " privacy does not account for; leave it out, as every update is clipped"
+            f"guard.factor={factor:g} lets one client's update decide whether other updates are"
+            " aggregated, which privacy does not account for; leave it out, as every update is"
+            " clipped"
         )
     if deadline_of(sim).seconds is not None and deadline_of(sim).late == "next_round":
         raise ValueError(
-            "deadline.late=next_round lets a client count in a round for which it was not drawn,"
-            " which privacy does not account for; use late=drop"
+            "deadline.late=next_round lets a client contribute to a round for which it was not"
+            " sampled, which privacy does not account for; use late=drop"
         )
     uniform = draws_as(strategy.sampling, UniformSampling) and sim.participation < 1
     if uniform and (there := availability_of(sim)) != Availability():
         raise ValueError(
-            f"availability={there} makes sampling=uniform draw those that are there more"
-            " often, which privacy does not account for; use sampling=poisson"
+            f"with availability={there}, sampling=uniform favors frequently available clients, so"
+            " the privacy accounting is invalid; use sampling=poisson"
         )
     check_columns(sim)
 
@@ -169,15 +170,17 @@ def check_examples(sim: "Simulation") -> None:
     mend = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
     if names := objective.layout.buffers.names:
         raise ValueError(
-            f"the model's forward changes buffers (first: {names[0]}), which tell of a client's"
-            f" examples without noise; {mend}"
+            f"the model's forward changes buffers (first: {names[0]}), which leak information"
+            f" about a client's examples without noise; {mend}"
         )
     normed = any(
         isinstance(part, BATCH_NORMS) and part.training for part in objective.model.modules()
     )
     # Outputs that are drawn at random say nothing.
     if normed or not (objective.rowwise or objective.random[1]):
-        raise ValueError(f"the model reads the examples of a batch together; {mend}")
+        raise ValueError(
+            f"the model's output for one example depends on other examples of the batch; {mend}"
+        )
     if objective.alone:
         raise ValueError(f"privacy=example needs keyed random numbers, and {objective.alone}")
     if objective.in_context is not None:
@@ -190,8 +193,8 @@ def check_examples(sim: "Simulation") -> None:
         _check_loss(sim)
     if clients.sizes.sum() != np.count_nonzero(held_mask(clients)):
         raise ValueError(
-            "some examples are there several times, in one client or in several, and"
-            " privacy=example accounts for one; use a partition without redundancy"
+            "some examples occur several times, in one client or in several, but privacy=example"
+            " accounts for one occurrence; use a partition without redundancy"
         )
 
 
@@ -207,7 +210,7 @@ def _check_loss(sim: "Simulation") -> None:
     # At the start all outputs may be equal, which would hide weights.
     moved = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
     key = torch.tensor(0, device=targets.device) if any(objective.random) else ()
-    failure = "privacy=example takes the loss of single examples, and it fails"
+    failure = "privacy=example needs the loss of single examples, and computing it fails"
     with objective.drawn_from(key), failing_as(failure):
         output = objective.output(sim.start + moved.to(sim.start), sim.own, objective.x[rows])
         together = objective.loss(output, targets)
@@ -217,13 +220,13 @@ def _check_loss(sim: "Simulation") -> None:
         return
     if not abs(together - each.sum()) <= allowed:
         raise ValueError(
-            f"loss={name} of {len(each)} examples is {together:.4g}, and the mean of each by itself"
-            f" is {each.mean():.4g}: privacy=example needs a loss in which examples, their weights"
-            " and ignored targets do not act on one another"
+            f"loss={name} of {len(each)} examples is {together:.4g}, but the mean of their"
+            f" per-example losses is {each.mean():.4g}: privacy=example needs a loss in which"
+            " examples, their weights and ignored targets do not affect one another"
         )
     log.warning(
-        "loss=%s adds up the examples of a batch, and privacy=example takes their mean: its steps"
-        " are shorter by the size of a batch",
+        "loss=%s sums over the examples of a batch, but privacy=example takes their mean: the"
+        " steps are smaller by a factor of the batch size",
         name,
     )
 
@@ -251,8 +254,9 @@ def check_repeats(strict: bool) -> None:
     """
     if not strict:
         raise ValueError(
-            "checkpoint.strict=false may repeat a round with other code and the same noise, and the"
-            " difference of both results would show the clients without any; leave it true"
+            "checkpoint.strict=false may repeat a round with other code and the same noise, and"
+            " the difference of both results would reveal the clients' data without noise; leave"
+            " it true"
         )
 
 
@@ -276,15 +280,15 @@ def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = F
     if sim.account is None or restarts:
         return ""
     if before != now:
-        why = f"fedlocal {now} may compute it otherwise than {before}, which began the run"
+        why = f"fedlocal {now} may compute it differently from {before}, which started the run"
     elif is_on_nodes(sim):
         why = "other nodes may answer"
     else:
         return ""
     return (
         f"a run with privacy repeats the round that was interrupted, and {why}; the noise of a"
-        " mechanism of your own cannot be renewed, so the difference of both results would show"
-        " the clients without any; run again in another folder, with another seed"
+        " custom mechanism cannot be redrawn, so the difference of both results would reveal the"
+        " clients' data without noise; run again in another folder, with another seed"
     )
 
 
@@ -294,5 +298,6 @@ def _any(tree: Tree) -> bool:
 
 def _refuse(what: str, release: str, mend: str, besides: str = "the clipped sum") -> NoReturn:
     raise ValueError(
-        f"{what} reads {release} besides {besides}, which privacy does not account for; use {mend}"
+        f"{what} reads {release} in addition to {besides}, which privacy does not account for; use"
+        f" {mend}"
     )

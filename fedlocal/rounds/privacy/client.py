@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class NoisySum(GaussianNoise):
-    """Privacy of clients by clipped changes and Gaussian noise on their sum.
+    """Client-level privacy by clipping the updates and adding Gaussian noise to their sum.
 
     All clients have equal weight.
     """
@@ -39,10 +39,10 @@ class NoisySum(GaussianNoise):
 
     @abstractmethod
     def mean(self, cohorts: Cohorts, noise: float) -> PrivateMean:
-        """Return the mixing for these cohorts."""
+        """Return the private aggregation rule for these cohorts."""
 
     def facts(self) -> dict[str, Any]:
-        """Return what the report says besides the account."""
+        """Return the entries of the privacy report that do not come from the accounting."""
         return {
             "protected": "a client",
             "clip": self.clip,
@@ -58,8 +58,8 @@ class NoisySum(GaussianNoise):
         check_strategy(strategy)
         if self.delta >= 1 / num_clients:
             raise ValueError(
-                f"privacy.delta={self.delta:g} allows to publish one of the {num_clients} clients;"
-                f" take one far below 1 / K, for example {0.1 / num_clients:.1g}"
+                f"privacy.delta={self.delta:g} is large enough to reveal one of the {num_clients}"
+                f" clients; use a delta far below 1 / K, for example {0.1 / num_clients:.1g}"
             )
         cohorts = self.cohorts(strategy.sampling, num_clients, participation)
         account = self.account(cohorts, strategy, rounds, self.facts())
@@ -71,32 +71,39 @@ class NoisySum(GaussianNoise):
         expected = sim.account.cohorts.expected
         if sim.account.noise > expected:
             log.warning(
-                "%.3g clients are expected in a round, so that in each coordinate the noise is %.3g"
-                " times privacy.clip, more than a client's whole change; take more clients in a"
-                " round, or a larger epsilon",
+                "%.3g clients are expected in a round, so that in each coordinate the noise is"
+                " %.3g times privacy.clip, more than a client's whole update; sample more clients"
+                " in a round, or use a larger epsilon",
                 *(expected, sim.account.noise / expected),
             )
 
 
 @dataclass(frozen=True)
 class ClientPrivacy(NoisySum):
-    """Privacy of clients: the model hardly depends on whether one of them took part.
+    """Client-level differential privacy (DP-FedAvg), which hides whether a client took part.
 
-    The server adds up the clients' changes, each scaled down to the norm `clip`, adds Gaussian
-    noise, and divides by the expected size of a cohort. `GaussianNoise` has the first four
-    arguments.
+    The server clips each client's update to the norm `clip`, sums the updates, adds Gaussian noise,
+    and divides by the expected cohort size.
 
     Reference: McMahan et al. 2018. https://arxiv.org/abs/1710.06963
 
     Attributes:
-        clip: C; "adaptive" follows the median norm of the changes.
-        place: Where the noise is added: by the "server", which sees each client's change, or in
-            equal parts by the "clients", so that secure aggregation can hide them.
-        answers: With place="clients", the number of clients whose noise is enough; a round with
-            fewer changes nothing. None waits for the whole cohort.
-        first_clip: Norm in the first round, if it is adaptive.
-        quantile: Share of the changes that an adaptive norm leaves as they are.
-        clip_rate: Speed at which it changes.
+        clip: Clipping norm C. "adaptive" tracks a quantile of the update norms, by default the
+            median.
+        noise: Noise multiplier: the noise's standard deviation divided by `clip`. None calibrates
+            the noise to `epsilon`, or uses 1 without `epsilon`.
+        epsilon: Privacy budget of the whole run, as an alternative to `noise`.
+        delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of clients.
+        rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
+            rounds of the run. To extend a run with unchanged noise, give its original number of
+            rounds.
+        place: Who adds the noise: the "server", which sees each client's update, or the "clients"
+            in equal parts, so that secure aggregation can hide the individual updates.
+        answers: With place="clients", the number of clients whose noise together is sufficient. A
+            round with fewer replies leaves the model unchanged. None requires the whole cohort.
+        first_clip: Initial clipping norm for adaptive clipping.
+        quantile: Fraction of the updates that adaptive clipping aims to leave unclipped.
+        clip_rate: Learning rate of the adaptive clipping norm.
     """
 
     clip: float | Literal["adaptive"] = 1.0  # type: ignore[assignment]
@@ -124,12 +131,12 @@ class ClientPrivacy(NoisySum):
             check_whole("privacy.answers", self.answers, 1)
         if self.answers is not None and self.place == "server":
             raise ValueError(
-                f"privacy.answers={self.answers} is for privacy.place=clients; a server's noise is"
-                " enough for any number"
+                f"privacy.answers={self.answers} is for privacy.place=clients; noise added by the"
+                " server is enough for any number of clients"
             )
         if self.clip == "adaptive" and self.place == "clients":
             raise ValueError(
-                "privacy.clip=adaptive needs a server that adds the noise; leave"
+                "privacy.clip=adaptive needs a server that adds the noise; keep"
                 " privacy.place=server, or give a number"
             )
 
@@ -164,8 +171,8 @@ class ClientPrivacy(NoisySum):
             return plain
         if isinstance(cohorts, PoissonCohorts):
             raise ValueError(
-                "privacy.place=clients needs cohorts of one size, as the strength of the noise"
-                " tells how many take part; leave sampling=poisson out"
+                "privacy.place=clients needs cohorts of a fixed size, as the noise level reveals"
+                " how many clients take part; leave sampling=poisson out"
             )
         least = round(expected) if self.answers is None else self.answers
         return MeanOfNoisyChanges(

@@ -146,12 +146,23 @@ def sizes_of(sim: "Simulation") -> IntArray:
 
 @dataclass(frozen=True)
 class ExamplePrivacy(GaussianNoise):
-    """Privacy of single examples: what a client sends hardly depends on any one of them.
+    """Example-level differential privacy (DP-SGD), which protects each training example.
 
-    In each local step a client clips the gradient of each example, adds Gaussian noise to their
-    sum, and divides by the expected size of a batch. `GaussianNoise` has the arguments.
+    In each local step a client clips the per-example gradients, adds Gaussian noise to their sum,
+    and divides by the expected batch size.
 
     Reference: Abadi et al. 2016. https://arxiv.org/abs/1607.00133
+
+    Attributes:
+        clip: Clipping norm C of each example's gradient.
+        noise: Noise multiplier: the noise's standard deviation divided by `clip`. None calibrates
+            the noise to `epsilon`, or uses 1 without `epsilon`.
+        epsilon: Privacy budget of the whole run, as an alternative to `noise`.
+        delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of a client's
+            examples.
+        rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
+            rounds of the run. To extend a run with unchanged noise, give its original number of
+            rounds.
     """
 
     def method(
@@ -169,8 +180,9 @@ class ExamplePrivacy(GaussianNoise):
         largest = int(sizes_of(sim).max())
         if self.delta >= 1 / largest:
             raise ValueError(
-                f"privacy.delta={self.delta:g} allows to publish one of the {largest} examples of a"
-                f" client; take one far below 1 / examples, for example {0.1 / largest:.1g}"
+                f"privacy.delta={self.delta:g} is large enough to reveal one of the {largest}"
+                " examples of a client; use a delta far below 1 / examples, for example"
+                f" {0.1 / largest:.1g}"
             )
         facts = {
             "protected": "an example of a client" + " or of the server" * (server is not None),

@@ -68,13 +68,23 @@ class EpochsOfCohorts(CohortsOfOneSize):
 
 @dataclass(frozen=True)
 class TreePrivacy(NoisySum):
-    """Privacy of clients that take part in turn, without secret cohorts: DP-FTRL.
+    """Client-level differential privacy that does not rely on secret sampling (DP-FTRL).
 
-    Each client comes once in an epoch of K / S rounds. The noises of its rounds are correlated, so
-    that the model has less of it than the sum of independent ones. `GaussianNoise` has the
-    arguments.
+    Clients take part in turn: with K clients and cohorts of S, each client takes part once in an
+    epoch of K / S rounds. The noise is correlated across the rounds of an epoch, so the model
+    accumulates less noise than with independent draws.
 
     Reference: Kairouz et al. 2021. https://arxiv.org/abs/2103.00039
+
+    Attributes:
+        clip: Clipping norm C of each client's update.
+        noise: Noise multiplier: the noise's standard deviation divided by `clip`. None calibrates
+            the noise to `epsilon`, or uses 1 without `epsilon`.
+        epsilon: Privacy budget of the whole run, as an alternative to `noise`.
+        delta: The delta of (epsilon, delta)-DP. It should be far below 1 / number of clients.
+        rounds: Number of rounds for which the noise is calibrated to `epsilon`; None uses the
+            rounds of the run. To extend a run with unchanged noise, give its original number of
+            rounds.
     """
 
     def sampled(self, strategy: Strategy) -> Strategy:
@@ -85,7 +95,8 @@ class TreePrivacy(NoisySum):
         if not isinstance(sampling, RoundRobin):
             raise ValueError(
                 f"privacy=ftrl needs clients that take part in turn, and sampling={sampling} may"
-                " invite one again before the others; use sampling=round_robin, or privacy=client"
+                " sample a client again before the others; use sampling=round_robin, or"
+                " privacy=client"
             )
         size = cohort_size(num_clients, participation)
         other = "" if draws_as(sampling, RoundRobin) else type(sampling).__name__
@@ -105,6 +116,7 @@ class TreePrivacy(NoisySum):
         super().check(sim)
         if (there := availability_of(sim)) != Availability():
             raise ValueError(
-                f"availability={there} lets clients take the turn of absent ones, and"
-                " privacy=ftrl needs each at most once in an epoch; use privacy=client"
+                f"availability={there} lets clients take the turn of unavailable clients, but"
+                " privacy=ftrl needs each client to take part at most once in an epoch; use"
+                " privacy=client"
             )

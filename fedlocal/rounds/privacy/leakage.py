@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 def taken_exactly(what: Sequence[str]) -> Learnt:
     """Return what the preparation of data has taken from the clients' examples; see `Dataset`."""
-    mend = "dataset.preparation=FILE costs nothing, with public knowledge in its place"
+    mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     return Learnt(", ".join(what), inf, mend)
 
 
@@ -34,7 +34,7 @@ def learnt_before(sim: "Simulation") -> Iterator[Learnt]:
     loss = sim.objective.loss
     parts = loss.modules() if isinstance(loss, nn.Module) else ()
     if any(getattr(part, "class_weights", None) == "balanced" for part in parts):
-        mend = "loss.class_weights as a list of public numbers costs nothing"
+        mend = "loss.class_weights as a list of public numbers has no privacy cost"
         yield Learnt("the number of examples of each class, by which the loss weighs", inf, mend)
 
 
@@ -54,10 +54,10 @@ def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iter
     for column, key in chosen.items():
         examples = f"{column.partition('_')[0]} examples"
         if set_aside is None:
-            mend = "that costs nothing if none of them is a client's"
+            mend = "there is no privacy cost if none of these examples belongs to a client"
             yield Learnt(f"the choice of a round by {key}={column}, on the {examples}", None, mend)
         elif column.startswith(tuple(set_aside)):
-            mend = "those of other people cost nothing, such as dataset.test=FILE"
+            mend = "examples of other people have no privacy cost, such as dataset.test=FILE"
             yield Learnt(
                 f"the choice of a round by {key}={column}, on {examples} of the clients", None, mend
             )
@@ -66,7 +66,9 @@ def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iter
 def _of_period(period: Period) -> Iterator[Learnt]:
     """Yield what a period of the user's own may read, which does not name a column."""
     if type(period).observe is not Period.observe and period.column is None:
-        mend = "that costs nothing if it reads neither losses nor accuracies of clients"
+        mend = (
+            "there is no privacy cost if the period reads neither losses nor accuracies of clients"
+        )
         yield Learnt(f"what period={type(period).__name__} reads of the metrics", None, mend)
 
 
@@ -87,7 +89,7 @@ def say_learnt(sim: "Simulation") -> None:
             log.warning("epsilon does not count %s; %s", part.what, part.instead)
         else:
             log.warning(
-                "epsilon is %.3g, and %.3g for the rounds alone: it counts %s, learnt from the"
+                "epsilon is %.3g, and %.3g for the rounds alone: it counts %s, learned from the"
                 " clients' examples; %s",
                 *(account.epsilon(sim.rounds), account.of_rounds(sim.rounds)),
                 *(part.what, part.instead),

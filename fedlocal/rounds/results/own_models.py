@@ -75,7 +75,8 @@ def own_models(
     if sim is None or sim.adaptation is None:
         raise ValueError(
             f"{type(companion).__name__} adapts a client's model by steps on its examples, which a"
-            " pickled or copied result leaves behind; take the models out before"
+            " pickled or copied result does not keep; extract the models before pickling or"
+            " copying"
         )
     return fine_tuned(sim.adaptation, ids, *found, *when)
 

@@ -72,38 +72,46 @@ Separate = Literal["", "beside", "instead"]
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Result:
-    """Result of a run.
+    """The trained models, metrics and final states of a run.
+
+    In the shapes, K is the number of clients and P the number of shared parameters.
 
     Attributes:
-        history: One dict of metrics per round; bytes, steps and seconds are cumulative, None
-            where a quantity is not defined.
-        model: The trained module in eval mode (the mean model where clients differ). Personal
-            parameters and personal buffers in it are those of the start: see `client_model`.
-        params: The shared parameters, [P].
-        client_params: Each client's model after the last synchronisation, [K, P]; in an
-            asynchronous run the model that each would read next.
+        history: One dict of metrics per round. Bytes, steps and seconds are cumulative. A value is
+            None where it is not defined.
+        model: The trained global model in eval mode, or the mean model if the clients' models
+            differ. Its personal parameters and personal buffers have their initial values;
+            `client_model` returns the trained values.
+        params: The shared parameters as a flat vector, [P].
+        client_params: Each client's parameters after the last synchronization, [K, P]. In an
+            asynchronous run, the model that each client would receive next.
         server_state: The server's state.
         clients: The clients' states; see `client_states`.
-        ledger: Bytes and local steps of every round.
-        layout: Names and shapes of the model's shared, personal and buffered parts.
-        seed: Seed of the run.
-        executor: Execution of a cohort, with the reason where clients ran one at a time.
-        to_target: Rounds, bytes and simulated seconds until the goal's target, None where it was
-            not reached; {} without one.
-        is_finished: Whether the run reached its end; False after an interruption.
-        divergence: Why the guard ended the run; "" if it did not.
-        best: The result after the best round, where the run keeps it (`checkpoint.best`).
-        client_scores: Metrics of each evaluated client on its own test examples, after the last
-            round: `client`, `train_examples`, `test_examples`, `loss`, `accuracy` and the run's own
-            ones; empty where clients are not evaluated.
-        seconds: Measured seconds of all rounds by what they were for: `training`, `evaluation` and
-            `other`. Their sum is the last `wall_seconds`.
-        privacy: What a reader must know of the guarantee (`Account.report`); {} without one.
-        companion: What trained the clients' own models beside the shared one; None without any.
-        sim: What further models are trained with, mostly without examples; None once pickled.
-        separate: "" where clients share parameters. Else each has a model of its own: "beside" the
-            shared one of the run, as with gossip, or "instead" of one, as with `local_only`.
-        merged: What `flora` has added to the weight of each layer of `model`, [outputs, inputs].
+        ledger: The bytes sent and the local steps taken in every round.
+        layout: Names and shapes of the model's shared parameters, personal parameters and buffers.
+        seed: Random seed of the run.
+        executor: How the clients of a round were executed, including the reason if they ran one at
+            a time.
+        to_target: Rounds, bytes and simulated seconds needed to reach the goal's target. The values
+            are None if the target was not reached; the dict is empty without a target.
+        is_finished: Whether the run completed; False after an interruption.
+        divergence: The reason why the guard ended the run; "" if it did not.
+        best: The result after the best round, if the run keeps it (`checkpoint.best`).
+        client_scores: Each evaluated client's metrics on its own test set after the last round:
+            `client`, `train_examples`, `test_examples`, `loss`, `accuracy` and the run's custom
+            metrics. Empty if clients are not evaluated.
+        seconds: Wall-clock seconds of all rounds, split into `training`, `evaluation` and `other`.
+            Their sum is the last `wall_seconds`.
+        privacy: Report of the differential privacy guarantee and its assumptions; {} for a run
+            without privacy.
+        companion: The component that trained personalized models in addition to the global model;
+            None if there is none.
+        sim: The simulation that `adapted_model` trains with, in most runs without the examples;
+            None after pickling.
+        separate: "" if the clients share parameters. Otherwise each client has a separate model:
+            "beside" if the run also has a global model, as with gossip, or "instead" if it has
+            none, as with `local_only`.
+        merged: What `flora` has merged into the weight of each layer of `model`, [outputs, inputs].
     """
 
     history: list[Row]
@@ -140,14 +148,16 @@ class Result:
 
     @property
     def has_personal(self) -> bool:
-        """Whether parts of the model stay with the clients, so that each has a model of its own."""
+        """Whether each client has a personalized model, with parts that stay on the client."""
         return self.companion is not None or self._keeps_parts
 
     @property
     def own_models(self) -> Literal["", "parts", "beside", "instead"]:
-        """Name what clients have of their own: "parts", or see `separate`; "" for nothing.
+        """The kind of per-client models: "", "parts", "beside" or "instead".
 
-        Only "" and "beside" leave a whole model for everybody in `model`.
+        "" means that all clients use the global model, and "parts" that clients keep personal
+        parameters or buffers. See `separate` for the other two values. `model` is a complete global
+        model only with "" and "beside".
         """
         if self._keeps_parts:
             return "parts"
@@ -159,12 +169,13 @@ class Result:
         return bool(self.layout.personal.names) or not averaged
 
     def client_model(self, client: int) -> nn.Module:
-        """Return one client's model in eval mode, its personal parts included.
+        """Return one client's model in eval mode, including its personal parameters and buffers.
 
-        Where clients have models of their own beside the shared one, it is that model.
+        If clients have personalized models in addition to the global model, this method returns the
+        personalized model.
 
         Args:
-            client: 0 to K - 1.
+            client: Client id, from 0 to K - 1.
 
         Raises:
             IndexError: There is no such client.
@@ -183,25 +194,28 @@ class Result:
     def adapted_model(
         self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
     ) -> nn.Module:
-        """Return a model for somebody who did not train: one after local steps on their examples.
+        """Fine-tune a copy of the model on the examples of a new client that did not train.
 
         Args:
-            x: Inputs, [n, ...], like those of the clients.
+            x: Inputs, [n, ...], shaped like the clients' inputs.
             y: Targets, [n, ...].
-            steps: Plain local steps, with the run's loss and batch size.
-            lr: Their step size; None continues the run's own. Momentum and weight decay stay.
-            client: Whose model to begin with, 0 to K - 1; None for the shared one.
+            steps: Number of plain local steps, with the run's loss and batch size.
+            lr: Learning rate of these steps; None continues with the run's learning rate. Momentum
+                and weight decay are those of the run.
+            client: The client whose model to start from, 0 to K - 1; None starts from the global
+                model.
 
         Returns:
-            The model in eval mode. All of its trained parameters take the steps.
+            The fine-tuned model in eval mode. All trainable parameters are updated.
 
         Raises:
             ValueError: The examples do not fit the model, or the result was pickled.
         """
         if self.sim is None:
             raise ValueError(
-                "a pickled or copied result leaves behind what trains models; adapt before, or call"
-                " fedlocal.simulate(result.model, [(x, y)], strategies.local_sgd(lr, steps), 1)"
+                "a pickled or copied result cannot train models; call adapted_model before"
+                " pickling or copying, or call fedlocal.simulate(result.model, [(x, y)],"
+                " strategies.local_sgd(lr, steps), 1)"
             )
         model = self.model if client is None else self.client_model(client)
         return adapted(model, self.sim, (x, y), steps, lr, self._end)
@@ -209,10 +223,10 @@ class Result:
     def personal_tensors(self) -> dict[str, Tensor]:
         """Return the clients' personal parameters and buffers by name, each [K, ...].
 
-        Where clients have whole models of their own, these are all parameters.
+        If clients have complete personalized models, all parameters are included.
 
         Raises:
-            ValueError: They are on other machines.
+            ValueError: The personal tensors are on other machines.
         """
         return self._personal_tensors(np.arange(len(self._rows)))
 
@@ -224,7 +238,7 @@ class Result:
         return named
 
     def evaluated_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
-        """Return the shared parameters [S, P] and other parts of the models that clients use."""
+        """Return the shared parameters [S, P] and the local parts of these clients' models."""
         averaged = expand(averaged_buffers(self), len(clients))
         if not self.own_models:
             return expand(self.params, len(clients)), LocalParts((), averaged)
@@ -255,7 +269,7 @@ class Result:
         return len(self.history), self.history[-1]["local_steps"] if self.history else 0
 
     def summary(self) -> dict[str, Any]:
-        """Return the last defined value of each metric, and facts about the run."""
+        """Return the last defined value of each metric, and metadata of the run."""
         return {
             **{key: last_defined(self.history, key) for key in self.history[-1]},
             **self.to_target,
@@ -326,14 +340,19 @@ class Result:
             save_rows(named, count, folder / f"personal{kind}.safetensors")
 
     def save_pretrained(self, folder: str | Path) -> Path:
-        """Write the adapters of `model`, for `peft.PeftModel.from_pretrained(base, folder)`.
+        """Save the adapters of `model` for `peft.PeftModel.from_pretrained(base, folder)`.
 
-        What is `merged` is written as adapters of full rank, which suit the unchanged base. A model
-        of Transformers without adapters is written whole. Where clients have personal parameters or
-        models of their own, `clients/0`, `clients/1`, ... in the folder have the adapters of each.
+        The weight changes in `merged` are saved as full-rank adapters, which apply to the unchanged
+        base model. A Transformers model without adapters is saved completely. If clients have
+        personal parameters or personalized models, the subdirectories `clients/0`, `clients/1`, ...
+        hold each client's adapters.
+
+        Args:
+            folder: The output directory.
 
         Raises:
-            ValueError: The model is none of peft or Transformers, and does not hold exactly one.
+            ValueError: The model is not a peft or Transformers model, and does not contain exactly
+                one such model.
         """
         trained = {name for spec in self.layout for name in spec.names} - self.layout.shared.held
         folder = Path(folder)
@@ -344,7 +363,9 @@ class Result:
                 save_pretrained(model, (), self.merged, folder / CLIENTS / str(client))
         if self.own_models in ("parts", "instead"):
             where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
-            log.warning("%s has no client's trained model; their personal ones %s", folder, where)
+            log.warning(
+                "%s has no client's trained model; the personalized models %s", folder, where
+            )
         return folder
 
     def _client_models(self) -> Iterator[nn.Module]:
@@ -356,15 +377,15 @@ class Result:
             yield fill(model, self.layout, *self._parts_of(client))
 
     def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
-        """Write a run folder that `fedlocal-report` reads, in place of an earlier result.
+        """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.
 
         Args:
-            folder: Created if there is none.
-            settings: Values that distinguish the run in tables and curves, for example
+            folder: The output directory, which is created if it does not exist.
+            settings: Values that identify the run in tables and plots, for example
                 strategy="vrl_sgd", H=10.
 
         Raises:
-            ValueError: The folder holds a run of the command.
+            ValueError: The folder holds a run of the `fedlocal` command.
         """
         folder = Path(folder)
         clear_run_folder(folder, self.model)
@@ -373,16 +394,17 @@ class Result:
         return folder
 
     def to_pandas(self) -> "pd.DataFrame":
-        """Return the history as a DataFrame by round, NaN where a value is undefined."""
+        """Return the history as a DataFrame indexed by round, with NaN for undefined values."""
         import pandas as pd
 
         return pd.DataFrame(self.history).set_index("round")
 
     @property
     def client_states(self) -> Tree:
-        """The clients' states, every tensor [K, ...]; gathered at each call.
+        """The clients' states, with every tensor [K, ...]. Each access gathers them again.
 
-        Optimizer buffers that every round resets are zeros, as at the start of the next round.
+        Optimizer buffers that are reset in every round are zeros, as at the start of the next
+        round.
         """
         table = self.clients
         if not isinstance(table, ClientTable):

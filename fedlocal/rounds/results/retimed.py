@@ -1,7 +1,7 @@
 """Simulated seconds of a finished run under another clock.
 
-The ledger holds bytes and steps; the clock's law gives their durations. A run that did not depend
-on the clock can therefore be timed again without training.
+The ledger holds bytes and local steps, and a clock converts them into durations. A run whose course
+did not depend on its clock can therefore be timed again without training.
 """
 
 import numpy as np
@@ -19,12 +19,13 @@ from fedlocal.slots import Timing
 
 
 def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
-    """Compute the simulated seconds at the end of each round, [R].
+    """Recompute the simulated seconds at the end of each round under another clock, [R].
 
     Args:
-        ledger: Ledger of a run for which `clock_decided` returns "".
-        clock: The other clock.
-        seed: Seed of the run.
+        ledger: Ledger of a run whose course did not depend on its clock, as it does with a deadline
+            or an asynchronous strategy, for example.
+        clock: The new clock.
+        seed: Random seed of the run.
 
     Raises:
         ValueError: The clock has `seconds_per_example`, and the ledger has no numbers of examples.

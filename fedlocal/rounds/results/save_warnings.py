@@ -38,8 +38,8 @@ def warn_of_other_broadcast(received: Tensor, saved: Tensor) -> None:
 def warn_of_replaced_parts() -> None:
     """Warn that a companion's models are saved in place of the shared model's personal parts."""
     log.warning(
-        "the clients' own models are saved, which give client_*; train_* and test_* are scores of"
-        " the shared model with each client's personal parts, and these parts are not saved"
+        "the personalized models are saved, which give client_*; train_* and test_* are scores of"
+        " the global model with each client's personal parts, and these parts are not saved"
     )
 
 
