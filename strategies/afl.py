@@ -31,7 +31,7 @@ Ascent = Literal["projected", "exponentiated"]
 class MixtureState(NamedTuple):
     """State of `WorstMixture`.
 
-    weights: lambda, which sum to 1, [K].
+    weights: The clients' mixture weights lambda, which sum to 1, [K].
     """
 
     weights: Tensor
@@ -39,9 +39,9 @@ class MixtureState(NamedTuple):
 
 @dataclass(frozen=True)
 class WorstMixture(Mixing, ReadsSums):
-    """The mean with weights that grow with the clients' losses F.
+    """Aggregation by a weighted mean whose weights grow with the clients' losses F.
 
-    ascent: "projected" takes the point of the simplex next to lambda + gamma F, and needs every
+    ascent: "projected" projects lambda + gamma F onto the probability simplex, and needs every
         client in every round. "exponentiated" multiplies lambda by exp(gamma F); clients that do
         not take part keep their weights, and the others share the rest.
     """
@@ -59,7 +59,7 @@ class WorstMixture(Mixing, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return what a mean of changes needs, true losses, and perhaps everyone."""
+        """Also require fresh public copies, honest losses and, if "projected", every client."""
         needed = {Guarantee.FRESH_PUBLIC_COPY, Guarantee.HONEST_REPORTS}
         if self.ascent == "projected":
             needed.add(Guarantee.FULL_PARTICIPATION)
@@ -67,7 +67,7 @@ class WorstMixture(Mixing, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean."""
+        """The aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def init(self, x: Tensor, num_clients: int) -> MixtureState:

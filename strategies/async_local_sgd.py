@@ -29,11 +29,11 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 @dataclass(frozen=True)
 class OnArrival(Mixing):
-    """Averaging on arrival: S clients move the anchor by S / K of their mean progress."""
+    """Asynchronous averaging: S clients move the global model by S / K of their mean update."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless downlink: every client reads its own version of the anchor."""
+        """Require a lossless downlink: each client reads its own version of the global model."""
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
     def mix(

@@ -44,7 +44,7 @@ class BlockState(NamedTuple):
 
 @dataclass(frozen=True)
 class BlockMomentum(OuterOptimiser):
-    """Block momentum: Delta <- eta Delta + zeta (after - before), the anchor moves by Delta."""
+    """Block momentum: Delta <- eta Delta + zeta (after - before); the model moves by Delta."""
 
     block_lr: float = 1.0
     block_momentum: float = 0.9

@@ -34,7 +34,7 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 class OwnProgress(NamedTuple):
-    """A client's memory between rounds.
+    """State that a client keeps between rounds.
 
     progress: Model at the end of the last round minus the transmitted model at its start, [P].
     """

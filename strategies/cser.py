@@ -34,9 +34,9 @@ from fedlocal.slots.strategy import Strategy
 
 
 class LocalError(NamedTuple):
-    """A client's memory between rounds.
+    """State that a client keeps between rounds.
 
-    error: e_i, the difference between the client's model and the anchor, [P].
+    error: e_i, the difference between the client's model and the global model, [P].
     """
 
     error: Tensor
@@ -44,11 +44,11 @@ class LocalError(NamedTuple):
 
 @dataclass(frozen=True)
 class Bifurcated(WeightedMean):
-    """The mean of messages, with clients that start from the anchor plus their own error."""
+    """Average the messages; each client starts from the global model plus its local error."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return full participation: otherwise the mean of all models does not follow SGD."""
+        """Require full participation; otherwise the mean of all models does not follow SGD."""
         return super().requires | {Guarantee.FULL_PARTICIPATION}
 
     def memory(self, x: Tensor) -> LocalError:

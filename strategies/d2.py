@@ -37,7 +37,7 @@ LEAST_EIGENVALUE = -0.3
 class Diffused(NamedTuple):
     """State of `ExactDiffusion`.
 
-    correction: The last move of each model less its own step, [K, P]; the rows sum to zero.
+    correction: Each model's last change minus its own local step, [K, P]; the rows sum to zero.
     """
 
     correction: Tensor

@@ -41,7 +41,7 @@ class ServerMomentum(NamedTuple):
 
 @dataclass(frozen=True)
 class MeanAhead(WeightedMean, ReadsSums):
-    """The mean of the cohort's models is theta, and the anchor is theta + server_momentum m."""
+    """Average the cohort's models into theta; clients start from theta + server_momentum m."""
 
     server_momentum: float = 0.85
 
@@ -52,7 +52,7 @@ class MeanAhead(WeightedMean, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the averaging server, too: after another outer step theta would be unknown."""
+        """Also break `AVERAGING_SERVER`: after another outer step, theta would be unknown."""
         return super().breaks | {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
 
     def init(self, x: Tensor, num_clients: int) -> ServerMomentum:

@@ -51,11 +51,11 @@ class ModelMixing(Mixing):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless downlink: every client reads its own version of the anchor."""
+        """Require a lossless downlink: each client reads its own version of the global model."""
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
     def trust(self, staleness: Tensor) -> Tensor:
-        """Return s of the staleness of each model, [S]."""
+        """Return the weight s for the staleness of each model, [S]."""
         if self.staleness == "hinge":
             return 1 / (1 + self.a * (staleness - self.b).clamp(min=0))
         return (1 + staleness) ** -(self.a if self.staleness == "polynomial" else 0.0)

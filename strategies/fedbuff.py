@@ -33,8 +33,8 @@ from fedlocal.vectors.trees import Tree
 class UpdateBuffer(NamedTuple):
     """State of `BufferedMean`.
 
-    total: Weighted sum of the changes since the server's last step, [P].
-    changes: Number of these changes, [].
+    total: Weighted sum of the updates since the server's last step, [P].
+    changes: Number of these updates, [].
     """
 
     total: Tensor
@@ -43,7 +43,7 @@ class UpdateBuffer(NamedTuple):
 
 @dataclass(frozen=True)
 class BufferedMean(Mixing):
-    """A mean of `size` changes, each weighted by 1 / sqrt(1 + staleness); no move before."""
+    """Buffer `size` updates, then apply their mean, each weighted by 1 / sqrt(1 + staleness)."""
 
     size: int
 
@@ -53,12 +53,12 @@ class BufferedMean(Mixing):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless downlink: every client reads its own version of the anchor."""
+        """Require a lossless downlink: each client reads its own version of the global model."""
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean."""
+        """The aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def init(self, x: Tensor, num_clients: int) -> UpdateBuffer:

@@ -33,9 +33,9 @@ from fedlocal.vectors.trees import Tree
 
 
 class ServerDirection(NamedTuple):
-    """What the server broadcasts.
+    """State that the server broadcasts.
 
-    direction: Delta, the negated last change of the model per unit of step size, [P].
+    direction: Delta, the negated last change of the model divided by the learning rate, [P].
     """
 
     direction: Tensor
@@ -56,7 +56,7 @@ class ClientLevelMomentum(Correction, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the guarantees under which a change gives the mean direction."""
+        """Require the guarantees under which an update reveals the mean step direction."""
         return super().requires | {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS}
 
     def control(self, x: Tensor) -> ServerDirection:

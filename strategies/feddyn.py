@@ -55,7 +55,7 @@ class ServerState(NamedTuple):
 
 @dataclass(frozen=True)
 class DynamicRegulariser(Correction):
-    """Step along the gradient of the regularised loss, g - g_k + alpha (x - start)."""
+    """Step along the gradient of the regularized loss, g - g_k + alpha (x - start)."""
 
     alpha: float
     batched_fields: ClassVar[tuple[str, ...]] = ("alpha",)
@@ -66,7 +66,7 @@ class DynamicRegulariser(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return equal weights as well: alpha * scaled_h must be the plain mean of the g_k."""
+        """Also require equal weights: alpha * scaled_h must be the plain mean of the g_k."""
         return super().requires | {Guarantee.EQUAL_WEIGHTS}
 
     def init(self, x: Tensor) -> ClientState:
@@ -89,7 +89,7 @@ class DynamicRegulariser(Correction):
 
 @dataclass(frozen=True)
 class CorrectedMean(OuterOptimiser):
-    """Server step: h / alpha <- h / alpha - sum / K, the anchor is mean theta_k - h / alpha."""
+    """Server step: h / alpha <- h / alpha - sum / K; the model is mean theta_k - h / alpha."""
 
     def init(self, anchor: Tensor) -> ServerState:
         return ServerState(torch.zeros_like(anchor))

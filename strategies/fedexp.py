@@ -32,7 +32,7 @@ from fedlocal.vectors.trees import weighted_mean
 class LastAnchor(NamedTuple):
     """State of `Extrapolation`.
 
-    last: Anchor before the last round, [P].
+    last: Global model before the last round, [P].
     """
 
     last: Tensor
@@ -40,7 +40,7 @@ class LastAnchor(NamedTuple):
 
 @dataclass(frozen=True)
 class Extrapolation(WeightedMean, ReadsSums):
-    """The mean change d, times mean |d_i|^2 / (2 (|d|^2 + eps)) where that is more than 1."""
+    """Scale the mean update d by max(1, mean |d_i|^2 / (2 (|d|^2 + eps)))."""
 
     eps: float = 1e-3
 
@@ -51,17 +51,17 @@ class Extrapolation(WeightedMean, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return changes that start at the anchor as well."""
+        """Also require updates that are relative to the global model."""
         return super().requires | {Guarantee.FRESH_PUBLIC_COPY}
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean as well."""
+        """Also break `PLAIN_MEAN`: the mean update is extrapolated."""
         return super().breaks | {Guarantee.PLAIN_MEAN}
 
     @property
     def unstated(self) -> frozenset[Guarantee]:
-        """Return nothing: it reads the updates as they are."""
+        """No guarantee is left undeclared: the rule reads the updates as they are."""
         return frozenset()
 
     def init(self, x: Tensor, num_clients: int) -> LastAnchor:

@@ -38,7 +38,7 @@ from fedlocal.vectors.trees import Tree
 class LastReceived(NamedTuple):
     """State of a client.
 
-    last: Model that its last round started from, [P]; the initial one before the first.
+    last: Model from which the client's last round started, [P]; at first the initial model.
     """
 
     last: Tensor
@@ -50,12 +50,12 @@ class GloballySharpnessAware(SharpnessAware):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return an averaging server, whose steps lead downhill."""
+        """Require an averaging server, whose steps are descent directions."""
         return frozenset({Guarantee.AVERAGING_SERVER})
 
     @property
     def learns(self) -> bool:
-        """Return no: it corrects nothing that another part might."""
+        """Return False: the perturbation does not overlap with any other correction."""
         return False
 
     def init(self, x: Tensor) -> LastReceived:

@@ -36,7 +36,7 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 class MeanGradient(NamedTuple):
-    """What the server broadcasts.
+    """State that the server broadcasts.
 
     mean: Mean of the cohort's full gradients at the start of the round, [P].
     """

@@ -41,10 +41,11 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class NormalisedMean(WeightedMean, ReadsSums):
-    """The weighted mean of normalised changes, times the cohort's mean length.
+    """The weighted mean of the normalized updates, times the cohort's mean length.
 
-    A client's length is |a_i|_1 times its step sizes, exact under any schedule. With the proximal
-    term it uses their mean, which is exact if the step size changes only between rounds.
+    A client's length is |a_i|_1 times its learning rates, which is exact under any schedule.
+    With the proximal term, the length uses the mean learning rate, which is exact if the learning
+    rate changes only between rounds.
 
     Attributes:
         momentum, nesterov: Momentum of the local steps; buffers start every round at zero.
@@ -58,12 +59,12 @@ class NormalisedMean(WeightedMean, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return linear steps and fresh buffers as well, under which a length is known."""
+        """Also require linear steps and fresh buffers, without which the length is unknown."""
         return super().requires | {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS}
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean as well: changes are rescaled before they are averaged."""
+        """Also break `PLAIN_MEAN`: updates are rescaled before they are averaged."""
         return super().breaks | {Guarantee.PLAIN_MEAN}
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
@@ -88,7 +89,7 @@ class NormalisedMean(WeightedMean, ReadsSums):
         """Compute |a_i|_1, [S], the distance of local steps along a constant gradient of 1.
 
         Args:
-            steps: Number of local steps of size 1 of each client, [S].
+            steps: Each client's number of local steps, at learning rate 1, [S].
             pull: Factor of the proximal term, eta mu, [S].
         """
         reached = velocity = torch.zeros_like(steps)

@@ -40,10 +40,10 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 @dataclass(frozen=True)
 class MeanOfClasses(Mixing):
-    """The mean features of each class over the clients that have seen it in the round.
+    """Average each class's prototype (mean features) over the clients that saw the class.
 
-    shape: Classes, and features of each with a last column that says whether it has a mean.
-    by_steps: Weigh features and clients by their step sizes and momentum, as fedlocal 0.3 did.
+    shape: Classes by features, plus a last column that marks the classes with a prototype.
+    by_steps: Weight features and clients by learning rate and momentum, as fedlocal 0.3 did.
     """
 
     ld: float = 1.0
@@ -61,7 +61,7 @@ class MeanOfClasses(Mixing):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return exact sums as well, of which the server takes quotients."""
+        """Also require exact messages, because the server divides feature sums by counts."""
         exact = {Guarantee.LOSSLESS_UPLINK, Guarantee.LOSSLESS_DOWNLINK}
         return super().requires | exact | {Guarantee.FRESH_PUBLIC_COPY}
 

@@ -37,14 +37,14 @@ from .feddyn import CorrectedMean, DynamicRegulariser
 class Disagreement(NamedTuple):
     """State and report of a client.
 
-    dual: mu_i, the sum of its perturbations so far less those of the server, [P].
+    dual: mu_i, the sum of its perturbations so far minus the server's perturbations, [P].
     """
 
     dual: Tensor
 
 
 class Perturbation(NamedTuple):
-    """What the server broadcasts.
+    """State that the server broadcasts.
 
     shared: s, of length rho along the cohort's mean mu_i, [P].
     """
@@ -60,14 +60,14 @@ class JointlySharpnessAware(SharpnessAware, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return what a control of the server needs."""
+        """Require the guarantees that the server's shared perturbation needs."""
         return frozenset(
             {Guarantee.AVERAGING_SERVER, Guarantee.BARRIER, Guarantee.SCREENED_UPDATES}
         )
 
     @property
     def learns(self) -> bool:
-        """Return no: it learns where to look, and corrects nothing that another part might."""
+        """Return False: the learned perturbation does not overlap with any other correction."""
         return False
 
     def init(self, x: Tensor) -> Disagreement:

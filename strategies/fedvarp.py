@@ -31,10 +31,10 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class LastUpdates(NamedTuple):
-    """State of `RememberedMean`. Updates are divided by the step size of their round.
+    """State of `RememberedMean`. Updates are divided by the learning rate of their round.
 
-    last: Each client's last update, [P]; zeros before its first.
-    mean: Their mean over all clients, [P].
+    last: Each client's last update, [P]; zeros before its first round.
+    mean: Mean of these updates over all clients, [P].
     """
 
     last: ClientTable
@@ -43,18 +43,18 @@ class LastUpdates(NamedTuple):
 
 @dataclass(frozen=True)
 class RememberedMean(Mixing):
-    """The mean of all clients' last updates, each rescaled to the present step size.
+    """The mean of all clients' last updates, each rescaled to the current learning rate.
 
     Attributes:
-        unbiased: Whether the cohort's news stand for those of all clients. Else they count for its
-            members alone.
+        unbiased: Whether the differences between the cohort's new and stored updates serve as an
+            estimate for all clients. Otherwise they count only for the sampled clients.
     """
 
     unbiased: bool
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean."""
+        """The aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def init(self, x: Tensor, num_clients: int) -> LastUpdates:

@@ -31,7 +31,7 @@ from fedlocal.vectors.lora import Adapter
 
 @dataclass(frozen=True)
 class FrozenA(Adapters):
-    """Every A keeps its first value."""
+    """LoRA adapters in which every factor A stays frozen at its initial value."""
 
     def prepare(self, model: nn.Module) -> tuple[Adapter, ...]:
         adapters = super().prepare(model)

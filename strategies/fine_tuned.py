@@ -23,7 +23,10 @@ from .fedavg import fedavg
 
 @dataclass(frozen=True)
 class Tuned(Companion):
-    """The shared model after `steps` local steps of size `lr`; None takes that of the others."""
+    """A personalized model: the global model, fine-tuned for `steps` steps at learning rate `lr`.
+
+    With `lr=None`, fine-tuning uses the learning rate of the ordinary local steps.
+    """
 
     steps: int = 10
     lr: float | None = None

@@ -32,7 +32,7 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 @dataclass(frozen=True)
 class BestFactors(MeanOfProducts):
-    """The factors that are nearest to the weighted mean of the products."""
+    """Aggregate into the LoRA factors that best approximate the weighted mean of the products."""
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

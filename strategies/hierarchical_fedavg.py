@@ -41,7 +41,7 @@ class Shares(NamedTuple):
     """State of `MeansOfRegions`.
 
     regions: Region of each client, [K].
-    rows: A row of the anchor of each region, [G].
+    rows: For each region, a row of `anchor` that holds its model, [G].
     weights: Sum of each region's weights in the rounds since the last global mean, [G].
     rounds: Rounds with updates so far, [].
     model: The last global mean, [P].
@@ -56,7 +56,7 @@ class Shares(NamedTuple):
 
 @dataclass(frozen=True)
 class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
-    """The mean of each region's members, and the mean of the regions in every `every`-th round."""
+    """Average within each region, and across the regions in every `every`-th round."""
 
     every: int = 2
     mean: WeightedMean = WeightedMean("examples")

@@ -46,7 +46,7 @@ class GradientTracking(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Everybody in every round, and steps of which z_i is the mean direction."""
+        """Require every client in every round, and local steps whose mean direction is z_i."""
         rounds = {Guarantee.FULL_PARTICIPATION, Guarantee.BARRIER, Guarantee.HONEST_REPORTS}
         steps = {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS, Guarantee.EQUAL_STEPS}
         return frozenset(rounds | steps)

@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Alone(Mixing):
-    """No mixing: row k of the anchor [K, P] is the model of client k, which only its steps move."""
+    """No aggregation: row k of `anchor` [K, P] is client k's model, which only client k trains."""
 
     suits_clients: ClassVar[bool] = True
     keeps_buffers: ClassVar[bool] = True
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Lossless links as well: there are no messages that could be compressed."""
+        """Also require lossless links: there are no messages to compress."""
         lossless = {Guarantee.LOSSLESS_UPLINK, Guarantee.LOSSLESS_DOWNLINK}
         return super().requires | lossless
 

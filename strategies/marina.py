@@ -47,7 +47,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 
 @dataclass(frozen=True)
 class FullOrCompressed(Steered):
-    """Send v - h as it is where the coin is 1, else C(v); h is the sum of what was sent."""
+    """Send v - h uncompressed if the coin flip is 1, else C(v); h is the sum of all messages."""
 
     # Another correction would act on differences of gradients.
     chains: ClassVar[bool] = False
@@ -74,7 +74,7 @@ class FullOrCompressed(Steered):
 class Points(NamedTuple):
     """State of a client.
 
-    previous: Model of the round before, [P].
+    previous: Model of the previous round, [P].
     full: Gradient over all examples, [P]; () between rounds.
     """
 
@@ -84,10 +84,11 @@ class Points(NamedTuple):
 
 @dataclass(frozen=True)
 class GradientChange(Correction, ReadsSums):
-    """Step along the full gradient where the coin is 1, else along the change of the batch's.
+    """Step along the full gradient if the coin flip is 1, else the mini-batch gradient's change.
 
     Attributes:
-        probability: Of a 1; `bind` sets None to 1 / (1 + omega) of the compressor.
+        probability: Probability that the coin flip is 1. `bind` replaces None with 1 / (1 + omega),
+            where omega is the compressor's variance.
     """
 
     probability: float | None
@@ -96,7 +97,7 @@ class GradientChange(Correction, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Everybody has the model of the round before, and the step tells its direction."""
+        """Require that every client has the previous model and that a step reveals its gradient."""
         linear = {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS}
         return frozenset({Guarantee.BARRIER, Guarantee.FULL_PARTICIPATION} | linear)
 

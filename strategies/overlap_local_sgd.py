@@ -42,7 +42,7 @@ from fedlocal.utils.checks import check_number
 
 
 class OwnAndPublicCopy(NamedTuple):
-    """A client's memory between rounds.
+    """State that a client keeps between rounds.
 
     own: x_i at the end of the last round, before the pull, [P].
     public_copy: The server's copy of x_i, [P].

@@ -44,7 +44,7 @@ Form = Literal["first_order", "difference"]
 
 @dataclass(frozen=True)
 class LookAhead(Tuned):
-    """The shared model takes the gradient of its loss after a step of size `lr`."""
+    """Train the global model on its loss after one adaptation step with learning rate `lr`."""
 
     form: Form = "first_order"
     delta: float = 1e-3

@@ -40,9 +40,10 @@ from .fedavg import fedavg
 
 @dataclass(frozen=True)
 class NearbyModel(Companion):
-    """The minimum of the client's loss + pull / 2 |theta - x|^2, by `steps` steps of size `lr`.
+    """A personalized model theta that minimizes the client's loss + pull / 2 |theta - x|^2.
 
-    None as `lr` takes 1 / (pull + 1 / step size of the shared model).
+    The minimization takes `steps` steps with learning rate `lr`. With `lr=None`, the learning rate
+    is 1 / (pull + 1 / learning rate of the global model).
     """
 
     pull: float = 15.0

@@ -46,12 +46,12 @@ class FairMean(Mixing, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return rounds, changes that start at the anchor, and losses that are true."""
+        """Require synchronous rounds, updates relative to the global model, and honest losses."""
         return super().requires | {Guarantee.FRESH_PUBLIC_COPY, Guarantee.HONEST_REPORTS}
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean."""
+        """The aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:

@@ -42,7 +42,8 @@ class Relayed(NamedTuple):
     """State of `RelaySum`.
 
     start: The initial model, [P].
-    messages: Last sums of models less `start`, [2 (K - 1), P]; the second half goes the ways back.
+    messages: Last relayed sums of the models minus `start`, [2 (K - 1), P]. The second half holds
+        the messages in the reverse direction of each edge.
     """
 
     start: Tensor

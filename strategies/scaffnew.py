@@ -44,8 +44,8 @@ class SkipState(NamedTuple):
 
     drift: h_i, [P].
     local: The client's model as the server decoded it at the end of its last round, [P].
-    step_sum: gamma / p of that round, []; zero before the first one.
-    steps: Steps so far in the present round, [].
+    step_sum: gamma / p of that round, []; zero before the first round.
+    steps: Steps so far in the current round, [].
     """
 
     drift: Tensor

@@ -37,11 +37,11 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Increments(Steered):
-    """Send -d_i, of which `rate` is alpha. The shift is c, which the server broadcasts."""
+    """Send the increment -d_i, with `rate` as alpha. The shift is the server's broadcast c."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Equal steps; a client that is missing keeps its c_i."""
+        """Require equal local steps; a client that misses a round keeps its c_i."""
         return frozenset({Guarantee.EQUAL_STEPS})
 
     def rate_of(self, size: int) -> float:
@@ -60,11 +60,11 @@ class Increments(Steered):
 
 @dataclass(frozen=True)
 class SentVariates(Correction, ReadsSums):
-    """Step along g - c_i + c; both follow the decoded messages."""
+    """Step along g - c_i + c; both control variates are updated from the decoded messages."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the guarantees under which a change gives the mean gradient."""
+        """Return the guarantees under which an update reveals the mean gradient."""
         return frozenset({Guarantee.BARRIER, Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS})
 
     def init(self, x: Tensor) -> Tensor:

@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 class InPeriod(NamedTuple):
     """State of `AveragedPushSum`.
 
-    gossip: That of push-sum.
-    start: Model of all when the period began, [1, P].
-    step_sum: Sum of its step sizes so far, [].
-    outer: State of the outer optimiser.
+    gossip: State of push-sum.
+    start: The clients' common model at the start of the period, [1, P].
+    step_sum: Sum of the learning rates in the period so far, [].
+    outer: State of the outer optimizer.
     """
 
     gossip: PushSumState
@@ -55,7 +55,7 @@ class InPeriod(NamedTuple):
 
 @dataclass(frozen=True)
 class AveragedPushSum(OnGraph):
-    """Push-sum; every `period` rounds any outer optimiser steps along the change of the mean."""
+    """Push-sum; every `period` rounds the outer optimizer steps along the change of the mean."""
 
     period: int
     outer: OuterOptimiser

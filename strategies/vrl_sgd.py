@@ -46,9 +46,9 @@ from fedlocal.vectors.trees import Tree
 class DriftState(NamedTuple):
     """State of a client between rounds.
 
-    drift: Delta_i, [P]. Its mean over all clients, weighted as in the mixing, is zero.
+    drift: Delta_i, [P]. Its mean over all clients, with the aggregation weights, is zero.
     local: The client's model as the server decoded it at the end of its last round, [P].
-    step_sum: Sum of that round's effective step sizes, []; zero before the first round.
+    step_sum: Sum of that round's effective learning rates, []; zero before the first round.
     """
 
     drift: Tensor
