@@ -26,7 +26,7 @@ def classes_per_client(
     Args:
         labels: Class of each example, [n].
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         classes: Number of classes of each client; more than there are means all.
         min_size: Minimum size of a client, capped at n // num_clients. Smaller clients receive
             random examples of the largest, if need be of other classes; 1 keeps the classes exact.

@@ -24,7 +24,7 @@ def dirichlet(
     Args:
         labels: Class of each example, [n].
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         alpha: Concentration over clients, positive. Small means skewed.
         min_size: Minimum size of a client, capped at n // num_clients. Smaller clients receive
             random examples of the largest.

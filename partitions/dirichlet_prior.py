@@ -22,12 +22,12 @@ def dirichlet_prior(
     """Assign to every client examples drawn from its own class prior, without replacement.
 
     Clients draw in order. A class that is exhausted gets probability zero and the rest of the prior
-    is renormalised, so the last clients receive the remaining examples.
+    is renormalized, so the last clients receive the remaining examples.
 
     Args:
         labels: Class of each example, [n].
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         alpha: Concentration as in the paper: it multiplies the class frequencies. Positive.
         min_size: Minimum size of a client, capped at n // num_clients; always met by this scheme.
 

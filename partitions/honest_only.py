@@ -27,10 +27,10 @@ def honest_only(
 
     Args:
         labels: Class of each example, [n], or another column that `base` takes.
-        num_clients: Number of clients, the dishonest ones included.
-        seed: Same seed, same split.
-        dishonest: Number of dishonest clients.
-        copies: Number of examples of a dishonest client, at most all.
+        num_clients: Number of clients, the Byzantine ones included.
+        seed: Random seed. The same seed gives the same split.
+        dishonest: Number of Byzantine clients.
+        copies: Number of examples of a Byzantine client, at most all.
         base: Scheme of the others.
         min_size: Not used; accepted as in the other schemes. `base` applies its own.
 
@@ -50,7 +50,7 @@ def honest_only(
     check_at_least("min_size", min_size, 0)
     if dishonest >= num_clients:
         raise ValueError(
-            f"dishonest={dishonest} of {num_clients} clients leaves no honest one; use at most"
+            f"dishonest={dishonest} of {num_clients} clients leaves no honest client; use at most"
             f" {num_clients - 1}"
         )
     own, size = base(labels, num_clients - dishonest, seed), min(copies, len(column))

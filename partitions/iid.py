@@ -18,7 +18,7 @@ def iid(labels: ArrayLike, num_clients: int, seed: int, min_size: int = 10) -> P
     Args:
         labels: Class of each example, [n]; only its length matters.
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         min_size: Minimum size of a client, capped at n // num_clients; always met by this scheme.
 
     Returns:

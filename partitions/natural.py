@@ -22,7 +22,7 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
     Args:
         client_ids: Id of the client each example comes from, integers or strings, [n].
         num_clients: Number of clients, at most the number of distinct ids.
-        seed: Same seed, same grouping.
+        seed: Random seed. The same seed gives the same grouping.
         min_size: Not used, since ids are never split; accepted as in the other schemes.
 
     Returns:

@@ -26,7 +26,7 @@ def quantity(
     Args:
         labels: Class of each example, [n]; only its length matters.
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         law: Distribution of the shares, "dirichlet" or "lognormal".
         alpha: Concentration of the Dirichlet distribution, positive. Small means skewed.
         sigma: Standard deviation of the logarithm of a size, not negative. Large means skewed.

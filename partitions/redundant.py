@@ -47,7 +47,7 @@ def redundant(
     Args:
         labels: Class of each example, [n], or another column that `base` takes.
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         mu: Redundant fraction of the whole dataset, 0 <= mu < 1.
         base: A disjoint scheme, for example functools.partial(dirichlet, alpha=0.5).
         min_size: Not used, since redundancy only makes clients larger; accepted as in the other

@@ -21,7 +21,7 @@ def shards(
     Args:
         labels: Class of each example, [n].
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         shards_per_client: Number of shards of each client.
         min_size: Minimum size of a client, capped at n // num_clients; always met by this scheme.
 

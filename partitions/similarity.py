@@ -21,7 +21,7 @@ def similarity(
     Args:
         labels: Class of each example, [n].
         num_clients: Number of clients.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
         similarity: Fraction of IID data, 0 to 1. The paper's s percent divided by 100.
         min_size: Minimum size of a client, capped at n // num_clients; always met by this scheme.
 

@@ -66,8 +66,8 @@ class PairAverage(Mixing):
             raise ValueError(f"pairs of clients need K >= 2, got K={num_clients}")
         if isinstance(self.graph, RandomPairs):
             raise ValueError(
-                f"graph={self.graph} has other links in each round, and ad_psgd draws its pairs"
-                " itself; use graph=complete"
+                f"graph={self.graph} has different links in each round, and ad_psgd draws its"
+                " pairs itself; use graph=complete"
             )
         check_graph(self.graph, num_clients, symmetric=True)
         links = torch.from_numpy(self.graph.links(0, num_clients))

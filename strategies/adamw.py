@@ -49,7 +49,7 @@ def adamw(
         momentum: Must be 0. Set the first of `betas` instead.
         nesterov: Must be False, because AdamW has no Nesterov momentum.
     """
-    reason = "AdamW's is the first of betas. Set that"
+    reason = "AdamW's momentum is the first of betas. Set betas instead"
     check_without("adamw", reason, momentum=momentum, nesterov=nesterov)
     # Clients step only what they keep for themselves with it.
     inner = decaying(AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed)

@@ -100,7 +100,7 @@ class DualAveraging(OuterOptimiser):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless expected_examples is positive."""
-        advice = "; inf (.inf in a yaml file) keeps the step size constant"
+        advice = "; inf (.inf in a yaml file) keeps the learning rate constant"
         check_number("expected_examples", self.expected_examples, advice, above=0, infinite=True)
 
     def init(self, anchor: Tensor) -> DualState:

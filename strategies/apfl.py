@@ -60,7 +60,7 @@ class Mixture(Companion):
         check_number("alpha", self.share)
         if not 0 <= self.share <= 1:
             raise ValueError(
-                f"alpha must be in [0, 1], got {self.share}; 0 is FedAvg, 1 trains alone"
+                f"alpha must be in [0, 1], got {self.share}; 0 is FedAvg, 1 is local training"
             )
 
     def bind(self, spec: ParamSpec) -> "Mixture":

@@ -152,7 +152,9 @@ def async_diloco(
         decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
             and the gains of normalization layers.
     """
-    reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
+    reason = (
+        "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
+    )
     check_without("async_diloco", reason, momentum=momentum, nesterov=nesterov)
     whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     return replace(

@@ -80,7 +80,9 @@ class CompressedTracking(EncodedOnGraph):
         check_constant(self.graph, num_clients, "beer")
         check_graph(self.graph, num_clients, symmetric=True, nonnegative=True)
         if _is_optional(self.layout(len(x))):
-            raise ValueError(f"{self.compressor} leaves messages out; give beer the one inside it")
+            raise ValueError(
+                f"{self.compressor} skips messages; give beer the compressor that it wraps"
+            )
         zeros = x.new_zeros(num_clients, len(x))
         copies = Copies(zeros, repeat(self.compressor.init(x), num_clients))
         return Tracked(copies, copies, zeros)

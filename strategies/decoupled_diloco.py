@@ -175,7 +175,9 @@ def decoupled_diloco(
     """
     if merge not in MERGES:
         raise ValueError(f"merge must be mean or length_direction, got {merge!r}")
-    reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
+    reason = (
+        "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
+    )
     check_without("decoupled_diloco", reason, momentum=momentum, nesterov=nesterov)
     settings = stripes, outer_lr, outer_momentum, weight_decay, betas
     streaming = streaming_diloco(

@@ -105,7 +105,12 @@ def demo(
         mean_over: "clients" averages each coefficient over all clients. "senders" averages it over
             the clients that sent it, as the authors' code does, and needs a DCT `uplink`.
     """
-    check_without("demo", "its own is error_decay. Set that", momentum=momentum, nesterov=nesterov)
+    check_without(
+        "demo",
+        "error_decay acts as its momentum. Set error_decay instead",
+        momentum=momentum,
+        nesterov=nesterov,
+    )
     check_mean_over(mean_over)
     link, mixing = decayed_feedback(uplink, error_decay), SignOfMean(weight_decay)
     if mean_over == "senders":

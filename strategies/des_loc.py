@@ -66,7 +66,7 @@ def des_loc(
         momentum: Must be 0. Set the first of `betas` instead.
         nesterov: Must be False, because the clients do not use SGD.
     """
-    reason = "Adam's is the first of betas. Set that"
+    reason = "Adam's momentum is the first of betas. Set betas instead"
     check_without("des_loc", reason, momentum=momentum, nesterov=nesterov)
     check_whole("first_every", first_every, 1, "; it counts rounds, and the paper takes 3")
     check_whole("second_every", second_every, 1, "; it counts rounds, and the paper takes 6")

@@ -61,7 +61,9 @@ def diloco(
         uplink: Compressor of the updates that the clients upload. The default does not compress.
         downlink: Compressor of the server's broadcast. The default does not compress.
     """
-    reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
+    reason = (
+        "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
+    )
     check_without("diloco", reason, momentum=momentum, nesterov=nesterov)
     adam = AdamW(lr, buffers, (betas[0], betas[1]), weight_decay=weight_decay)
     return Strategy(

@@ -51,7 +51,7 @@ class Ditto(Companion):
 
     def __post_init__(self) -> None:
         """Raise ValueError if a number is negative."""
-        check_number("pull", self.pull, "; 0 trains alone, the paper tries 0.1 to 2", least=0)
+        check_number("pull", self.pull, "; 0 is local training, the paper tries 0.1 to 2", least=0)
         if self.lr is not None:
             check_number("own_lr", self.lr, above=0)
 

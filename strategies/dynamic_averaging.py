@@ -62,7 +62,7 @@ class AverageOnAlarm(OwnModels):
 
     def __post_init__(self) -> None:
         """Raise ValueError if threshold is negative."""
-        advice = "; 0 averages always, inf never"
+        advice = "; 0 always averages, inf never does"
         check_number("threshold", self.threshold, advice, least=0, infinite=True)
 
     @property

@@ -100,7 +100,10 @@ def eager_diloco(
         decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
             and the gains of normalization layers.
     """
-    reason = "AdamW's is the first of betas, the outer one is outer_momentum. Set one of these"
+    reason = (
+        "AdamW's momentum is the first of betas, the outer momentum is outer_momentum. Set one of"
+        " these"
+    )
     check_without("eager_diloco", reason, momentum=momentum, nesterov=nesterov)
     whole = diloco(lr, period, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
     return replace(whole, mixing=EagerMean(whole.outer), outer=OuterSGD(), timing=Timing.OVERLAPPED)

@@ -79,7 +79,7 @@ class ElasticAveraging(Mixing):
     def init(self, x: Tensor, num_clients: int) -> ElasticState:
         if self.alpha >= 2 / (num_clients + 1):
             raise ValueError(
-                f"alpha must be below 2 / (K + 1) = {2 / (num_clients + 1):.4g} or the centre"
+                f"alpha must be below 2 / (K + 1) = {2 / (num_clients + 1):.4g} or the center"
                 f" diverges, got {self.alpha}; 2 / (K + 2) mixes fastest"
             )
         return ElasticState(x.repeat(num_clients, 1), x)

@@ -62,7 +62,7 @@ class LearnedStart(Companion):
         """Raise ValueError for a number outside its range."""
         check_number("weight_lr", self.lr, "; 0 is FedAvg, the paper uses 1", least=0)
         check_whole("weight_steps", self.steps, 0)
-        check_whole("last_tensors", self.last_tensors, 0, "; 0 mixes all")
+        check_whole("last_tensors", self.last_tensors, 0, "; 0 mixes all layers")
 
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, first=sum(spec.sizes[: -self.last_tensors or 0]))

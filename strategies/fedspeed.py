@@ -41,7 +41,9 @@ class PartlySharpnessAware(SharpnessAware):
     def __post_init__(self) -> None:
         """Raise ValueError unless rho >= 0 and 0 <= share <= 1."""
         super().__post_init__()
-        check_number("share", self.share, "; 1 takes the gradient uphill alone", least=0)
+        check_number(
+            "share", self.share, "; 1 uses only the gradient at the perturbed point", least=0
+        )
         if self.share > 1:
             raise ValueError(f"share must be at most 1, got {self.share}")
 

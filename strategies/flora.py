@@ -69,7 +69,7 @@ class NewAdapters(Adapters):
                 )
             if model.get_parameter(adapter.b).any():
                 raise ValueError(
-                    f"flora begins adapters at B = 0, and {adapter.b} is not; call"
+                    f"flora starts adapters at B = 0, and {adapter.b} is not zero; call"
                     " merge_and_unload() and give the model new adapters"
                 )
             base.requires_grad_()
@@ -83,8 +83,8 @@ class NewAdapters(Adapters):
         most = max(spec.shapes[spec.names.index(adapter.a)][0] for adapter in spec.adapters)
         if max(self.ranks, default=0) > most:
             raise ValueError(
-                f"ranks={list(self.ranks)} go beyond the model's adapters of rank {most}; give it"
-                f" the largest, as model.lora.r={max(self.ranks)}"
+                f"ranks={list(self.ranks)} exceed the model's adapters of rank {most}; give the"
+                f" model the largest rank, as model.lora.r={max(self.ranks)}"
             )
         return replace(self, ranks=self.ranks or (most,), spec=spec)
 
@@ -92,7 +92,7 @@ class NewAdapters(Adapters):
         if strategy.companion is not None or strategy.correction != NoCorrection():
             raise ValueError(
                 "flora keeps base layers in its vector, which a companion or a correction would"
-                " take for trained parameters; leave that out, or use flex_lora"
+                " mistake for trained parameters; leave that component out, or use flex_lora"
             )
         ranks = tuple(map(self._rank, range(num_clients)))
         stacks = Stacks(spec, ranks)

@@ -196,7 +196,10 @@ def halos(
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
     """
-    reason = "AdamW's is the first of betas, the servers' are region_momentum and outer_momentum"
+    reason = (
+        "AdamW's momentum is the first of betas, the servers' are region_momentum and"
+        " outer_momentum"
+    )
     check_without("halos", reason, momentum=momentum, nesterov=nesterov)
     whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = MergedOnArrival(

@@ -60,7 +60,9 @@ class ClusterMeans(WeightedMean, ReadsSums):
         super().__post_init__()
         check_whole("clusters", self.clusters, 1, "; 1 is FedAvg")
         if self.spread is not None:
-            advice = "; models that begin equal stay equal, and null groups the first changes"
+            advice = (
+                "; models that start equal stay equal, and null clusters the first round's updates"
+            )
             check_number("spread", self.spread, advice, above=0)
 
     @property
@@ -82,8 +84,9 @@ class ClusterMeans(WeightedMean, ReadsSums):
     def check_cohort(self, clients: int, dishonest: float) -> None:
         if self.spread is None and self.clusters > clients:
             raise ValueError(
-                f"clusters={self.clusters} and {clients} clients in a round: the first round makes"
-                f" each model of some of them; take at most {clients}, or spread=0.1"
+                f"clusters={self.clusters} and {clients} clients in a round: the first round"
+                f" builds each cluster's model from some of these clients; take at most {clients},"
+                " or spread=0.1"
             )
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:

@@ -73,7 +73,7 @@ def local_adam(
         bias_correction: Whether to use Adam's bias correction, as PyTorch does. False uses the
             paper's step, which also moves `eps`, squared, inside the square root.
     """
-    reason = "Adam's is the first of betas. Set that"
+    reason = "Adam's momentum is the first of betas. Set betas instead"
     check_without("local_adam", reason, momentum=momentum, nesterov=nesterov)
     settings = lr, "average", (betas[0], betas[1]), eps, weight_decay
     if bias_correction:

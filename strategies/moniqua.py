@@ -49,7 +49,7 @@ class ModuloGossip(EncodedOnGraph):
 
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
-        check_number("theta", self.theta, "; it bounds the difference of neighbours", above=0)
+        check_number("theta", self.theta, "; it bounds the difference between neighbors", above=0)
         check_gossip_step(self.step)
         if self.rounding not in get_args(Rounding):
             raise ValueError(f"rounding must be stochastic or nearest, got {self.rounding!r}")
@@ -87,7 +87,7 @@ class ModuloGossip(EncodedOnGraph):
             move[i] += self.step * (weights[row] @ (read - _centred(sent[i] - own, span)))
             if ((own + read - models[nodes[row]]).abs() > span / 2).any():
                 warnings.warn(
-                    f"neighbours differ by more than theta={self.theta} and misread each other's"
+                    f"neighbors differ by more than theta={self.theta} and misread each other's"
                     " models; raise theta, or lower lr",
                     stacklevel=1,
                 )

@@ -93,7 +93,10 @@ def noloco(
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
     """
-    reason = "AdamW's is the first of betas, the outer one is outer_momentum. Set one of these"
+    reason = (
+        "AdamW's momentum is the first of betas, the outer momentum is outer_momentum. Set one of"
+        " these"
+    )
     check_without("noloco", reason, momentum=momentum, nesterov=nesterov)
     whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = GossipMomentum(RandomPairs(seed), outer_lr, outer_momentum, pull)

@@ -72,7 +72,7 @@ class PushSum(OwnModels):
             (sparse_matrix_of(self.graph, t, num_clients).diagonal() > 0).all() for t in turns
         ):
             raise ValueError(
-                f"graph={self.graph}: a node that keeps no share of its own may lose all its"
+                f"graph={self.graph}: a node that keeps no share of its own model may lose all its"
                 " weight; make the diagonal positive"
             )
         return PushSumState(x.repeat(num_clients, 1), x.new_ones(num_clients))

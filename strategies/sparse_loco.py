@@ -79,7 +79,10 @@ def sparse_loco(
             `"senders"` averages each coordinate over the clients that sent it, as in the authors'
             code.
     """
-    reason = "AdamW's is the first of betas, and error_decay acts as the server's. Set one of these"
+    reason = (
+        "AdamW's momentum is the first of betas, and error_decay acts as the server's momentum."
+        " Set one of these"
+    )
     check_without("sparse_loco", reason, momentum=momentum, nesterov=nesterov)
     check_mean_over(mean_over)
     dense = diloco(

@@ -55,7 +55,9 @@ def sparta(
         uplink: Compressor of the clients' messages, applied to the selected parameters.
         downlink: Compressor of the server's broadcast, applied to the selected parameters.
     """
-    check_without("sparta", "AdamW's is the first of betas", momentum=momentum, nesterov=nesterov)
+    check_without(
+        "sparta", "AdamW's momentum is the first of betas", momentum=momentum, nesterov=nesterov
+    )
     mean = diloco(lr, period, 1.0, 0.0, weight_decay, betas, decayed=decayed)
     mixing = PartialMean(mask=RandomMask(ratio), evaluates_anchor=False)
     return in_parts(replace(mean, uplink=uplink, downlink=downlink), mixing)

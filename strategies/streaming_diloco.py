@@ -85,7 +85,9 @@ def streaming_diloco(
         ValueError: `delay` is so long that a fragment would not return before the next fragment is
             sent.
     """
-    reason = "AdamW's is the first of betas, the server's is outer_momentum. Set one of these"
+    reason = (
+        "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
+    )
     check_without("streaming_diloco", reason, momentum=momentum, nesterov=nesterov)
     whole = diloco(lr, 1, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
     mixing = PartialMean(weights, mask=Fragments(fragments, stripes), kept=mix, delay=delay)

@@ -20,12 +20,12 @@ LORA = {"r": 8, "alpha": None, "targets": None, "dropout": 0.0}
 
 
 class CausalLM(nn.Module):
-    """Predictor of the next token: ids [B, T], padded on the right -> logits [B, T, vocabulary].
+    """Causal language model: right-padded token ids [B, T] -> logits [B, T, vocabulary].
 
     Attributes:
-        model: What `AutoModelForCausalLM.from_pretrained` returns, perhaps with adapters of peft.
-        has_stored_base: Whether all but the adapters can be loaded again by the model's name. A run
-            folder then has the adapters alone.
+        model: What `AutoModelForCausalLM.from_pretrained` returns, optionally with peft adapters.
+        has_stored_base: Whether the base model can be reloaded by its name. If so, a run folder
+            stores only the adapters.
     """
 
     def __init__(self, model: nn.Module, has_stored_base: bool = False) -> None:
@@ -51,8 +51,9 @@ def causal_lm(
         num_outputs: Not read; the model has its own vocabulary.
         num_tokens: Size of the data's vocabulary.
         name: Name on Hugging Face, or a folder that `save_pretrained` wrote.
-        lora: `r`, `alpha` (None is 2 r), `targets` (names of layers, or "all-linear"; None takes
-            peft's for the architecture) and `dropout` of the adapters. None trains everything.
+        lora: `r`, `alpha` (None is 2 r), `targets` (names of layers, or "all-linear"; None uses
+            peft's default for the architecture) and `dropout` of the adapters. None trains
+            everything.
 
     Raises:
         ImportError: transformers or peft is missing.
@@ -114,11 +115,11 @@ def _loaded(name: str) -> Any:
     if (folder / "adapter_config.json").exists():
         raise ValueError(
             f"model.name={name} holds adapters; give a whole model, which peft's"
-            " merge_and_unload().save_pretrained(FOLDER) makes of them"
+            " merge_and_unload().save_pretrained(FOLDER) creates from the adapters"
         )
     # The adapters name their base, and are loaded from other working directories.
     place = str(folder.resolve()) if folder.is_dir() else name
-    advice = "give a folder of save_pretrained, or a name on Hugging Face if it is in reach"
+    advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
     with parsing(Path(name), "a model of Transformers", advice):
         config = AutoConfig.from_pretrained(place, trust_remote_code=False)
     if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
@@ -141,13 +142,14 @@ def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     if positions is not None and 0 < positions < length:
         raise ValueError(
-            f"model.name={name} reads {positions} tokens, and examples have {length}; give"
+            f"model.name={name} reads {positions} tokens at most, and examples have {length}; give"
             f" dataset.context={positions} or less"
         )
     if num_tokens > (known := model.get_input_embeddings().num_embeddings):
         raise ValueError(
             f"model.name={name} knows {known} tokens, and the data have up to token"
-            f" {num_tokens - 1}; make them by its own tokenizer: dataset.tokenizer={name}"
+            f" {num_tokens - 1}; tokenize the data with the model's tokenizer:"
+            f" dataset.tokenizer={name}"
         )
     if num_tokens < known / 10:
         log.warning(
@@ -168,8 +170,8 @@ def _check_causal(name: str, model: Any) -> None:
 
 def _not_causal(name: str, why: str) -> str:
     return (
-        f"model.name={name} is no causal language model: {why}; take one that generates text, such"
-        " as distilbert/distilgpt2"
+        f"model.name={name} is not a causal language model: {why}; use a model that generates"
+        " text, such as distilbert/distilgpt2"
     )
 
 
@@ -183,7 +185,10 @@ def _adapted(model: Any, settings: dict[str, Any]) -> nn.Module:
     # peft passes over a name that it does not find, if it finds another.
     for target in () if targets in (None, "all-linear") else targets:
         if not any(name.endswith(f".{target}") for name in names):
-            raise ValueError(f"model.lora.targets has {target}, and the model does not; {advice}")
+            raise ValueError(
+                f"model.lora.targets has {target}, and the model does not have such a layer;"
+                f" {advice}"
+            )
     try:
         return get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", **settings))
     except ValueError as error:

@@ -17,7 +17,7 @@ def lenet5(input_shape: Sequence[int], num_outputs: int, activation: str = "relu
     weights, full connections between feature maps, and a linear last layer.
 
     Args:
-        input_shape: (C, 28, 28) or (C, 32, 32); grey also without C.
+        input_shape: (C, 28, 28) or (C, 32, 32); grayscale also without C.
         num_outputs: Number of classes.
         activation: "relu" or "tanh".
 

@@ -35,21 +35,23 @@ def gpt(
     tied: bool = True,
     checkpointing: bool = False,
 ) -> nn.Module:
-    """Return a model from token indices [batch, length] to logits [batch, length, num_outputs].
+    """Return a GPT that maps token indices [batch, length] to logits [batch, length, num_outputs].
 
     Args:
         input_shape: (length,).
-        num_outputs: Number of classes; that of the tokens where the next one is predicted.
+        num_outputs: Number of classes; for next-token prediction, the size of the vocabulary.
         num_tokens: Size of the vocabulary.
-        preset: The sizes that are not given: "tiny" has 4 layers, 4 heads and width 128, "mini" 6,
-            6 and 384, and "gpt2" 12, 12 and 768.
+        preset: Defaults for the sizes that are not given: "tiny" has 4 layers, 4 heads and width
+            128, "mini" 6, 6 and 384, and "gpt2" 12, 12 and 768.
         layers: Number of blocks.
         heads: Attention heads of a block; must divide the width.
         width: Embedding width; the hidden layer of a block is four times as wide.
-        context: Number of positions with a learned vector; None takes the length.
-        tied: Whether the token embedding is also the last map, where the classes are the tokens.
-        checkpointing: Whether the backward pass computes each block again, which saves the memory
-            of its activations. The model then has first derivatives only.
+        context: Number of positions with a learned vector; None uses the input length.
+        tied: Whether to tie the output layer's weights to the token embedding, if the classes are
+            the tokens.
+        checkpointing: Whether to use gradient checkpointing: the backward pass recomputes each
+            block, which saves the memory of its activations. The model then has first derivatives
+            only.
 
     Raises:
         ValueError: Not a sequence of tokens, or one longer than the context; an unknown preset, a

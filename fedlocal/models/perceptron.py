@@ -21,7 +21,7 @@ def mlp(
         input_shape: Shape of one example.
         num_outputs: Number of outputs.
         hidden: Widths of the hidden layers; [] leaves a linear map.
-        batch_norm: Whether each hidden layer has batch normalisation before its ReLU.
+        batch_norm: Whether each hidden layer has batch normalization before its ReLU.
 
     Raises:
         ValueError: A width below 1.

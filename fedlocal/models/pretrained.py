@@ -9,10 +9,11 @@ class TextClassifier(nn.Module):
     """Classifier of texts: token ids [B, length] -> logits [B, classes].
 
     Attributes:
-        model: What `AutoModelForSequenceClassification.from_pretrained` returns, perhaps with
-            adapters of peft.
-        padding: Id that fills up shorter texts, which the model does not attend to; None takes that
-            of the model. A model without `config.pad_token_id`, such as GPT-2, is given this one.
+        model: What `AutoModelForSequenceClassification.from_pretrained` returns, optionally with
+            peft adapters.
+        padding: Id of the padding token, which the model does not attend to; None uses the model's
+            own padding token. A model without `config.pad_token_id`, such as GPT-2, is given this
+            id.
     """
 
     def __init__(self, model: nn.Module, padding: int | None = None) -> None:

@@ -19,7 +19,9 @@ from fedlocal.models.shapes import image_shape, with_channel
 
 
 def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
-    """Return ResNet-20 of section 4.2: widths 16, 32, 64, parameter-free shortcuts; 0.27 M.
+    """Return ResNet-20 with GroupNorm: widths 16, 32, 64, parameter-free shortcuts; 0.27 M.
+
+    This is the architecture of section 4.2 of the ResNet paper.
 
     Args:
         input_shape: (C, H, W), at least 8x8 pixels.

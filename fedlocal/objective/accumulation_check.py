@@ -32,12 +32,14 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
     """
     given = f"accumulate={objective.accumulate}"
     if reason := _why_not(objective, x, own, rows):
-        raise ValueError(f"{given} cannot give the step of the whole batch: {reason}")
+        raise ValueError(
+            f"{given} cannot reproduce the full-batch step with gradient accumulation: {reason}"
+        )
     if objective.random[0]:
-        unchecked = "; the loss is taken for a mean over targets, without a trial"
+        unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
         log.warning(
-            "%s draws other random numbers, as of dropout, than the whole batch would: the steps"
-            " are equal in distribution only%s",
+            "%s draws different random numbers (for example in dropout) than the whole batch"
+            " would: the steps are equal in distribution only%s",
             *(given, unchecked * objective.random[1]),
         )
 
@@ -45,8 +47,8 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
 def _why_not(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
     if own.buffers != ():
         return (
-            f"each part would change {objective.layout.buffers.names[0]}; use GroupNorm in place of"
-            " BatchNorm, or buffers=frozen"
+            f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
+            " place of BatchNorm, or buffers=frozen"
         )
     if objective.in_context is not None:
         return f"the loss reads more than outputs and targets; {_INSTEAD}"
@@ -58,7 +60,7 @@ def _why_not(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> 
         return f"an output depends on the other examples, as with BatchNorm; {_INSTEAD}"
     if not _parts_agree(objective, x, own, rows):
         return (
-            "the loss is no mean over the targets that are not ignored, or the model mixes"
+            "the loss is not a mean over the targets that are not ignored, or the model mixes"
             f" examples in train mode; {_INSTEAD}"
         )
     return ""

@@ -21,18 +21,18 @@ _TRIES = 10
 
 @dataclass(frozen=True)
 class Augment(ABC):
-    """A random change of pictures that keeps their shape."""
+    """Base class of data augmentations: random transformations of images that keep their shape."""
 
     def check(self, x: Tensor) -> None:
         """Raise ValueError for inputs [n, ...] that cannot be augmented.
 
         Raises:
-            ValueError: They are no pictures [C, H, W] of numbers.
+            ValueError: The inputs are not numeric images [C, H, W].
         """
         if x.dim() != 4 or not x.is_floating_point():
             raise ValueError(
-                f"augment={self} needs pictures [C, H, W] of numbers, an example is"
-                f" {list(x.shape[1:])} of {x.dtype}; use augment=none, or data that are pictures"
+                f"augment={self} needs images [C, H, W] of numbers, an example is"
+                f" {list(x.shape[1:])} of {x.dtype}; use augment=none, or data that are images"
                 " (digits: dataset.flat=false; bytes: Clients(..., pixels=Pixels(mean, std)))"
             )
 
@@ -40,19 +40,19 @@ class Augment(ABC):
     def draw(
         self, rng: np.random.Generator, steps: int, batch: int, size: tuple[int, int]
     ) -> IntArray:
-        """Draw the augmentation of each example of each local step, [steps, batch, n].
+        """Draw the random parameters for each example of each local step, [steps, batch, n].
 
         Args:
-            rng: Generator of one client in one round. A larger
-                `steps` appends draws, and the first ones stay.
-            steps: Local steps.
-            batch: Examples in each.
-            size: Height and width of the pictures.
+            rng: Random generator of one client in one round. A larger `steps` appends draws and
+                leaves the earlier draws unchanged.
+            steps: Number of local steps.
+            batch: Number of examples in each step.
+            size: Height and width of the images.
         """
 
     @abstractmethod
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
-        """Augment pictures [B, C, H, W] by their draws [B, n]."""
+        """Augment images [B, C, H, W] with the random parameters [B, n] from `draw`."""
 
 
 @dataclass(frozen=True)
@@ -60,9 +60,9 @@ class DenseTargets:
     """Properties of per-pixel targets that an augmentation needs.
 
     Attributes:
-        are_masks: Whether they are classes, which must not be interpolated.
-        ignored: A target that the loss leaves out, for pixels outside the image; None if the loss
-            has none.
+        are_masks: Whether the targets are class indices, which must not be interpolated.
+        ignored: A target value that the loss ignores, for pixels outside the image; None if the
+            loss ignores no value.
     """
 
     are_masks: bool
@@ -72,7 +72,7 @@ class DenseTargets:
 class MovesTargets(ABC):
     """An augmentation that moves segmentation masks and other dense targets with their images.
 
-    Name this class among the bases of the class that defines `apply`.
+    Add this mixin to the bases of the class that defines `apply`.
     """
 
     @abstractmethod
@@ -100,19 +100,19 @@ class NoAugment(Augment):
 
 @dataclass(frozen=True)
 class CropFlip(Augment, MovesTargets):
-    """Pad with zeros, cut the old size out at a random place, mirror every second picture.
+    """Random crop and horizontal flip: pad with zeros, crop to the original size, and mirror.
 
-    Zeros stand for the mean colour where inputs are standardised, as in the paper. torchvision's
-    usual chain pads before it standardises, with black.
+    Zeros stand for the mean color where inputs are standardized, as in the paper. torchvision's
+    usual chain pads before it standardizes, with black.
 
-    Dense targets are padded with a target that the loss ignores. If it ignores none, images and
-    targets are both padded by reflection.
+    Dense targets are padded with a target that the loss ignores. If the loss ignores no target,
+    images and targets are both padded by reflection.
 
     Reference: He, Zhang, Ren, Sun. Deep Residual Learning for Image Recognition. 2016, section 4.2.
     https://arxiv.org/abs/1512.03385
 
     Attributes:
-        padding: Pixels added on each side; the place is one of (2 padding + 1)^2.
+        padding: Pixels added on each side; there are (2 padding + 1)^2 crop positions.
         flip: Whether to mirror left and right, with probability 1/2.
     """
 
@@ -128,8 +128,8 @@ class CropFlip(Augment, MovesTargets):
         super().check(x)
         if self.padding >= min(x.shape[2:]):
             raise ValueError(
-                f"augment.padding={self.padding} may leave nothing of pictures of {x.shape[2]} x"
-                f" {x.shape[3]}; an eighth of their size is usual"
+                f"augment.padding={self.padding} may crop away all of an image of {x.shape[2]} x"
+                f" {x.shape[3]}; an eighth of the image size is usual"
             )
 
     def draw(
@@ -162,16 +162,17 @@ class CropFlip(Augment, MovesTargets):
 
 @dataclass(frozen=True)
 class ResizedCrop(Augment, MovesTargets):
-    """Cut a random part out, stretch it to the old size, mirror every second picture.
+    """Random resized crop: crop a random region, resize it to the original size, and mirror.
 
-    The part has a uniform share of the picture's area and a log-uniform ratio of width to height in
-    [3/4, 4/3]. One that does not fit is drawn again, ten times at most; then all is kept.
+    The region covers a uniformly distributed fraction of the image's area, and has a log-uniform
+    aspect ratio in [3/4, 4/3]. A region that does not fit is redrawn, at most ten times; after that
+    the whole image is kept.
 
     Reference: Szegedy et al. Going Deeper with Convolutions. 2015, section 6.
     https://arxiv.org/abs/1409.4842
 
     Attributes:
-        least_area: Smallest share of the area; 0.08 in the paper, for pictures of 224 pixels.
+        least_area: Smallest fraction of the area; 0.08 in the paper, for images of 224 pixels.
         flip: Whether to mirror left and right, with probability 1/2.
     """
 

@@ -84,7 +84,7 @@ class Classes(Criterion, ABC):
         found = [dim for dim in fits if fits[dim] and self.class_dim in (None, dim)]
         if target.is_floating_point() or output.dim() < 2 or not found:
             raise self.refusal(
-                f"needs class indices of the output's shape without its classes, got output"
+                "needs class indices of the output's shape without its class dimension, got output"
                 f" {list(shape)} and target {target.dtype} {list(wanted)};"
                 f" {_fix(output, target)}use loss=mse or loss=bce for targets that are numbers"
             )
@@ -111,7 +111,7 @@ class Classes(Criterion, ABC):
             from_one = (low, high) == (1, classes)
             fix = "subtract 1" if from_one else "give the model more outputs, or ignore_index"
             if low < 0:
-                fix = f"leave out those below 0, or skip them with ignore_index={low}"
+                fix = f"remove the targets below 0, or skip them with ignore_index={low}"
             raise self.refusal(
                 f"has targets {low} to {high}, and the model's {classes} outputs are for 0 to"
                 f" {classes - 1}; {fix}"
@@ -126,8 +126,8 @@ class CrossEntropy(Classes):
 
     Args:
         class_weights: Weight of each class, [C]; "balanced" is n / (C' n_c) for the n_c training
-            labels of class c, where C' classes have labels; None is 1.
-        label_smoothing: Share of a target that is spread evenly over all classes, in [0, 1).
+            labels of class c, where C' classes have labels; None gives every class the weight 1.
+        label_smoothing: Fraction of a target that is spread evenly over all classes, in [0, 1).
         ignore_index: See `Classes`.
         class_dim: See `Classes`.
 
@@ -206,7 +206,7 @@ class NLL(Classes):
         return F.nll_loss(output, target, ignore_index=ignored, reduction="none")
 
     def fit(self, output: Tensor, targets: Tensor) -> None:
-        """Raise ValueError for indices of no class, or outputs that are no log-probabilities."""
+        """Raise ValueError for invalid class indices, or outputs that are not log-probabilities."""
         super().fit(output, targets)
         total = output.logsumexp(self.dim(output, targets[: len(output)])).abs().max()
         if not total < 1e-2:
@@ -220,7 +220,7 @@ def _fix(output: Tensor, target: Tensor) -> str:
     """Return a hint for targets that look like classes; "" if the shapes are inconclusive."""
     shape, wanted = output.shape, target.shape
     if wanted == shape:
-        return "of one-hot rows pass the index: y.argmax(-1); "
+        return "for one-hot rows pass the class index: y.argmax(-1); "
     indices = wanted in (shape[:-1], (*shape[:1], *shape[2:]))
     return "for classes pass y.long(); " if indices and target.is_floating_point() else ""
 

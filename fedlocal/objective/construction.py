@@ -172,7 +172,7 @@ def objective_of(
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
         raise ValueError(
-            f"l2={objective.l2:g} would count the base layers of this method in the gradient that"
+            f"l2={objective.l2:g} would include this method's base layers in the gradient that"
             " clip_norm clips; give the strategy a weight_decay instead"
         )
     named |= dict(model.named_buffers())
@@ -293,7 +293,10 @@ def _check_smallest(
     try:
         DryRun(deepcopy(model), loss, *given).trial()
     except ValueError as error:
-        advice = "; give every client more examples, or use a model and a loss that take so few"
+        advice = (
+            "; give every client more examples, or use a model and a loss that accept such small"
+            " batches"
+        )
         known = "; " in str(error)
         raise ValueError(
             f"client {client} has batches of {len(given[0])}: {error}{'' if known else advice}"

@@ -44,8 +44,8 @@ def tell_of_own(loss: Callable[..., Tensor]) -> None:
     own = _arguments(loss).get("context")
     if own is not None and own.kind in BY_PLACE and _asking(loss) is None:
         log.warning(
-            "loss %s: its optional argument context is a setting of its own; the annotation"
-            " LossContext asks for what the client knows",
+            "loss %s: its optional argument context is treated as an ordinary setting; annotate"
+            " the argument as LossContext to receive the client's context",
             name_of(loss),
         )
 
@@ -67,7 +67,7 @@ def _asking(loss: Callable[..., Tensor]) -> Parameter | None:
     for other in arguments:
         if other is not third and _is_annotated(other):
             raise ValueError(
-                f"the loss {name_of(loss)} has its LossContext at another place than the third;"
+                f"the loss {name_of(loss)} has its LossContext in a position other than the third;"
                 f" write (output, target, {other.name}, ...)"
             )
     if third is None or _is_annotated(third):
@@ -78,8 +78,8 @@ def _asking(loss: Callable[..., Tensor]) -> Parameter | None:
         return third if given or getattr(loss, BY_NAME, False) or _inherits(loss) else None
     if sum(required) == 3 and not isinstance(loss, nn.Module):
         raise ValueError(
-            f"the loss {name_of(loss)} needs a third argument {third.name}; name it context if it"
-            " is to know its client, or give it a default"
+            f"the loss {name_of(loss)} needs a third argument {third.name}; name it context to"
+            " receive the client's LossContext, or give it a default"
         )
     return None
 

@@ -42,18 +42,19 @@ class InContext(Classes, ABC):
 
 
 class MOON(InContext):
-    """Draw features towards those of the received model, and away from the previous one's.
+    """Pull features toward the received global model's, and away from the previous local model's.
 
     Li, He, Song. Model-Contrastive Federated Learning. 2021. https://arxiv.org/abs/2103.16257
 
     Adds mu * -log(e^(cos(z, z_g) / t) / (e^(cos(z, z_g) / t) + e^(cos(z, z_p) / t))). A client that
     has not trained yet has the initial model as its previous one, as in the authors' code. Their
-    networks end with a projection head of two layers, which is left to the model.
+    networks end with a projection head of two layers, which this loss does not add: make it part of
+    the model.
 
     Args:
         mu: Weight of the term.
         temperature: t.
-        layer: Layer that returns the features; None takes the input of the last one.
+        layer: Layer that returns the features; None uses the input of the last layer.
         ignore_index: See `Classes`.
         class_dim: See `Classes`.
     """
@@ -89,7 +90,7 @@ class MOON(InContext):
 
 
 class FedNTD(InContext):
-    """Keep what the received model says of the classes that are not an example's own.
+    """Distill the received global model's predictions for the classes other than the true class.
 
     Lee, Jeong, Shin, Bae, Yun. Preservation of the Global Knowledge by Not-True Distillation in
     Federated Learning. 2022. https://arxiv.org/abs/2106.03097
@@ -98,7 +99,7 @@ class FedNTD(InContext):
 
     Args:
         beta: Weight of the term.
-        temperature: t. The authors' configuration has 1, and their class 3.
+        temperature: t. The authors' configuration uses 1, and the default of their class is 3.
         ignore_index: See `Classes`.
         class_dim: See `Classes`.
     """
@@ -136,18 +137,19 @@ class FedNTD(InContext):
 
 
 class FedDecorr(InContext):
-    """Keep the features of a batch from being correlated, as they become on skewed clients.
+    """Penalize correlation between the features of a batch, which grows on non-IID clients.
 
     Shi, Liang, Zhang, Tan, Bai. Towards Understanding and Mitigating Dimensional Collapse in
     Heterogeneous Federated Learning. 2023. https://arxiv.org/abs/2210.00226
 
-    Adds beta times the term of the authors' code, to which their beta belongs: the mean squared
-    entry beside the diagonal of Z' Z, over N, for N standardised rows Z. The paper's, the mean
-    squared correlation, is about N times smaller. A batch of one example has no such term.
+    Adds beta times the term of the authors' code, for which their values of beta were chosen: the
+    mean squared off-diagonal entry of Z' Z, divided by N, for N standardized rows Z. The paper's
+    term, the mean squared correlation, is about N times smaller. A batch of one example has no such
+    term.
 
     Args:
         beta: Weight of the term.
-        layer: Layer that returns the features; None takes the input of the last one.
+        layer: Layer that returns the features; None uses the input of the last layer.
         ignore_index: See `Classes`.
         class_dim: See `Classes`.
     """
@@ -198,8 +200,9 @@ class FedLC(Calibrated):
     Zhang, Li, Li, Xu, Wu, Ding, Wu. Federated Learning with Label Distribution Skew via Logits
     Calibration. 2022. https://arxiv.org/abs/2209.00189
 
-    Cross-entropy of o_c - tau n_c^(-1/4). Classes that the client lacks leave the softmax. The sum
-    of the softmax has all classes, as in public code; the paper's lacks the true one (from memory).
+    Cross-entropy of o_c - tau n_c^(-1/4). Classes that the client lacks are excluded from the
+    softmax. The softmax's denominator includes the true class, as in public code; the paper's
+    denominator omits it (from memory).
 
     Args:
         tau: Strength of the calibration.

@@ -167,7 +167,7 @@ def equal_shapes(output: Tensor, target: Tensor) -> str:
         return "; give both one shape: output.unsqueeze(-1) or y.squeeze(-1)"
     if output.shape == (len(target), 1, *target.shape[1:]):
         return "; give the masks a channel: y.unsqueeze(1)"
-    return "; the model must give a number for each of the target's"
+    return "; the model must give one number for each element of the target"
 
 
 def place_loss(loss: Any, like: Tensor) -> Any:
@@ -178,7 +178,7 @@ def place_loss(loss: Any, like: Tensor) -> Any:
     """
     if isinstance(loss, type):
         raise ValueError(
-            f"loss is the class {loss.__name__}, which has not been made yet; write"
+            f"loss is the class {loss.__name__}, which has not been instantiated; write"
             f" {loss.__name__}(...)"
         )
     if not callable(loss):

@@ -24,7 +24,10 @@ def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> 
         return None
     if y.dim() > 4 or y.shape[-2:] != image[1:]:
         _warn(
-            augment, y, f"only targets [H, W] or [C, H, W] of the images' size {[*image[1:]]} move"
+            augment,
+            y,
+            f"only targets [H, W] or [C, H, W] of the images' size {[*image[1:]]} move with their"
+            " images",
         )
     elif opted_in(augment, "apply", MovesTargets) is None:
         _warn(

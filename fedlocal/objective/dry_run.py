@@ -69,7 +69,7 @@ class DryRun:
             output = self.model(self.inputs.clone())
         if not isinstance(output, Tensor):
             raise ValueError(
-                f"the model returns a {type(output).__name__}, and the loss is of one tensor; wrap"
+                f"the model returns a {type(output).__name__}, and the loss needs one tensor; wrap"
                 " it in a module whose forward returns the tensor, logits for example"
             )
         if output.dim() == 0 or len(output) != len(self.inputs):
@@ -85,7 +85,7 @@ class DryRun:
         if "more than 1 value per channel" in reason:
             return (
                 "; batches need 2 examples or more: take a larger batch_size and clients with more"
-                " examples, or a model without batch normalisation"
+                " examples, or a model without batch normalization"
             )
         if not self.inputs.is_floating_point():
             low, high = int(self.inputs.min()), int(self.inputs.max())
@@ -173,9 +173,9 @@ def _unequal(output: Tensor, targets: Tensor) -> str:
     advice = (
         "give both one shape"
         if targets.is_floating_point()
-        else "for class indices take a loss of classes, such as cross_entropy"
+        else "for class indices use a classification loss, such as cross_entropy"
     )
-    return f"the loss compares numbers one by one, and {shapes} differ in shape; {advice}"
+    return f"the loss compares numbers element-wise, and {shapes} differ in shape; {advice}"
 
 
 def deep_copy(model: nn.Module, kept: Sequence[Tensor] = ()) -> nn.Module:

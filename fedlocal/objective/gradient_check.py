@@ -58,9 +58,9 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     for name, grad in theirs.items():
         if float((found[name] - grad).abs().max()) > torch.finfo(x.dtype).eps ** 0.5 * scale:
             raise ValueError(
-                f"the gradient for {name} is not the one that backward() gives: forward reaches"
-                " this parameter past its module's attribute, for example by a Python list of"
-                " parameters; use the attribute itself, or nn.ParameterList"
+                f"the gradient for {name} is not the one that backward() gives: forward reads this"
+                " parameter without going through its module's attribute, for example by a Python"
+                " list of parameters; use the attribute itself, or nn.ParameterList"
             )
 
 

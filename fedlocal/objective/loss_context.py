@@ -78,11 +78,13 @@ class ForwardPass(NamedTuple):
         found = self.layers[layer]
         if not isinstance(found.output, Tensor):
             kind = type(found.output).__name__
-            raise ValueError(f"the layer {layer} returns a {kind} and no tensor; name another one")
+            raise ValueError(
+                f"the layer {layer} returns a {kind} and not a tensor; name another layer"
+            )
         if found.output._version != found.version:
             raise ValueError(
-                f"what the layer {layer} returns is overwritten by a later one; make that without"
-                " inplace=True, or name it instead"
+                f"the output of the layer {layer} is overwritten by a later layer; build the later"
+                " layer without inplace=True, or name the later layer instead"
             )
         return self._like_output(found.output)
 
@@ -113,7 +115,10 @@ class OtherModel:
 
 
 class LossContext:
-    """Knowledge of a client in a local step. Other models see the batch without gradients."""
+    """What a loss can read about its client during a local step.
+
+    Models other than the one in training process the batch without gradients.
+    """
 
     def __init__(
         self,
@@ -136,7 +141,7 @@ class LossContext:
         self._own, self._target, self._known, self._other = own, target, known, other
 
     def features(self, layer: str | None = None) -> Tensor:
-        """Return the output of a layer, [B, ...]; by default what the last one takes."""
+        """Return the output of a layer, [B, ...]; by default the input of the last layer."""
         return self._own.features(layer)
 
     @cached_property
@@ -149,7 +154,7 @@ class LossContext:
         """The model that the client's last round ended with.
 
         Raises:
-            ValueError: The loss has said that it does not read it.
+            ValueError: The loss has set `reads_previous = False`.
         """
         if not isinstance(self._known.previous, Tensor):
             raise ValueError("context.previous is not kept: the loss has reads_previous = False")
@@ -160,7 +165,7 @@ class LossContext:
         """Number of the client's examples of each class of the output, [C].
 
         Raises:
-            ValueError: The targets are numbers.
+            ValueError: The targets are not class indices.
         """
         counts = self._known.label_counts
         if counts == ():

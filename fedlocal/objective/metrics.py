@@ -29,7 +29,7 @@ from fedlocal.utils.device import in_float64
 OwnMetric = Callable[[Tensor, Tensor], Any]
 # scikit-learn refuses infinite scores; larger ones are equal to this.
 LARGEST = 1e300
-NO_TARGET = "it needs a target that the loss does not leave out"
+NO_TARGET = "it needs a target that the loss does not ignore"
 
 
 class Undefined(ValueError):
@@ -105,8 +105,8 @@ class Evaluated(NamedTuple):
     def _rule(self) -> Rule:
         if self.rule is None:
             raise ValueError(
-                "it compares classes, and the targets are none under this loss; for numbers take"
-                " mse, mae or r2"
+                "it compares classes, and the targets are not classes under this loss; for numbers"
+                " take mse, mae or r2"
             )
         if not is_counted(self.targets, self.rule).any():
             raise Undefined(NO_TARGET)
@@ -133,7 +133,7 @@ class Metric(ABC):
 
 @dataclass(frozen=True)
 class TopK(Metric):
-    """Share of elements whose right class is among the k with the largest scores."""
+    """Top-k accuracy: the fraction of elements whose true class is among the k highest scores."""
 
     k: int = 5
 
@@ -154,7 +154,7 @@ class TopK(Metric):
 class MacroF1(Metric):
     """F1 score of each class that occurs or is predicted, averaged without weights.
 
-    Of examples with several labels it is the F1 score of each such label, averaged.
+    For multi-label data it is the mean F1 score of the labels that occur or are predicted.
 
     Attributes:
         absent: Score of a label that neither occurs nor is predicted; None leaves it out.
@@ -179,7 +179,7 @@ class MacroF1(Metric):
 class BalancedAccuracy(Metric):
     """Accuracy on each class that occurs, averaged without weights.
 
-    Of examples with several labels it is that of each label, averaged.
+    For multi-label data it is the mean of the balanced accuracies of the labels.
     """
 
     def of(self, evaluated: Evaluated) -> float:
@@ -190,9 +190,9 @@ class BalancedAccuracy(Metric):
 
 @dataclass(frozen=True)
 class AUROC(Metric):
-    """Area under the ROC curve; with more than two classes of each against the rest, averaged.
+    """Area under the ROC curve; with more than two classes, the mean of the one-vs-rest areas.
 
-    Of examples with several labels it is that of each label, averaged.
+    For multi-label data it is the mean of the areas of the labels.
     """
 
     def of(self, evaluated: Evaluated) -> float:
@@ -245,10 +245,11 @@ class MAE(Metric):
 class R2(Metric):
     """Coefficient of determination: 1 - squared error / variance.
 
-    With several columns it is the mean over those whose targets vary.
+    With several target columns it is the mean over the columns whose targets vary.
 
     Attributes:
-        constant: Whether the other columns count, too: as 1 where all outputs are exact, else as 0.
+        constant: Whether columns with constant targets count too: as 1 if all outputs are exact,
+            else as 0.
     """
 
     constant: bool = False
@@ -271,7 +272,7 @@ class R2(Metric):
 def check_top_k(k: int, classes: int) -> None:
     """Raise ValueError if the k largest scores are those of all classes."""
     if classes <= k:
-        raise ValueError(f"k={k} of {classes} classes is always 1; take fewer")
+        raise ValueError(f"k={k} of {classes} classes is always 1; use a smaller k")
 
 
 def is_in_top_k(scores: Tensor, right: Tensor, k: int) -> Tensor:

@@ -25,7 +25,7 @@ def check_model(model: Any) -> None:
     """Raise ValueError unless this is a model that can be copied with all that it does."""
     if isinstance(model, type):
         raise ValueError(
-            f"model is the class {model.__name__}, which has not been made yet; write"
+            f"model is the class {model.__name__}, which has not been instantiated; write"
             f" {model.__name__}(...)"
         )
     if isinstance(model, FunctionType):
@@ -37,7 +37,7 @@ def check_model(model: Any) -> None:
         given = repr(model) if len(repr(model)) < 80 else f"an object of {type(model).__name__}"
         fix = "put a function into a module's forward"
         if isinstance(model, Mapping):
-            fix = "make the model and give it these tensors by load_state_dict()"
+            fix = "build the model and load these tensors with load_state_dict()"
         raise ValueError(f"model must be a torch.nn.Module, got {given}; {fix}")
     for name, module in model.named_modules():
         _check_wrapper(f"the module {name} of the model" if name else "the model", module)
@@ -53,7 +53,7 @@ def check_model(model: Any) -> None:
         if tensor.is_meta:
             raise ValueError(
                 f"{name} of the model is on the device meta and has no values; make the model on a"
-                " real device, or call model.to_empty(device='cpu') and initialise it"
+                " real device, or call model.to_empty(device='cpu') and initialize it"
             )
 
 
@@ -61,17 +61,17 @@ def _check_wrapper(name: str, module: nn.Module) -> None:
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         raise ValueError(
             f"{name} is wrapped in {type(module).__name__}, and a run places its clients on the"
-            " device itself; give what is inside: model.module"
+            " device itself; pass the wrapped model: model.module"
         )
     if isinstance(module, torch.jit.ScriptModule):
         raise ValueError(
-            f"{name} is compiled by torch.jit, and takes no parameters of a client; give the eager"
-            " module that was scripted or traced"
+            f"{name} is compiled by torch.jit, and cannot be called with a client's parameters;"
+            " give the eager module that was scripted or traced"
         )
     if is_compiled(module) and has_forward_hook(module):
         warnings.warn(
             f"{name} got a hook after torch.compile, which a copy does not keep and the run does"
-            " not call; register it before",
+            " not call; register it before torch.compile",
             stacklevel=2,
         )
 
@@ -95,7 +95,7 @@ def check_parameters(model: nn.Module) -> None:
         # A frozen parameter may hold -inf, as attention masks do, but not NaN.
         if bool(p.isnan().any()) or (p.requires_grad and not bool(p.isfinite().all())):
             raise ValueError(
-                f"the parameter {name} holds NaN or inf before the first round; initialise it, or"
+                f"the parameter {name} holds NaN or inf before the first round; initialize it, or"
                 " load the weights of a run that did not diverge"
             )
 

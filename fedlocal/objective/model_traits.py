@@ -69,8 +69,8 @@ def inspect(
     failure = outcome if isinstance(outcome, ValueError) else None
     if moved:
         raise ValueError(
-            f"the model or the loss draws from {moved}, which a run cannot repeat for each client"
-            " and step; use torch.rand, torch.randint or torch.bernoulli"
+            f"the model or the loss draws from {moved}, which a run cannot reproduce for each"
+            " client and step; use torch.rand, torch.randint or torch.bernoulli"
         ) from failure
     if isinstance(outcome, ValueError):
         raise outcome
@@ -111,7 +111,7 @@ def _traits(
     _check_repeatable(trained, before)
     evaluated = DryRun(deep_copy(model).eval(), loss, inputs, targets)
     second = evaluated.trial()
-    with torch.no_grad(), failing_as("the loss fails in evaluations, which take no gradients"):
+    with torch.no_grad(), failing_as("the loss fails in evaluations, which run without gradients"):
         loss(second.output.detach().clone(), targets.clone())
     others = [each.__name__ for each in (*first.drawn, *second.drawn) if not is_keyed(each)]
     others += ["the backward pass"] if later.found else []
@@ -169,11 +169,11 @@ def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
         if any(leaf is stranger for leaf in again):
             raise ValueError(
                 f"the loss depends on a trainable tensor of shape {list(stranger.shape)} that is"
-                " none of the parameters that clients train, and would keep its first value: model"
-                " or loss reaches it by a function or an object that holds it (layers in a Python"
-                " list, a lambda over self, a penalty over model.parameters()). Make it a parameter"
-                " of the model that forward reads as self.name; keep layers in an nn.ModuleList;"
-                " for an L2 penalty take l2="
+                " not among the parameters that clients train, and would keep its initial value:"
+                " model or loss reaches it by a function or an object that holds it (layers in a"
+                " Python list, a lambda over self, a penalty over model.parameters()). Make it a"
+                " parameter of the model that forward reads as self.name; keep layers in an"
+                " nn.ModuleList; for an L2 penalty take l2="
             )
 
 

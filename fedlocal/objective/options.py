@@ -42,7 +42,7 @@ class ModelOptions:
         if self.buffers not in get_args(Buffers):
             allowed = ", ".join(get_args(Buffers))
             raise ValueError(f"buffers must be one of {allowed}, got {self.buffers!r}")
-        check_number("l2", self.l2, "; 0 = no regularisation", least=0)
+        check_number("l2", self.l2, "; 0 = no regularization", least=0)
         check_whole("personal_steps", self.personal_steps, 0)
         if self.personal_steps and not self.personal:
             raise ValueError(
@@ -68,8 +68,8 @@ class StepOptions:
 
     def __post_init__(self) -> None:
         """Refuse an augmentation of another type, or a number that is not positive."""
-        check_whole("accumulate", self.accumulate, 1, "; 1 takes a batch at once")
+        check_whole("accumulate", self.accumulate, 1, "; 1 disables gradient accumulation")
         check_types(augment=(self.augment, Augment))
         if self.clip_norm is not None:
-            advice = "; null (None) clips nothing"
+            advice = "; null (None) disables gradient clipping"
             check_number("clip_norm", self.clip_norm, advice, above=0, infinite=True)

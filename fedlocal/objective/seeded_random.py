@@ -117,6 +117,7 @@ def _watched(
 def refuse_generator(function: Any) -> None:
     """Raise ValueError for a call that is given a generator, whose state the run does not have."""
     raise ValueError(
-        f"{function.__name__} draws from a torch.Generator of its own, which no run can repeat;"
-        " leave the generator out: fedlocal gives each client and step its own"
+        f"{function.__name__} draws from a torch.Generator of its own, which a run cannot"
+        " reproduce; leave the generator out: fedlocal gives each client and step its own"
+        " generator"
     )

@@ -216,6 +216,6 @@ def _check_agreement(models: Tensor, clients: IntArray) -> None:
     # A model that diverged is the same NaN on all of them.
     if not torch.allclose(first, ours, rtol=0, atol=0, equal_nan=True):
         raise RuntimeError(
-            f"rank {dist.get_rank()} computes another model than rank 0; all processes need the"
-            " same configuration, versions and kind of processor"
+            f"rank {dist.get_rank()} computes a different model from rank 0; all processes need"
+            " the same configuration, versions and kind of processor"
         )

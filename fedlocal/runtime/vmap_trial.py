@@ -74,7 +74,7 @@ def why_not_vmapped(gradient: Callable[..., Tree], points: Tree, precision: str)
         ours = take(together, row)
         pairs = zip(leaves(tuple(ours)), leaves(tuple(expected)), strict=True)
         if not all(_near(one, other, precision) for one, other in pairs):
-            return "torch.vmap gives another gradient than the model by itself"
+            return "torch.vmap gives a different gradient than the model without vmap"
     return ""
 
 

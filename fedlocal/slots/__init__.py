@@ -1,10 +1,13 @@
 """The slots of a method, one folder each, named like the fields of `Strategy`.
 
-A slot's folder holds its abstract component and the default one (`base.py`) beside the others. A
-component is a frozen dataclass with pure methods. Its state is a tree of tensors (usually a
-NamedTuple) that is passed in and returned; `()` is "no state". Methods of the client half operate
-on one client, with flat vectors [P]; the vmapped runtime adds the client dimension. So they must
-not use `.item()`, branches on tensor values, in-place changes or random calls.
+Each slot's folder has the abstract base class and the default component in `base.py`, and the other
+components in further modules. A component is a frozen dataclass with pure methods. Its state is a
+tree of tensors (usually a NamedTuple) that is passed in and returned; `()` means "no state".
+
+A component has a client half and a server half: the methods that run on a client, and the methods
+that run on the server. Client-side methods operate on one client, with flat parameter vectors [P];
+the vmapped runtime adds the client dimension. They therefore must not use `.item()`, branches on
+tensor values, in-place changes or random calls.
 
 `fedlocal/rounds/client.py` and `fedlocal/rounds/server.py` call these methods, in order.
 """

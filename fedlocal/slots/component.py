@@ -12,13 +12,14 @@ from fedlocal.vectors.trees import ParamSpec
 
 @dataclass(frozen=True)
 class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
-    """Base class of all components: required and broken guarantees, and fields that may be batched.
+    """Base class of all components, which declare the guarantees that they require and break.
 
-    batched_fields: Names of numbers that the client half computes with, or does not read, but never
-        branches on. Runs of a batched sweep that differ in them share a batch, in which each is a
-        tensor [] with the run's own value.
-    switches: Answers to questions that few components differ in. Base classes get no other new
-        members.
+    Attributes:
+        batched_fields: Names of numeric fields that client-side code never branches on: it only
+            computes with them, or does not read them. Runs of a batched sweep that differ in these
+            fields share a batch, in which each field is a scalar tensor with the run's own value.
+        switches: Optional capability flags, which few components change. New flags are added here,
+            and not as new members of the base classes.
     """
 
     batched_fields: ClassVar[tuple[str, ...]] = ()
@@ -41,7 +42,7 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
 
     @replaceable
     def unstated(self) -> frozenset[Guarantee]:
-        """The guarantees of which this component does not say whether it breaks them."""
+        """The guarantees for which this component does not declare whether it breaks them."""
         return frozenset()
 
     def bind(self, spec: ParamSpec) -> Self:

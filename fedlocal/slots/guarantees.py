@@ -12,30 +12,31 @@ from fedlocal.vectors.trees import Tree
 class Guarantee(Enum):
     """A property that a component may require; the value is its text in error messages."""
 
-    PLAIN_MEAN = "the next anchor is the weighted mean of the clients' models"
+    PLAIN_MEAN = "the next global model is the weighted mean of the clients' models"
     FRESH_PUBLIC_COPY = "the server's copy of a client starts every round at the broadcast model"
     FRESH_BELIEF = FRESH_PUBLIC_COPY  # its former name
     LOSSLESS_UPLINK = "the server reads every upload exactly"
-    LOSSLESS_DOWNLINK = "every client receives the anchor exactly"
+    LOSSLESS_DOWNLINK = "every client receives the global model exactly"
     EQUAL_STEPS = "all clients take the same number of local steps in a round"
     FULL_PARTICIPATION = "every client takes part in every round"
-    AVERAGING_SERVER = "a server averages the models of clients that start from its anchor"
+    AVERAGING_SERVER = "a server averages the models of clients that start from its global model"
     BARRIER = "a round begins when the one before is finished"
     EQUAL_WEIGHTS = "all clients have equal weight in the mean"
     LINEAR_STEPS = "each local step is a known multiple of its direction"
     EQUAL_BUFFERS = "clients' buffers are equal when a round begins (buffers=reset or average)"
     FRESH_BUFFERS = "clients' buffers begin every round at zero (buffers=reset)"
     HONEST_REPORTS = "what a single client reports, such as its loss, is true"
-    SCREENED_UPDATES = "every component reads the updates as the mixing does"
+    SCREENED_UPDATES = "every component reads the updates as the aggregation rule (mixing) does"
 
 
 class Timing(Enum):
-    """The time at which uploads are applied.
+    """The time at which the server applies the clients' uploads.
 
-    BARRIER: Computation and communication alternate.
-    OVERLAPPED: Clients receive the result of the previous round, so that communication overlaps
-        with computation.
-    ASYNCHRONOUS: Uploads are applied on arrival; no client waits for another.
+    Attributes:
+        BARRIER: Synchronous rounds, in which computation and communication alternate.
+        OVERLAPPED: Clients receive the result of the previous round, so that communication overlaps
+            with computation.
+        ASYNCHRONOUS: Uploads are applied on arrival; no client waits for another.
     """
 
     BARRIER = "barrier"
@@ -48,20 +49,27 @@ class Timing(Enum):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The guarantees that do not hold: an asynchronous cohort is the clients that arrive."""
+        """The guarantees that this timing breaks; only asynchronous timing breaks any.
+
+        An asynchronous cohort consists of the clients whose uploads arrive.
+        """
         if self is not Timing.ASYNCHRONOUS:
             return frozenset()
         return frozenset({Guarantee.BARRIER, Guarantee.FULL_PARTICIPATION})
 
 
 class Switches(NamedTuple):
-    """What a component says of itself in one member, since any other new name may be a user's own.
+    """Optional capability flags of a component.
 
-    waits: Whether each round needs the result of the one before, so that no message travels while
-        clients compute. None leaves that to `timing`.
-    takes_gradients: Whether a mixing receives the clients' negative gradients in place of changes.
-        Their shared parameters then take no step, and `Round.weights` are their shares of the
-        targets that count in the loss.
+    The flags share one attribute so that new flags cannot clash with attributes of a user's
+    subclass.
+
+    Attributes:
+        waits: Whether each round needs the result of the previous round, so that communication
+            cannot overlap with computation. None lets the strategy's `timing` decide.
+        takes_gradients: Whether the aggregation rule (`Mixing`) receives the clients' negative
+            gradients instead of model updates. Clients then do not update their shared parameters,
+            and `Round.weights` holds each client's fraction of the targets that count in the loss.
     """
 
     waits: bool | None = None
@@ -69,28 +77,38 @@ class Switches(NamedTuple):
 
 
 class Round(NamedTuple):
-    """Information about a round for the server half.
+    """Information about a round, passed to the server-side methods of components.
 
-    round_index: Index of the round, or of the exchange if asynchronous, counted from 0.
-    read: Models that the clients of the cohort received, [S, P].
-    weights: Weights of the clients, which sum to 1, [S].
-    fraction: S / K, the share of all clients that took part.
-    lr: Mean local step size of the round, [].
-    steps: Number of local steps of each client, [S].
-    step_sums: Distance that a constant direction of 1 moves each client, [S]: for SGD the sum of
-        step sizes, with momentum that of `InnerOptimiser.effective`.
-    lengths: The same with the proximal term of the method, [S], where clients have measured it in
-        loops of their own; else ().
-    seed: Seed of the run, for draws of the server.
-    scale: Factor of the mixed move. It is 1 unless the sampling states its chances.
-    staleness: Steps of the server since each client read its model, [S].
-    losses: Loss of the model that each client received on all of its training examples, [S], where
-        the mixing `reads_losses`; else ().
-    choices: Row of the anchor that each client has chosen, [S], where `clients_choose`; else ().
-    own: Change of the server's own model after the same local steps, [P]; () unless the mixing
-        `learns_from` examples.
-    clip_norm: Largest norm of the mean gradient where the mixing `takes_gradients`; None for any.
-    batch_sizes: Examples in a mini-batch of each client, [S]; () in loops of their own.
+    S is the number of clients in the cohort, K the number of all clients, and P the number of
+    shared parameters. A field that does not apply is `()`.
+
+    Attributes:
+        round_index: Index of the round, counted from 0. In an asynchronous run it is the index of
+            the exchange.
+        read: Models that the clients of the cohort received, [S, P].
+        weights: Aggregation weights of the clients, which sum to 1, [S].
+        fraction: S / K, the fraction of all clients that took part.
+        lr: Mean local learning rate of the round, [].
+        steps: Number of local steps of each client, [S].
+        step_sums: Distance that each client would move if its gradient were always 1, [S]. For SGD
+            this is the sum of the learning rates; with momentum it is the sum of
+            `InnerOptimiser.effective`.
+        lengths: Like `step_sums`, but including the method's proximal term, [S]. It is set only if
+            clients measured it in their own training loops.
+        seed: Seed of the run, for the server's random numbers.
+        scale: Factor of the aggregated update. It is 1 unless the sampling reports its selection
+            probabilities (`Sampling.chances`).
+        staleness: Number of server steps since each client received its model, [S].
+        losses: Loss of the model that each client received, on all of that client's training
+            examples, [S]. It is set only if `Mixing.reads_losses` is true.
+        own: Update of the server's own model after the same local steps as a client takes, [P]. It
+            is set only if `Mixing.learns_from` gives the server examples.
+        choices: Row of the anchor (the stack of global models) that each client has chosen, [S]. It
+            is set only if `Mixing.clients_choose` is true.
+        clip_norm: Maximum norm of the mean gradient if the aggregation rule has
+            `Switches.takes_gradients`; None means no clipping.
+        batch_sizes: Mini-batch size of each client, [S]. It is not set if clients run their own
+            training loops.
     """
 
     round_index: int
@@ -112,12 +130,14 @@ class Round(NamedTuple):
 
 
 class Updates(NamedTuple):
-    """Everything that the server reads of a cohort, every tensor [S, ...].
+    """Everything that the server reads from a cohort; every tensor is [S, ...].
 
-    changes: Decoded messages: the changes of the clients' public copies, [S, P].
-    inner: Reports of the inner optimisers; () where there are none.
-    correction: Reports of the corrections.
-    buffers: Buffers of the models, [S, B].
+    Attributes:
+        changes: Decoded model updates, [S, P]: the changes of the clients' public copies. A public
+            copy is the server's copy of a client's model.
+        inner: Reports of the client optimizers; () if there are none.
+        correction: Reports of the gradient corrections.
+        buffers: Buffers of the clients' models, [S, B].
     """
 
     changes: Tensor
@@ -135,15 +155,18 @@ def _no_second_batch(point: Tensor) -> Tensor:
 
 
 class View(NamedTuple):
-    """Information about one client's round for a correction.
+    """Information about a client's current local step, passed to a correction or companion.
 
-    start: Model that the client's round started from, [P].
-    control: Broadcast of the server half.
-    gradient: Function that returns the gradient at another point [P] on the step's mini-batch.
-    lr: Size of the step, [].
-    weight_decay: That of the optimiser, which adds its gradient at the model behind the correction.
-    second_gradient: The same as `gradient` on a mini-batch that is independent of the step's, for a
-        companion with `second_batch`.
+    Attributes:
+        start: Model that the client's round started from, [P].
+        control: Value that the component's server-side methods broadcast, such as a control
+            variate.
+        gradient: Function that returns the gradient at any point [P] on the step's mini-batch.
+        lr: Learning rate of the step, [].
+        weight_decay: Weight decay of the client optimizer. The optimizer adds the gradient of this
+            term, taken at the current model, after the correction.
+        second_gradient: Like `gradient`, but on a second, independent mini-batch. It is available
+            to a companion that sets `second_batch`.
     """
 
     start: Tensor

@@ -9,29 +9,30 @@ from fedlocal.vectors.trees import Tree
 
 
 class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
-    """A mixing, correction or inner optimizer that never reads a single client's update.
+    """Mixin for an aggregation rule, correction or client optimizer that needs only weighted sums.
 
-    In a large cohort its `mix` or `combine` receives `RunningSums` in place of each stack [S, ...],
-    so the server need not hold the updates. It may pass them to `weighted_mean` and `length`.
-    The same holds for `combine_gradients`, with the weights that it is given.
+    Such a component never reads a single client's update. In a large cohort its `mix` or `combine`
+    receives `RunningSums` instead of each stacked tensor [S, ...], so the server need not keep the
+    updates in memory. The component may pass the sums to `weighted_mean` and `length`. The same
+    holds for `combine_gradients`, with the weights that it is given.
 
-    Name this class among the bases of the class that defines `mix` or `combine`. A subclass that
-    overrides the method receives stacks, unless it names this class again.
+    Add this mixin to the bases of the class that defines `mix` or `combine`. A subclass that
+    overrides the method receives stacked tensors, unless it lists the mixin again.
     """
 
     def needs_stack(self) -> bool:
-        """Return whether the component reads single updates after all, with its settings."""
+        """Return whether the component's settings make it read individual updates after all."""
         return False
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        """Return every vector of weights [S] that the round's sums will be asked for with.
+        """Return every weight vector [S] with which the component will sum in this round.
 
-        Multiples of a vector need not be listed. Where clients report `Round.losses` or weigh by
-        their targets, it is called again whenever more have arrived; the weights of earlier clients
-        may then change by a common factor only.
+        Multiples of a vector need not be listed. If clients report `Round.losses` or are weighted
+        by their number of targets, this method is called again whenever more clients have arrived.
+        The weights of earlier clients may then change only by a common factor.
 
         Args:
-            state: State of the server half of a mixing; () for other components.
+            state: Server-side state of an aggregation rule; () for other components.
             clients: Ids of the cohort, [S].
             info: Information about the round.
         """

@@ -33,14 +33,24 @@ LOSSY = {"uplink": Guarantee.LOSSLESS_UPLINK, "downlink": Guarantee.LOSSLESS_DOW
 
 @dataclass(frozen=True)
 class Strategy:
-    """A component for each slot. The defaults are those of local SGD.
+    """A federated learning method, with one component per slot. The defaults give local SGD.
 
     Attributes:
-        timing: Time at which uploads are applied.
-        rounds: Number of rounds after which the method ends by definition (one-shot averaging);
-            None leaves it to the run.
-        companion: Model of each client's own beside the shared one; None for none.
-        adapters: Use of the model's low-rank adapters; None takes them for any other parameters.
+        inner: Client optimizer, which takes the local steps.
+        period: Rule for the number of local steps in a round.
+        correction: Correction of the local gradient, such as a proximal term or control variates.
+        uplink: Compressor of the messages that clients send.
+        downlink: Compressor of the messages that clients receive.
+        mixing: Aggregation rule, or gossip on a graph.
+        outer: Server optimizer, which updates the global model.
+        sampling: Client selection rule.
+        timing: Whether rounds are synchronous, overlapped or asynchronous.
+        rounds: Number of rounds after which the method ends by definition, as one-shot averaging
+            does; None lets the run decide.
+        companion: Personalized model that each client trains in addition to the shared model; None
+            means that there is none.
+        adapters: How the method treats the model's low-rank adapters (LoRA); None treats them like
+            any other parameters.
 
     Raises:
         ValueError: A component requires a guarantee that another component breaks.
@@ -97,7 +107,7 @@ class Strategy:
 
     @property
     def suits_clients(self) -> bool:
-        """Whether each client gets a model that suits it, which is evaluated there by default."""
+        """Whether the method is personalized, so that clients evaluate their models by default."""
         return self.companion is not None or ours(self.mixing).suits_clients
 
     @property
@@ -108,7 +118,7 @@ class Strategy:
 
     @property
     def sends_gradients(self) -> bool:
-        """Whether clients send gradients, and the server alone steps the shared parameters."""
+        """Whether clients send gradients, and only the server updates the shared parameters."""
         return ours(self.mixing).switches.takes_gradients
 
     @property
@@ -120,16 +130,16 @@ class Strategy:
         """Raise ValueError if the method needs every client and only a fraction takes part."""
         if fraction < 1 and self.timing is Timing.ASYNCHRONOUS:
             raise ValueError(
-                f"an asynchronous strategy has no cohorts to sample; participation is {fraction:g},"
-                " drop-out counted. Use participation=1 without faults"
+                "an asynchronous strategy has no cohorts to sample; participation is"
+                f" {fraction:g}, including client dropout. Use participation=1 without faults"
             )
         for slot, component in self.components():
             if fraction < 1 and Guarantee.FULL_PARTICIPATION in component.requires:
                 raise ValueError(
                     f"{slot}={component} needs: {Guarantee.FULL_PARTICIPATION.value};"
-                    f" participation is {fraction:g}, drop-out counted. Use participation=1"
-                    " without faults, or a method that allows sampling: scaffold, which corrects"
-                    " drift too, local_sgd, fedavg, fedprox or slowmo"
+                    f" participation is {fraction:g}, including client dropout. Use"
+                    " participation=1 without faults, or a method that allows sampling: scaffold,"
+                    " which corrects drift too, local_sgd, fedavg, fedprox or slowmo"
                 )
 
     def beside(
@@ -138,10 +148,16 @@ class Strategy:
         sampling: Sampling | None = None,
         companion: Companion | None = None,
     ) -> "Strategy":
-        """Return the method with these parts in place of the plain ones; None keeps its own.
+        """Return a copy of the strategy with the given components in place of the default ones.
+
+        Args:
+            mixing: Aggregation rule that replaces the weighted mean; None keeps the current rule.
+            sampling: Client selection that replaces uniform sampling; None keeps the current rule.
+            companion: Personalized model to add; None keeps the current one, if any.
 
         Raises:
-            ValueError: The method brings its own, or does not allow another one.
+            ValueError: The method defines its own component for that slot, or is incompatible with
+                the given component.
         """
         if mixing is not None and type(self.mixing) is not WeightedMean:
             raise ValueError(_is_part("mixing", mixing, self.mixing))
@@ -159,7 +175,8 @@ class Strategy:
     def bind(self, spec: ParamSpec) -> "Strategy":
         """Return the strategy with all components bound to the shapes of the layers.
 
-        Warns if a component requires what another one does not say that it keeps.
+        Warns if a component requires a guarantee, and another component does not declare whether it
+        breaks that guarantee.
         """
         for slot, component in self.components():
             for line in doubts_on_names(component):
@@ -184,10 +201,10 @@ class Strategy:
 def _mend(doubts: frozenset[Guarantee]) -> str:
     if Guarantee.SCREENED_UPDATES in doubts:
         return (
-            "if it is a robust rule, one bad client still decides the result; inherit from"
+            "if it is a robust rule, one Byzantine client still decides the result; inherit from"
             " fedlocal.slots.mixing.Screening and define `rule` in place of `mix`"
         )
-    return "define its `breaks`, as frozenset() if it does"
+    return "define its `breaks`, as frozenset() if it breaks no guarantee"
 
 
 def _is_part(slot: str, given: Component, own: Component) -> str:
@@ -240,8 +257,8 @@ def check_density(strategy: Strategy, x: Tensor) -> None:
     if sent < 0.5:
         raise ValueError(
             f"mixing={type(mixing).__name__} ranks the values of each coordinate, and after"
-            f" uplink={uplink} only {100 * sent:.2g} % of them are not 0, so the result is 0; use"
-            " mixing=geometric_median, multi_krum or centered_clipping, or send more than half"
+            f" uplink={uplink} only {100 * sent:.2g} % of them are nonzero, so the result is 0;"
+            " use mixing=geometric_median, multi_krum or centered_clipping, or send more than half"
         )
 
 
@@ -267,7 +284,7 @@ def _pairs(name: str, message: Tree, layout: Tree) -> Iterator[tuple[Tensor, Fie
     parts = isinstance(message, tuple) and not isinstance(layout, Field)
     if not parts or len(message) != len(layout):
         raise ValueError(
-            f"{name} encodes a message of another structure than its layout; match them"
+            f"{name} encodes a message whose structure differs from its layout; make the two match"
         )
     for part, wanted in zip(message, layout, strict=True):
         yield from _pairs(name, part, wanted)

@@ -98,8 +98,8 @@ def test_the_residual_decays_before_each_message():
         (lambda: BinMeans(1), "bits must be a whole number >= 2, got 1"),
         (lambda: BinMeans(9), "bits must be at most 8, got 9"),
         (lambda: BinMeans(2, 0), "sigmas must be positive, got 0"),
-        (lambda: DecayedFeedback(TopK(), 1.5), r"must be in \[0, 1\], got 1.5; 1 forgets nothing"),
-        (lambda: link(TopK(), False, decay=0.9), "decay=0.9 is that of error feedback; set"),
+        (lambda: DecayedFeedback(TopK(), 1.5), r"must be in \[0, 1\], got 1.5; 1 means no decay"),
+        (lambda: link(TopK(), False, decay=0.9), "decay=0.9 applies only to error feedback; set"),
     ],
 )
 def test_wrong_parameters_are_refused(build, text):

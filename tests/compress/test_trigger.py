@@ -204,7 +204,7 @@ def test_feedback_inside_a_trigger_is_refused():
 @pytest.mark.parametrize(
     ("threshold", "exponent", "text"),
     [
-        (-1.0, 0.0, "threshold must be >= 0, got -1.0; 0 sends always"),
+        (-1.0, 0.0, "threshold must be >= 0, got -1.0; 0 always sends"),
         (math.nan, 0.0, "threshold must be >= 0, got nan"),
         (1.0, 1.0, r"must be in \[0, 1\), got 1.0; 0 is constant"),
         (1.0, -0.5, r"must be in \[0, 1\), got -0.5"),
@@ -276,7 +276,7 @@ def test_deltas_by_hand(compressor, delta):
     "compressor", [TernGrad(2.5), ErrorFeedback(TopK(0.3)), layered(TernGrad(0.5))], ids=name
 )
 def test_nothing_is_claimed_of_the_others(compressor):
-    with pytest.raises(ValueError, match="loses at most is not known; give gossip_step a number"):
+    with pytest.raises(ValueError, match="is known; give gossip_step a number"):
         contraction(compressor, SIZE)
 
 

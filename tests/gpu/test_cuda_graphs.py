@@ -97,7 +97,7 @@ def test_a_graph_whose_replay_is_wrong_is_not_used(gpu, monkeypatch, caplog):
     monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: None)
     one = torch.ones(1, 2, device="gpu")
     assert captured(lambda x, row, _: x + row)(one[0], one, ()).tolist() == [2, 2]
-    assert "runs without one: its replay gives other numbers" in caplog.text
+    assert "runs without one: its replay gives different results" in caplog.text
 
 
 def test_noise_that_adam_amplifies_in_a_few_entries_keeps_the_graph(gpu):

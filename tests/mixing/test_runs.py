@@ -94,12 +94,12 @@ def test_more_liars_than_the_rule_can_stand_are_refused():
         with pytest.raises(ValueError, match=said):
             simulate(least_squares(), local_sgd(), 1, **options)
 
-    refused("Krum can stand 1 dishonest clients of 5 in a round, and f=2 is more", mixing=Krum(2))
+    refused("Krum tolerates 1 Byzantine clients of 5 in a round, and f=2 is more", mixing=Krum(2))
     grouped = Median(2, before=("bucketing",))
-    refused("Median after Bucketing can stand 1 dishonest clients of 5", mixing=grouped)
-    refused("Median can stand 0 dishonest clients of 2", mixing=Median(1), participation=0.4)
+    refused("Median after Bucketing tolerates 1 Byzantine clients of 5", mixing=grouped)
+    refused("Median tolerates 0 Byzantine clients of 2", mixing=Median(1), participation=0.4)
     three = SignFlip(clients=[0, 1, 2])
-    refused("Median can stand 2 .* and the attack has 3", mixing=Median(), attack=three)
+    refused("Median tolerates 2 .* and the attack has 3", mixing=Median(), attack=three)
 
 
 def test_an_unsafe_number_of_clients_warns():
@@ -107,9 +107,9 @@ def test_an_unsafe_number_of_clients_warns():
         with pytest.warns(UserWarning, match=said):
             simulate(least_squares(), local_sgd(), 1, **options)
 
-    warned("can stand 0 dishonest clients of 2 .* may decide", mixing=Krum(), participation=0.4)
+    warned("tolerates 0 Byzantine clients of 2 .* may decide", mixing=Krum(), participation=0.4)
     two = SignFlip(clients=[0, 1])
-    warned("has 2 .* Median is told of f=1; it can stand 2", mixing=Median(1), attack=two)
+    warned("has 2 .* Median is configured with f=1; it tolerates 2", mixing=Median(1), attack=two)
 
 
 class Normalised(nn.Sequential):
@@ -153,7 +153,9 @@ class OldMedian(WeightedMean):
 
 
 def test_a_median_that_only_mixes_warns_beside_a_control_variate():
-    with pytest.warns(UserWarning, match=r"one bad client still decides .* define `rule`") as said:
+    with pytest.warns(
+        UserWarning, match=r"one Byzantine client still decides .* define `rule`"
+    ) as said:
         simulate(least_squares(), replace(scaffold(0.05, 3), mixing=OldMedian()), 1)
     assert "\n" not in str(said[0].message)
     with warnings.catch_warnings():
@@ -185,7 +187,7 @@ def test_ranks_of_coordinates_that_are_not_sent_are_refused(uplink, sent):
             simulate(least_squares(), strategy, 1, mixing=rule)
             continue
         with pytest.raises(
-            ValueError, match=f"only {sent} % of them are not 0, so the result is 0"
+            ValueError, match=f"only {sent} % of them are nonzero, so the result is 0"
         ):
             simulate(least_squares(), strategy, 1, mixing=rule)
     simulate(least_squares(), strategy, 1, mixing=Krum(1))

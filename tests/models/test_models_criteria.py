@@ -181,12 +181,14 @@ SHAPES = [
     (MAE(), (4,), (4, 1), "needs equal shapes, got output [4] and target [4, 1]; give both one"
      " shape: output.unsqueeze(-1) or y.squeeze(-1)"),
     (Huber(), (4, 2), (4, 3), "needs equal shapes, got output [4, 2] and target [4, 3]; the model"
-     " must give a number for each of the target's"),
+     " must give one number for each element of the target"),
     (BinaryCrossEntropy(), (4, 1), (4,), "needs equal shapes, got output [4, 1] and target [4];"
      " give the target a last dimension of 1: y.unsqueeze(-1)"),
-    (CrossEntropy(), (4, 3), (4, 3), "needs class indices of the output's shape without its"
-     " classes, got output [4, 3] and target torch.float32 [4, 3]; of one-hot rows pass the index:"
-     " y.argmax(-1); use loss=mse or loss=bce for targets that are numbers"),
+    (CrossEntropy(), (4, 3), (4, 3), (
+"needs class indices of the output's shape without its class dimension, got output [4, 3]"
+        " and target torch.float32 [4, 3]; for one-hot rows pass the class index: y.argmax(-1);"
+        " use loss=mse or loss=bce for targets that are numbers"
+)),
 ]  # fmt: skip
 
 

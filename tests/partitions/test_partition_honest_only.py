@@ -17,4 +17,4 @@ def test_honest_clients_hold_what_they_hold_alone(base):
 def test_an_honest_client_must_remain():
     with pytest.raises(ValueError) as error:
         honest_only([0, 1], 2, seed=0, dishonest=2)
-    assert str(error.value) == "dishonest=2 of 2 clients leaves no honest one; use at most 1"
+    assert str(error.value) == "dishonest=2 of 2 clients leaves no honest client; use at most 1"

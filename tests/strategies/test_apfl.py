@@ -67,5 +67,5 @@ def test_with_nothing_else_each_client_trains_alone():
 
 
 def test_mistakes():
-    with pytest.raises(ValueError, match="0 is FedAvg, 1 trains alone"):
+    with pytest.raises(ValueError, match="0 is FedAvg, 1 is local training"):
         apfl(alpha=1.5)

@@ -50,7 +50,7 @@ def test_a_message_has_two_compressed_vectors():
         (lambda: beer(gossip_step=0), "gossip_step must be in"),
         (lambda: beer(graph="random_pairs"), "changes from round to round"),
         (lambda: beer(uplink=ErrorFeedback(TopK(0.5))), "without error feedback"),
-        (lambda: beer(uplink=sparq_sgd().uplink), "leaves messages out"),
+        (lambda: beer(uplink=sparq_sgd().uplink), "skips messages"),
     ],
 )
 def test_refusals(strategy, said):

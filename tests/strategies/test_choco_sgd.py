@@ -120,7 +120,7 @@ def test_error_feedback_is_refused(compressor):
 
 
 def test_theory_refuses_a_compressor_that_may_lose_anything():
-    with pytest.raises(ValueError, match="is not known; give gossip_step a number"):
+    with pytest.raises(ValueError, match="is known; give gossip_step a number"):
         choco_sgd(0.1, gossip_step="theory", compressor=TernGrad(clip=2.5))
 
 
@@ -146,5 +146,5 @@ def test_sampled_clients_are_refused():
 
 
 def test_a_lossy_downlink_is_refused():
-    with pytest.raises(ValueError, match="every client receives the anchor exactly"):
+    with pytest.raises(ValueError, match="every client receives the global model exactly"):
         replace(choco_sgd(0.1), downlink=QSGD(4))

@@ -87,7 +87,7 @@ def test_the_buffers_of_batch_norm_follow_the_own_model(runtime):
 
 
 def test_mistakes():
-    with pytest.raises(ValueError, match="0 trains alone"):
+    with pytest.raises(ValueError, match="0 is local training"):
         ditto(pull=-1)
     with pytest.raises(ValueError, match="own_lr"):
         ditto(own_lr=0)

@@ -56,5 +56,5 @@ def test_what_has_no_plain_adapters_is_refused(name):
         simulate(adapted(use_dora=True), strategy)
     with pytest.raises(ValueError, match=r"lora_B\.default\.weight, which is frozen or personal"):
         simulate(adapted(), strategy, personal=["*lora_B*"])
-    with pytest.raises(ValueError, match="finds only in the model of a whole run"):
+    with pytest.raises(ValueError, match="can locate only when fedlocal runs the whole simulation"):
         strategy.bind(fedlocal.vectors.trees.ParamSpec.of(nn.Linear(2, 2)))

@@ -120,9 +120,9 @@ def test_clipping_and_adamw_leave_the_base_out():
 
 
 def test_refusals():
-    with pytest.raises(ValueError, match=r"ranks=\[2, 4\] go beyond .* rank 3; .* model.lora.r=4"):
+    with pytest.raises(ValueError, match=r"ranks=\[2, 4\] exceed .* rank 3; .* model.lora.r=4"):
         simulate(adapted(), flora(ranks=[2, 4]))
-    with pytest.raises(ValueError, match="flora begins adapters at B = 0"):
+    with pytest.raises(ValueError, match="flora starts adapters at B = 0"):
         simulate(adapted(init_lora_weights=False), flora())
     with pytest.raises(ValueError, match="which is trained or tied"):
         simulate(adapted().requires_grad_(), flora())

@@ -126,7 +126,9 @@ def test_what_does_not_fit_is_refused():
         simulate(GROUPS, ifca(clusters=3), 1, participation=0.5)
     with pytest.raises(ValueError, match=r"clusters=5 is more than the 4 clients"):
         simulate(GROUPS, ifca(clusters=5, spread=0.1), 1)
-    with pytest.raises(ValueError, match=r"averages the models of clients that start from its an"):
+    with pytest.raises(
+        ValueError, match=r"averages the models of clients that start from its global mo"
+    ):
         replace(scaffold(), mixing=ClusterMeans())
     with pytest.raises(ValueError, match="is part of this method"):
         ifca().beside(Median(), None)

@@ -49,7 +49,7 @@ def test_in_a_chain_each_client_still_has_its_own_correction():
 def test_refusals():
     with pytest.raises(ValueError, match="reads every upload exactly"):
         replace(k_gt(), uplink=QSGD(4))
-    with pytest.raises(ValueError, match="all share one model"):
+    with pytest.raises(ValueError, match="all clients share one model"):
         simulate(PROBLEM, replace(k_gt(), mixing=WeightedMean()), 1)
     with pytest.raises(ValueError, match="your app sends one to all"):
         check_method(k_gt())

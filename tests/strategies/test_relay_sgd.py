@@ -42,7 +42,7 @@ def test_one_vector_travels_each_way_of_a_link():
     ("strategy", "said"),
     [
         (lambda: relay_sgd(graph="ring"), "has a cycle"),
-        (lambda: relay_sgd(graph=np.eye(5)), "never hears of"),
+        (lambda: relay_sgd(graph=np.eye(5)), "is not reachable from"),
     ],
 )
 def test_refusals(strategy, said):

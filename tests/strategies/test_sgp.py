@@ -96,8 +96,8 @@ def test_a_client_sends_its_model_to_one_peer_and_no_weight():
     ("matrix", "reason"),
     [
         (PUSH.T, "every column of W must sum to 1"),
-        (np.roll(np.eye(K), 1, 0), "does not bring models together"),
-        (np.eye(K), "never hears of"),
+        (np.roll(np.eye(K), 1, 0), "does not converge to consensus"),
+        (np.eye(K), "is not reachable from"),
         (PUSH + 0.3 * (np.roll(np.eye(K), 1, 0) - np.eye(K)), "no weight may be negative"),
     ],
 )

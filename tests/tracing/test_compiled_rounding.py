@@ -92,7 +92,7 @@ def test_adam_may_amplify_another_order_of_sums(first_step):
 )
 def test_a_wrong_compiler_is_rejected_although_adam_amplifies_rounding(first_step, caplog, fault):
     assert compile_graph(*first_step, replacing(REORDERED | fault)) is None
-    assert "other numbers" in caplog.text
+    assert "different results" in caplog.text
 
 
 @pytest.mark.parametrize(("error", "is_rounding"), [(2e-5, True), (1e-3, False)])

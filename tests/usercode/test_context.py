@@ -194,8 +194,11 @@ def test_layers():
     alone, output = read(nn.Linear(4, 3).double(), lambda context: context.features())
     assert alone.shape[1] == 4
     for layer, message in {
-        "into": "what the layer into returns is overwritten by a later one; make that without",
-        "memory": "the layer memory returns a tuple and no tensor; name another one",
+        "into": (
+            "the output of the layer into is overwritten by a later layer; build the later layer"
+            " without"
+        ),
+        "memory": "the layer memory returns a tuple and not a tensor; name another layer",
         "lats": r"no layer is 'lats' \(did you mean last\?\); there are into, relu, memory, last",
     }.items():
         with pytest.raises(ValueError, match=message):

@@ -69,7 +69,7 @@ def test_a_forward_that_is_replaced():
     model = nn.Linear(6, 3)
     former = model.forward
     model.forward = lambda x: former(x * 0.5)
-    assert "would keep its first value" in refused(model)
+    assert "would keep its initial value" in refused(model)
 
 
 def test_a_hook_that_holds_the_model():
@@ -89,7 +89,7 @@ def test_a_penalty_in_the_loss():
 
 def test_a_loss_that_calls_the_model_again():
     model = nn.Linear(6, 3)
-    assert "would keep its first value" in refused(
+    assert "would keep its initial value" in refused(
         model, lambda o, y: F.cross_entropy(o, y) + model(X[:1]).square().mean()
     )
 

@@ -143,7 +143,7 @@ STATEFUL = (
 CHANNEL = (
     " ValueError: Expected more than 1 value per channel when training, got input size"
     " torch.Size([1, 5]); batches need 2 examples or more: take a larger batch_size and clients"
-    " with more examples, or a model without batch normalisation"
+    " with more examples, or a model without batch normalization"
 )
 COMPUTED = (
     "the model cannot be copied with the attribute {}, which was computed from its parameters:"
@@ -157,8 +157,8 @@ MISTAKES = {
         python=python(y=ONE_HOT),
     ),
     "data: one-hot labels for CrossEntropy": Mistake(
-        "loss CrossEntropy needs class indices of the output's shape without its classes,"
-        " got output [8, 3] and target torch.float32 [8, 3]; of one-hot rows pass the"
+        "loss CrossEntropy needs class indices of the output's shape without its class dimension,"
+        " got output [8, 3] and target torch.float32 [8, 3]; for one-hot rows pass the class"
         " index: y.argmax(-1); use loss=mse or loss=bce for targets that are numbers",
         python=python(y=ONE_HOT, loss=CrossEntropy()),
     ),
@@ -176,7 +176,7 @@ MISTAKES = {
         python=python(y=Y.float()),
     ),
     "data: float labels for CrossEntropy": Mistake(
-        "loss CrossEntropy needs class indices of the output's shape without its classes,"
+        "loss CrossEntropy needs class indices of the output's shape without its class dimension,"
         " got output [8, 3] and target torch.float32 [8]; for classes pass y.long(); use"
         " loss=mse or loss=bce for targets that are numbers",
         python=python(y=Y.float(), loss=CrossEntropy()),
@@ -354,13 +354,13 @@ MISTAKES = {
         python=python(clients=[DataLoader(TensorDataset(X, Y))]),
     ),
     "model: a dict as output": Mistake(
-        "the model returns a dict, and the loss is of one tensor; wrap it in a module whose"
+        "the model returns a dict, and the loss needs one tensor; wrap it in a module whose"
         " forward returns the tensor, logits for example",
         python=python(mine.Named((4,), 3)),
         command=own("model", "Named"),
     ),
     "model: a tuple as output": Mistake(
-        "the model returns a tuple, and the loss is of one tensor; wrap it in a module"
+        "the model returns a tuple, and the loss needs one tensor; wrap it in a module"
         " whose forward returns the tensor, logits for example",
         python=python(mine.Several((4,), 3)),
         command=own("model", "Several"),
@@ -448,7 +448,7 @@ MISTAKES = {
         ),
     ),
     "model: Python's random": Mistake(
-        "the model or the loss draws from Python's random, which a run cannot repeat for"
+        "the model or the loss draws from Python's random, which a run cannot reproduce for"
         " each client and step; use torch.rand, torch.randint or torch.bernoulli",
         python=python(mine.Draws((4,), 3)),
         command=own("model", "Draws"),
@@ -476,7 +476,7 @@ MISTAKES = {
         command=own("model", "Counts"),
     ),
     "model: a class": Mistake(
-        "model is the class Net, which has not been made yet; write Net(...)",
+        "model is the class Net, which has not been instantiated; write Net(...)",
         python=python(mine.Net),
     ),
     "model: a name": Mistake(
@@ -530,7 +530,7 @@ MISTAKES = {
         command=own("loss", "detached"),
     ),
     "loss: a class": Mistake(
-        "loss is the class CrossEntropyLoss, which has not been made yet; write"
+        "loss is the class CrossEntropyLoss, which has not been instantiated; write"
         " CrossEntropyLoss(...)",
         python=python(loss=nn.CrossEntropyLoss),
     ),
@@ -587,8 +587,8 @@ MISTAKES = {
         python=column(squared_error),
     ),
     "loss: MSELoss for classes": Mistake(
-        "the loss compares numbers one by one, and output [8, 3] and targets [8] differ in"
-        " shape; for class indices take a loss of classes, such as cross_entropy",
+        "the loss compares numbers element-wise, and output [8, 3] and targets [8] differ in"
+        " shape; for class indices use a classification loss, such as cross_entropy",
         python=python(loss=nn.MSELoss()),
         command=command("loss=own loss._target_=torch.nn.MSELoss"),
     ),
@@ -640,7 +640,7 @@ MISTAKES = {
     ),
     "strategy: VRL-SGD with sampling": Mistake(
         "correction=DriftCorrection() needs: every client takes part in every round;"
-        " participation is 0.5, drop-out counted. Use participation=1 without faults, or a"
+        " participation is 0.5, including client dropout. Use participation=1 without faults, or a"
         " method that allows sampling: scaffold, which corrects drift too, local_sgd,"
         " fedavg, fedprox or slowmo",
         python=python(strategy=strategies.vrl_sgd(0.1, 2), participation=0.5),
@@ -783,28 +783,28 @@ MISTAKES = {
     ),
     "model: wrapped in DataParallel": Mistake(
         "the model is wrapped in DataParallel, and a run places its clients on the device itself;"
-        " give what is inside: model.module",
+        " pass the wrapped model: model.module",
         python=python(nn.DataParallel(mine.Net((4,), 3))),
         command=own("model", "Wrapped"),
     ),
     "model: DataParallel inside": Mistake(
         "the module 0 of the model is wrapped in DataParallel, and a run places its clients on the"
-        " device itself; give what is inside: model.module",
+        " device itself; pass the wrapped model: model.module",
         python=python(nn.Sequential(nn.DataParallel(nn.Linear(4, 3)))),
     ),
     "model: torch.jit.script": Mistake(
-        "the model is compiled by torch.jit, and takes no parameters of a client; give the eager"
-        " module that was scripted or traced",
+        "the model is compiled by torch.jit, and cannot be called with a client's parameters; give"
+        " the eager module that was scripted or traced",
         python=lambda: python(compiled(torch.jit.script))(),
     ),
     "model: torch.jit.trace": Mistake(
-        "the model is compiled by torch.jit, and takes no parameters of a client; give the eager"
-        " module that was scripted or traced",
+        "the model is compiled by torch.jit, and cannot be called with a client's parameters; give"
+        " the eager module that was scripted or traced",
         python=lambda: python(compiled(lambda m: torch.jit.trace(m, X)))(),
     ),
     "model: torch.jit.script inside": Mistake(
-        "the module 0 of the model is compiled by torch.jit, and takes no parameters of a client;"
-        " give the eager module that was scripted or traced",
+        "the module 0 of the model is compiled by torch.jit, and cannot be called with a client's"
+        " parameters; give the eager module that was scripted or traced",
         python=lambda: python(nn.Sequential(compiled(torch.jit.script), nn.Tanh()))(),
     ),
     "model: a function": Mistake(
@@ -839,16 +839,16 @@ MISTAKES = {
     ),
     "model: without values": Mistake(
         "weight of the model is on the device meta and has no values; make the model on a real"
-        " device, or call model.to_empty(device='cpu') and initialise it",
+        " device, or call model.to_empty(device='cpu') and initialize it",
         python=python(nn.Linear(4, 3, device="meta")),
     ),
     "model: NaN in a parameter": Mistake(
-        "the parameter weight holds NaN or inf before the first round; initialise it, or load the"
+        "the parameter weight holds NaN or inf before the first round; initialize it, or load the"
         " weights of a run that did not diverge",
         python=python(filled(float("nan"))),
     ),
     "model: inf in a parameter": Mistake(
-        "the parameter weight holds NaN or inf before the first round; initialise it, or load the"
+        "the parameter weight holds NaN or inf before the first round; initialize it, or load the"
         " weights of a run that did not diverge",
         python=python(filled(float("inf"))),
     ),
@@ -911,7 +911,7 @@ MISTAKES = {
     "loss: of pairs, a batch of one": Mistake(
         "client 1 has batches of 1: the loss fails on output [1, 3] and targets [1] (torch.int64):"
         " IndexError: index 1 is out of bounds for dimension 0 with size 1; give every client more"
-        " examples, or use a model and a loss that take so few",
+        " examples, or use a model and a loss that accept such small batches",
         python=python(loss=lambda o, t: (o[0] - o[1]).square().sum(), clients=split(at=39)),
     ),
     "loss: counts its calls in an attribute": Mistake(
@@ -929,8 +929,8 @@ MISTAKES = {
         command=own("loss", "warm"),
     ),
     "loss: takes a gradient by the output": Mistake(
-        "the loss fails in evaluations, which take no gradients: RuntimeError: element 0 of tensors"
-        " does not require grad and does not have a grad_fn",
+        "the loss fails in evaluations, which run without gradients: RuntimeError: element 0 of"
+        " tensors does not require grad and does not have a grad_fn",
         python=python(loss=mine.steep),
         command=own("loss", "steep"),
     ),
@@ -946,8 +946,8 @@ MISTAKES = {
         python=python(y=Y - 1),
     ),
     "data: labels from -1 for CrossEntropy": Mistake(
-        "loss CrossEntropy has targets -1 to 1, and the model's 3 outputs are for 0 to 2; leave out"
-        " those below 0, or skip them with ignore_index=-1",
+        "loss CrossEntropy has targets -1 to 1, and the model's 3 outputs are for 0 to 2; remove"
+        " the targets below 0, or skip them with ignore_index=-1",
         python=python(y=Y - 1, loss=CrossEntropy()),
     ),
     "data: labels from -2": Mistake(
@@ -1057,8 +1057,8 @@ MISTAKES = {
         python=python(clients=DataLoader(TensorDataset(X, Y), batch_size=10)),
     ),
     "model: a state_dict": Mistake(
-        "model must be a torch.nn.Module, got an object of OrderedDict; make the model and give it"
-        " these tensors by load_state_dict()",
+        "model must be a torch.nn.Module, got an object of OrderedDict; build the model and load"
+        " these tensors with load_state_dict()",
         python=lambda: fedlocal.simulate(nn.Linear(4, 3).state_dict(), split(), local_sgd(0.1, 2)),
     ),
     "run: no runtime": Mistake(

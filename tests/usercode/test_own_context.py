@@ -43,8 +43,8 @@ def test_a_setting_of_its_own_is_left_out(method, runtime, caplog):
     assert torch.equal(ends[0][0], ends[1][0]) and ends[0][1] == ends[1][1]
     lines = [record.getMessage() for record in caplog.records if "context" in record.getMessage()]
     assert lines == [
-        "loss own: its optional argument context is a setting of its own; the annotation"
-        " LossContext asks for what the client knows"
+        "loss own: its optional argument context is treated as an ordinary setting; annotate the"
+        " argument as LossContext to receive the client's context"
     ]
 
 
@@ -67,7 +67,9 @@ def test_who_asks():
     bound = partial(by_any, context=3)
     for loss in (own, other_type, partial(own, context=3), bound, F.cross_entropy):
         assert not takes_context(loss), loss
-    with pytest.raises(ValueError, match=r"other_place has its LossContext at another place than"):
+    with pytest.raises(
+        ValueError, match=r"other_place has its LossContext in a position other than"
+    ):
         takes_context(other_place)
 
 

@@ -330,11 +330,11 @@ GENERATOR = torch.Generator()
 REFUSED = {
     "python": (
         lambda: dense(Noise(lambda x: x * random.random())),
-        "the model or the loss draws from Python's random, which a run cannot repeat",
+        "the model or the loss draws from Python's random, which a run cannot reproduce",
     ),
     "numpy": (
         lambda: dense(Noise(lambda x: x * np.random.rand())),
-        r"the model or the loss draws from numpy\.random, which a run cannot repeat",
+        r"the model or the loss draws from numpy\.random, which a run cannot reproduce",
     ),
     "counter": (lambda: Counting(4, 3), "one of them keeps state"),
     "generator": (

@@ -107,7 +107,7 @@ class CapturedScan:
         graph.replay()
         # A graph silently omits the work that a user's operation does on the host.
         if not all(map(_is_near, state, expected, arguments)):
-            raise RuntimeError("its replay gives other numbers")
+            raise RuntimeError("its replay gives different results")
         return _Graph(graph.replay, buffers)
 
     def _buffer(self, place: int, like: Tensor) -> Tensor:

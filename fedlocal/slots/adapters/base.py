@@ -21,10 +21,13 @@ Optimiser = Literal["sgd", "adamw"]
 
 @dataclass(frozen=True)
 class Adapters(Component):
-    """The use of adapters: both factors are trained and shared, and `ParamSpec` names them."""
+    """How a method treats low-rank adapters (LoRA); by default it trains and shares both factors.
+
+    `ParamSpec` names the factors.
+    """
 
     def prepare(self, model: nn.Module) -> tuple[Adapter, ...]:
-        """Choose what is trained in the run's copy of the model, and return its adapters.
+        """Select the trained parameters in the run's copy of the model, and return its adapters.
 
         Raises:
             ValueError: The model has no adapters that suit the method.
@@ -36,11 +39,12 @@ class Adapters(Component):
         return adapter.a, adapter.b
 
     def bind(self, spec: ParamSpec) -> Self:
-        """Raise ValueError unless the vector has what the method combines."""
+        """Raise ValueError unless the shared vector contains the tensors that are aggregated."""
         if not spec.adapters:
             raise ValueError(
-                "this method combines low-rank adapters, which it finds only in the model of a"
-                " whole run; use fedlocal.simulate or the command fedlocal, or strategies.fedavg"
+                "this method combines low-rank adapters, which it can locate only when fedlocal"
+                " runs the whole simulation; use fedlocal.simulate or the command fedlocal, or"
+                " strategies.fedavg"
             )
         for name in (name for adapter in spec.adapters for name in self.shared(adapter)):
             if name not in spec.names:
@@ -51,18 +55,21 @@ class Adapters(Component):
         return self
 
     def fitted(self, strategy: "Strategy", spec: ParamSpec, num_clients: int) -> "Strategy":
-        """Return the bound strategy with the parts that depend on the adapters and the clients."""
+        """Return the bound strategy, completed for the model's adapters and the client count."""
         return strategy
 
     def starts(self, rows: Tensor, clients: IntArray, round_index: int, seed: int) -> Tensor:
-        """Return the models [S, P] that clients make of those they received; both ends call it."""
+        """Return the models [S, P] that clients start from, given the models that they received.
+
+        Both the clients and the server call this method.
+        """
         return rows
 
 
 def local_optimiser(
     optimiser: Optimiser, lr: float | Rate, momentum: float, nesterov: bool, weight_decay: float
 ) -> Buffered:
-    """Return SGD or AdamW with buffers that begin every round at zero.
+    """Return SGD or AdamW with an optimizer state that is reset to zero in every round.
 
     Args:
         optimiser: The client optimizer, "sgd" or "adamw".
@@ -75,5 +82,7 @@ def local_optimiser(
         raise ValueError(f"optimiser must be sgd or adamw, got {optimiser!r}")
     if optimiser == "sgd":
         return sgd(lr, "reset", momentum, nesterov, weight_decay)
-    check_without("optimiser=adamw", "it has its own", momentum=momentum, nesterov=nesterov)
+    check_without(
+        "optimiser=adamw", "AdamW has its own momentum", momentum=momentum, nesterov=nesterov
+    )
     return AdamW(lr, "reset", weight_decay=weight_decay)

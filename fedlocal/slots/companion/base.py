@@ -13,13 +13,15 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Companion(Component):
-    """A model that a client trains for itself and never sends, and on which it is evaluated.
+    """A personalized model, which a client trains, is evaluated on, and never sends.
 
-    By default its state is the model, [P], which begins as the initial one; then a companion only
-    defines `step`. One that takes no steps is evaluated with the buffers of the received model.
+    By default the state is the personalized model itself, [P], which starts as the initial model; a
+    subclass then only has to define `step`. A companion that takes no steps is evaluated with the
+    buffers of the received model.
 
-    reads_all_data: Whether `begin` receives gradients over all of the client's examples.
-    second_batch: Whether each local step draws a second mini-batch, for `view.second_gradient`.
+    Attributes:
+        reads_all_data: Whether `begin` receives gradients over all of the client's examples.
+        second_batch: Whether each local step draws a second mini-batch, for `view.second_gradient`.
     """
 
     reads_all_data: ClassVar[bool] = False
@@ -27,18 +29,18 @@ class Companion(Component):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The averaging server if clients do not start from its anchor, else nothing."""
+        """`AVERAGING_SERVER` if clients do not start from the global model, else nothing."""
         from_anchor = type(self).start is Companion.start
         return frozenset() if from_anchor else frozenset({Guarantee.AVERAGING_SERVER})
 
     @property
     def tuning_steps(self) -> int:
-        """Plain local steps from `model` by which a client adapts it before each evaluation."""
+        """Number of plain local steps that fine-tune `model` before each evaluation."""
         return 0
 
     @property
     def tuning_lr(self) -> float | None:
-        """Their step size; None for that of the local steps."""
+        """Learning rate of the fine-tuning steps; None uses that of the local steps."""
         return None
 
     def init(self, x: Tensor) -> Tree:
@@ -69,12 +71,12 @@ class Companion(Component):
             grad: Gradient of the shared model on the step's mini-batch, [P].
             x: The shared model before its step, [P].
             state: State before the step.
-            view: Start of the round, step size, and gradients at other points.
+            view: Start of the round, learning rate, and gradients at other points.
         """
         return state
 
     def shared_gradient(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
-        """Return what the shared model takes in place of its gradient, after `step`, [P]."""
+        """Return the gradient [P] that the shared model steps along; called after `step`."""
         return grad
 
     def end(self, state: Tree, x: Tensor) -> Tree:
@@ -82,5 +84,5 @@ class Companion(Component):
         return state
 
     def model(self, state: Tree, received: Tensor) -> Tensor:
-        """Return the client's own model, [P], given the shared one that it would receive next."""
+        """Return the personalized model [P], given the shared model that the client gets next."""
         return state

@@ -12,13 +12,14 @@ from fedlocal.vectors.trees import Tree, map_rows
 
 
 class Field(NamedTuple):
-    """Tensor of a message on the wire.
+    """The wire format of one tensor in a message.
 
-    length: Number of values.
-    bits: 0 for floating point in the run's dtype, else the width of unsigned integers, which are
-        packed without gaps.
-    limit: Integers that a sender never reaches, for example the number of coordinates; 0 for none.
-        A receiver refuses a message that does.
+    Attributes:
+        length: Number of values.
+        bits: Bit width of unsigned integers, which are packed without gaps; 0 means floating-point
+            values in the run's dtype.
+        limit: Exclusive upper bound of the integers, for example the number of coordinates; 0 means
+            no bound. A receiver rejects a message that reaches the bound.
     """
 
     length: int
@@ -29,8 +30,9 @@ class Field(NamedTuple):
 class OptionalField(NamedTuple):
     """A part of a message, or of its layout, that is sent only if its flag is 1.
 
-    flag: 0 or 1, [1], in a message; `Field(1, bits=1)` in a layout.
-    body: The part; zeros, which are not read, in a message with flag 0.
+    Attributes:
+        flag: In a message, a tensor [1] that is 0 or 1. In a layout, `Field(1, bits=1)`.
+        body: The optional part. In a message with flag 0 it holds zeros, which are not read.
     """
 
     flag: Tree
@@ -39,10 +41,11 @@ class OptionalField(NamedTuple):
 
 @dataclass(frozen=True)
 class Compressor(Component):
-    """A compressor, which encodes a vector [P] as a message and decodes it, for either link.
+    """Base class of compressors, which encode a vector [P] as a message and decode it.
 
-    `noise` [n] are uniforms in [0, 1) that sender and receiver both derive from
-    (seed, purpose, client, round); `noise_size` is their number.
+    A compressor can be used on the uplink or the downlink. The argument `noise` [n] holds uniform
+    random numbers in [0, 1) that sender and receiver both derive from (seed, purpose, client,
+    round); `noise_size` returns n.
     """
 
     @property
@@ -55,11 +58,14 @@ class Compressor(Component):
         return ()
 
     def observe(self, state: Tree, steps: Tensor, step_sum: Tensor) -> Tree:
-        """Return the state after a round's local steps, their number [] and sum of sizes []."""
+        """Return the state after a round's local steps, given their count and learning-rate sum.
+
+        Both `steps` and `step_sum` are scalar tensors.
+        """
         return state
 
     def noise_size(self, size: int) -> int:
-        """Return the number of uniforms for a vector of `size` scalars."""
+        """Return how many uniform random numbers are needed for a vector of `size` scalars."""
         return 0
 
     def variance(self, size: int) -> float:
@@ -75,7 +81,7 @@ class Compressor(Component):
         """Return the vector [size] that the receiver decodes from the message."""
 
     def decode_rows(self, messages: Tree, noise: Tensor, size: int) -> Tensor:
-        """Decode S messages at once; every tensor has S rows, and so has the result [S, size]."""
+        """Decode S messages at once: every input tensor has S rows, and the result is [S, size]."""
         return map_rows(partial(self.decode, size=size))(messages, noise)
 
     @abstractmethod

@@ -27,11 +27,11 @@ class Binned(NamedTuple):
 
 @dataclass(frozen=True)
 class BinMeans(Compressor):
-    """2^bits bins that span `sigmas` standard deviations; a value arrives as the mean of its bin.
+    """Quantize to 2^bits bins that span `sigmas` standard deviations; decode to the bin's mean.
 
-    The outer bins are open. One bin is centred on the mean, so one side has a bin more: that of
-    large changes, which are the authors' negative pseudo-gradients. Biased, and never farther from
-    v than 0 is.
+    The outermost bins are unbounded. One bin is centered on the mean, so one side has an extra bin:
+    the side of large updates, which are the authors' negative pseudo-gradients. The compressor is
+    biased, and its error is never larger than |v|.
 
     Reference: the code of Sarfi et al. SparseLoCo. 2025. https://arxiv.org/abs/2508.15706
 
@@ -46,7 +46,7 @@ class BinMeans(Compressor):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless bits is one of 2 to 8, and sigmas is positive."""
-        check_whole("bits", self.bits, 2, "; the compressor sign takes one")
+        check_whole("bits", self.bits, 2, "; for one bit use the compressor sign")
         if self.bits > 8:
             raise ValueError(f"bits must be at most 8, got {self.bits}; bf16 and fp16 take 16")
         check_number("sigmas", self.sigmas, "; the papers have 6", above=0)

@@ -60,7 +60,7 @@ FORMATS = {
 
 @dataclass(frozen=True)
 class Cast(Compressor):
-    """Rounding to the nearest number of a format; biased.
+    """Cast to a low-precision floating-point format by rounding to nearest; biased.
 
     bf16 and fp16 are torch's dtypes, with their ranges: fp16 rounds 2e-8 to 0, and 1e5 to infinity.
     fp8 is `torch.float8_e4m3fn`. fp4 is E3M0: a sign, and 0 or one of seven powers of two.
@@ -69,7 +69,8 @@ class Cast(Compressor):
 
     Attributes:
         block: Number of scalars that share a scale in fp8 and fp4, whose ranges are too small
-            without one. The largest magnitude of a block becomes the largest of the format.
+            without a scale. The largest magnitude of a block becomes the largest value of the
+            format.
 
     >>> v = torch.tensor([8.0, -2.5, 0.7, 0.01])
     >>> message, _ = Cast("fp4").encode(v, (), noise=v)

@@ -50,8 +50,8 @@ def tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
     """
     if size != (known := sum(map(prod, shapes))):
         raise ValueError(
-            f"chunks are cut from layers of {known} scalars in all, got a vector of {size}; they"
-            " take a model layer by layer themselves, so leave PerLayer out (per_layer=false)"
+            f"chunks are cut from layers of {known} scalars in all, got a vector of {size};"
+            " chunking already works layer by layer, so leave PerLayer out (per_layer=false)"
         )
     return [Tiling(*_parts(prod(s[:1]), chunk), *_parts(prod(s[1:]), chunk)) for s in shapes]
 
@@ -96,16 +96,16 @@ class _TopKOfEach(TopK):
 
 @dataclass(frozen=True)
 class ChunkedTopK(Compressor):
-    """The largest coordinates of each chunk. A position takes 12 bits in a chunk of 64 x 64.
+    """Top-k sparsification within each chunk. An index takes 12 bits in a chunk of 64 x 64.
 
     Reference: Sarfi et al. SparseLoCo. 2025. https://arxiv.org/abs/2508.15706
 
     Attributes:
-        ratio: Share of each chunk that is kept, rounded up.
-        k: Number that is kept of each chunk, whatever its size; in place of `ratio`.
-        chunk: Longest side of a chunk, which divides that of its layer.
+        ratio: Fraction of each chunk that is kept, rounded up.
+        k: Number of values that are kept per chunk, whatever its size; use instead of `ratio`.
+        chunk: Maximum side length of a chunk. A chunk's side divides the side of its layer.
         quantiser: Compressor of the kept values of each layer, as in `QuantisedTopK`.
-        shapes: Of the layers; set by `bind`.
+        shapes: Shapes of the layers; set by `bind`.
     """
 
     ratio: float | None = None
@@ -127,7 +127,7 @@ class ChunkedTopK(Compressor):
 
     @property
     def lossless(self) -> bool:
-        """Whether all of the largest chunk is kept, without loss."""
+        """Whether even the largest chunk is kept entirely, and the quantizer is lossless."""
         return self._kept(self.chunk**2) == self.chunk**2 and self.quantiser.lossless
 
     def bind(self, spec: ParamSpec) -> Self:
@@ -164,10 +164,11 @@ class ChunkedTopK(Compressor):
 
 @dataclass(frozen=True)
 class DCT(Around):
-    """A compressor of the orthonormal cosine transform (DCT-II) of each chunk, along both sides.
+    """Apply a compressor to the orthonormal 2-D cosine transform (DCT-II) of each chunk.
 
-    The coefficients stand where their chunk stood. What is within the transforms' rounding of 0
-    arrives as 0, so that it has no sign. `chunk` and `shapes` are those of `ChunkedTopK`.
+    The coefficients take the positions of their chunk. A value that is 0 up to the rounding error
+    of the transforms is decoded as exactly 0, so that it has no sign. `chunk` and `shapes` have the
+    same meaning as in `ChunkedTopK`.
 
     Reference: Peng et al. DeMo. 2024. https://arxiv.org/abs/2411.19870
     """
@@ -179,7 +180,9 @@ class DCT(Around):
         """Raise ValueError unless chunk is a whole number >= 1 and error feedback is outside."""
         check_whole("chunk", self.chunk, 1, "; the paper has 64")
         if has_error_feedback(self.compressor):
-            raise ValueError(f"DCT takes no {self.compressor}; put error feedback around the DCT")
+            raise ValueError(
+                f"DCT cannot wrap {self.compressor}; put error feedback around the DCT"
+            )
 
     def bind(self, spec: ParamSpec) -> Self:
         return replace(super().bind(spec), shapes=spec.shapes)

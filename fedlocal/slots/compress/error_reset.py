@@ -60,7 +60,7 @@ class ErrorReset(Compressor):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """A fresh public copy: one kept across rounds would contain the error already."""
+        """`FRESH_PUBLIC_COPY`: a copy kept across rounds would already contain the error."""
         return frozenset({Guarantee.FRESH_PUBLIC_COPY})
 
     @property

@@ -29,9 +29,9 @@ class TriggerState(NamedTuple):
 class Triggered(Compressor):
     """Event trigger: send C(v) if |v|^2 > c_t eta_t^2, c_t = threshold t^exponent, else a flag.
 
-    It is for the uplink, since only clients take steps. An unsent change must be sent later: the
-    receiver's copy or an outer residual (`ErrorFeedback(Triggered(...))`) must keep it.
-    Threshold 0 sends every nonzero change; infinity sends none.
+    Use this compressor on the uplink, since only clients take local steps. An unsent update must be
+    sent later: the receiver's copy or an outer residual (`ErrorFeedback(Triggered(...))`) must keep
+    it. Threshold 0 sends every nonzero update; infinity sends none.
 
     Reference: Singh et al. SPARQ-SGD. 2019. https://arxiv.org/abs/1910.14280
     """
@@ -43,7 +43,7 @@ class Triggered(Compressor):
 
     def __post_init__(self) -> None:
         """Raise ValueError for values outside their range, or inner error feedback."""
-        check_number("threshold", self.threshold, "; 0 sends always", least=0, infinite=True)
+        check_number("threshold", self.threshold, "; 0 always sends", least=0, infinite=True)
         check_number("exponent", self.exponent)
         if not 0 <= self.exponent < 1:
             raise ValueError(

@@ -92,8 +92,8 @@ class PowerSGD(Compressor):
         known = sum(prod(shape) for shape in self.shapes)
         if size != known:
             raise ValueError(
-                f"PowerSGD knows layers of {known} scalars in all, got a vector of {size}; it takes"
-                " a model layer by layer itself, so do not wrap it in PerLayer (per_layer=false)"
+                f"PowerSGD knows layers of {known} scalars in all, got a vector of {size}; it"
+                " already works layer by layer, so do not wrap it in PerLayer (per_layer=false)"
             )
         return self.shapes
 

@@ -22,10 +22,10 @@ EXACT = 1 << 24
 
 @dataclass(frozen=True)
 class Mask(ABC):
-    """A choice of k of the P coordinates in each round, which nobody needs to send.
+    """A choice of k of the P coordinates in each round, whose indices need not be sent.
 
-    The client half does not know the round. So a mask is named by a key, a few whole numbers that
-    stand first in the noise of a link.
+    Client-side code does not know the round index. A mask is therefore identified by a key: a few
+    integers at the start of the compressor's `noise`.
     """
 
     @abstractmethod
@@ -42,21 +42,21 @@ class Mask(ABC):
 
     @abstractmethod
     def indices(self, key: Tensor, size: int) -> Tensor:
-        """Return the coordinates [k] of a key of int64; `size` stands for none."""
+        """Return the coordinates [k] for an int64 key; the index `size` means "no coordinate"."""
 
     def of_noise(self, noise: Tensor, size: int) -> Tensor:
         """Return the coordinates [k] of the key with which this noise begins."""
         return self.indices(noise[: self.key_size(size)].long(), size)
 
     def covers(self, noise: Tensor, size: int) -> Tensor:
-        """Return whether each coordinate is among those of the noise, [size]."""
+        """Return whether each coordinate is in the mask that the noise identifies, [size]."""
         indices = self.of_noise(noise, size)
         return _spread(torch.ones_like(indices, dtype=torch.bool), indices, size)
 
 
 @dataclass(frozen=True)
 class Fragments(Mask):
-    """`count` equally long fragments of the vector, one in each round, in turn.
+    """Split the vector into `count` equally long fragments, and send one per round, in turn.
 
     The vector is cut into `count` x `stripes` pieces, which are dealt to the fragments in turn.
 
@@ -92,7 +92,7 @@ class Fragments(Mask):
 
 @dataclass(frozen=True)
 class RandomMask(Mask):
-    """ceil(ratio P) coordinates that are drawn anew in each round."""
+    """A mask of ceil(ratio P) random coordinates, redrawn in each round."""
 
     ratio: float
 
@@ -117,16 +117,17 @@ class RandomMask(Mask):
 
 @dataclass(frozen=True)
 class Masked(Compressor, SharesNoise):
-    """The coordinates of the round's mask through a compressor; the others arrive as 0.
+    """Compress only the coordinates in the round's mask; the others are decoded as 0.
 
-    It is the outermost compressor of its link. The one inside takes them for a single layer.
+    `Masked` must be the outermost compressor of its link. The wrapped compressor treats the
+    selected coordinates as a single layer.
     """
 
     mask: Mask
     compressor: Compressor = Identity()
 
     def bind(self, spec: ParamSpec) -> Self:
-        """Raise ValueError for a compressor with a memory, which would be of other coordinates."""
+        """Raise ValueError for a stateful compressor, whose state would be of other coordinates."""
         kept = self.mask.kept(spec.size)
         compressor = self.compressor.bind(ParamSpec(("masked",), ((kept,),)))
         if compressor.init(torch.zeros(kept)) != ():

@@ -94,8 +94,8 @@ class TernGrad(Compressor):
         clip: Clipping bound in standard deviations, 2.5 in the paper; None does not clip. Clipping
             is biased, and omega then holds for the clipped vector.
 
-    Differences from the paper: the deviation is taken about zero. About the mean it is 0 for a
-    vector of equal scalars, which would be clipped to zero in every round.
+    Differences from the paper: the standard deviation is taken about zero. About the mean it would
+    be 0 for a vector of equal scalars, which would be clipped to zero in every round.
 
     Reference: Wen et al. TernGrad. 2017. https://arxiv.org/abs/1705.07878
 
@@ -237,7 +237,7 @@ class Exponents(NamedTuple):
 
 @dataclass(frozen=True)
 class Natural(Compressor):
-    """Random rounding of |v_i| to a neighbouring power of two; unbiased, omega = 1/8.
+    """Random rounding of |v_i| to a neighboring power of two; unbiased, omega = 1/8.
 
     A scalar takes nine bits: a sign and an 8-bit exponent from -126 to 127. Magnitudes below
     2^-126 are rounded at random to zero or 2^-126. Magnitudes above 2^127 become 2^127, because

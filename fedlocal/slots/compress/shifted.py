@@ -54,8 +54,8 @@ class Shifted(Around):
         check_share("alpha", self.rate)
         if has_error_feedback(self.compressor):
             raise ValueError(
-                f"{self.compressor} has error feedback, and a shifted link sends what is missing"
-                " anyway; give the compressor alone"
+                f"{self.compressor} has error feedback, and a shifted link already compensates for"
+                " the error; give the compressor alone, without error feedback"
             )
 
     @property

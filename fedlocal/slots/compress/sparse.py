@@ -100,7 +100,7 @@ class Values(NamedTuple):
 
 @dataclass(frozen=True)
 class RandomK(Sparsifier):
-    """k random coordinates; both ends derive the positions from the noise, so none is sent.
+    """Keep k random coordinates; both ends derive the indices from the noise, so none is sent.
 
     Attributes:
         unbiased: Whether values are scaled by P / k (omega = P / k - 1). Unscaled, the compressor

@@ -44,5 +44,5 @@ def steered(uplink: Compressor, control: Tree) -> Compressor:
         if isinstance(part, Order):
             return replace(uplink, order=part.value)
     raise ValueError(
-        f"uplink={uplink} works with the correction of its method alone; leave correction= out"
+        f"uplink={uplink} works only with the correction of its own method; leave correction= out"
     )

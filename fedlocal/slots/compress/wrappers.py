@@ -48,7 +48,7 @@ class ErrorFeedback(Compressor):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """A fresh public copy: with one kept across rounds the residual would count twice."""
+        """`FRESH_PUBLIC_COPY`: with a copy kept across rounds the residual would count twice."""
         return frozenset({Guarantee.FRESH_PUBLIC_COPY})
 
     @property
@@ -84,7 +84,7 @@ class ErrorFeedback(Compressor):
 
 @dataclass(frozen=True)
 class DecayedFeedback(ErrorFeedback):
-    """Error feedback that forgets: a = v + decay e. The residual then acts as a momentum.
+    """Error feedback with a decaying residual, a = v + decay e, which then acts as momentum.
 
     Reference: Peng et al. DeMo. 2024. https://arxiv.org/abs/2411.19870
     """
@@ -96,7 +96,7 @@ class DecayedFeedback(ErrorFeedback):
         check_number("the decay of the error", self.decay)
         if not 0 <= self.decay <= 1:
             raise ValueError(
-                f"the decay of the error must be in [0, 1], got {self.decay}; 1 forgets nothing"
+                f"the decay of the error must be in [0, 1], got {self.decay}; 1 means no decay"
             )
 
     def encode(self, v: Tensor, state: FeedbackState, noise: Tensor) -> tuple[Tree, FeedbackState]:
@@ -173,9 +173,9 @@ class SparseCodes(NamedTuple):
 
 @dataclass(frozen=True)
 class QuantisedTopK(Compressor):
-    """Top-k sparsification, then quantisation of the kept values: QTop_k of Qsparse-local-SGD.
+    """Top-k sparsification, then quantization of the kept values: QTop_k of Qsparse-local-SGD.
 
-    With an unbiased quantiser the values are scaled by 1 / (1 + omega_k), which makes the result
+    With an unbiased quantizer the values are scaled by 1 / (1 + omega_k), which makes the result
     contractive with delta = k / (P (1 + omega_k)).
 
     Reference: Basu et al. Qsparse-local-SGD. 2019. https://arxiv.org/abs/1906.02367
@@ -222,7 +222,7 @@ def error_feedback(compressor: Compressor) -> Compressor:
 
 
 def decayed_feedback(compressor: Compressor, decay: float) -> DecayedFeedback:
-    """Wrap a compressor in error feedback with a method's decay, in place of the plain one.
+    """Wrap a compressor in error feedback with a decay, replacing plain error feedback.
 
     Args:
         compressor: The compressor to wrap. An outer `ErrorFeedback` is replaced.
@@ -251,8 +251,8 @@ def link(
 ) -> Compressor:
     """Return the compressor of a link as `conf/uplink` and `conf/downlink` describe it.
 
-    Methods that are defined with error feedback add it where `error_feedback` is None.
-    A `decay` brings error feedback whose residual is multiplied by it before each message.
+    Methods that are defined with error feedback add it where `error_feedback` is None. Setting
+    `decay` adds error feedback whose residual is multiplied by `decay` before each message.
 
     Args:
         compressor: The compressor of the messages.
@@ -266,7 +266,7 @@ def link(
     if per_layer:
         compressor = PerLayer(compressor)
     if decay is not None and error_feedback is False:
-        raise ValueError(f"decay={decay} is that of error feedback; set error_feedback=true")
+        raise ValueError(f"decay={decay} applies only to error feedback; set error_feedback=true")
     if decay is not None:
         return DecayedFeedback(compressor, decay)
     return ErrorFeedback(compressor) if error_feedback else compressor
@@ -296,7 +296,7 @@ class Around(Compressor):
 
 @dataclass(frozen=True)
 class Contractive(Around):
-    """A compressor scaled by 1 / (1 + omega), which changes only unbiased ones.
+    """Scale a compressor by 1 / (1 + omega); this changes only unbiased compressors.
 
     With omega >= 1 an unscaled compressor may make v - C(v) larger than v, as random-k does, which
     sends P / k times a coordinate. Repeatedly sent differences then diverge.
@@ -345,7 +345,9 @@ def contraction(compressor: Compressor, size: int) -> float:
             return contraction(sparsifier, size) * contraction(quantiser, sparsifier.kept(size))
         case QSGD() | Natural() | TernGrad(clip=None):
             return 1 / (1 + compressor.variance(size))
-    raise ValueError(f"how much {compressor} loses at most is not known; give gossip_step a number")
+    raise ValueError(
+        f"no bound on the compression error of {compressor} is known; give gossip_step a number"
+    )
 
 
 def has_error_feedback(compressor: Compressor) -> bool:

@@ -12,12 +12,17 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Correction(Component):
-    """A correction of the local direction, optionally with a control vector of the server.
+    """Base class of gradient corrections, such as a proximal term or control variates.
 
-    reads_all_data: Whether `begin` receives the gradient over all of the client's examples.
-    needs_gradient_exchange: Whether a round starts with a gradient exchange, in which the cohort
-        uploads full-batch gradients at the anchor for `combine_gradients`.
-    updates_state: Whether `correct` returns (direction, state), with the state for the next step.
+    A correction changes the direction of each local step. It may use a control vector that the
+    server broadcasts.
+
+    Attributes:
+        reads_all_data: Whether `begin` receives the gradient over all of the client's examples.
+        needs_gradient_exchange: Whether a round starts with a gradient exchange, in which the
+            cohort uploads full-batch gradients at the global model for `combine_gradients`.
+        updates_state: Whether `correct` returns (direction, state), with the state for the next
+            step.
     """
 
     reads_all_data: ClassVar[bool] = False
@@ -26,17 +31,18 @@ class Correction(Component):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """What most controls of a server need; a correction that needs less overrides this."""
+        """The guarantees that most control variates need; override this to require fewer."""
         needed = frozenset({Guarantee.AVERAGING_SERVER, Guarantee.BARRIER})
         reads_updates = type(self).combine is not Correction.combine
         return needed | {Guarantee.SCREENED_UPDATES} if reads_updates else needed
 
     @property
     def learns(self) -> bool:
-        """Whether it learns from the rounds what to correct, as control variates do.
+        """Whether the correction is estimated from earlier rounds, as control variates are.
 
-        A `Chain` has room for one such part. A correction that defines one of the methods for the
-        end of a round, and corrects nothing that another one might, overrides this.
+        A `Chain` allows only one such correction. Override this property in a correction that
+        defines one of the end-of-round methods but corrects nothing that another correction might
+        also correct.
         """
         ends = ("end", "combine", "combine_gradients")
         return any(getattr(type(self), name) is not getattr(Correction, name) for name in ends)
@@ -46,7 +52,7 @@ class Correction(Component):
         return ()
 
     def control(self, x: Tensor) -> Tree:
-        """Return the first broadcast of the server half."""
+        """Return the control vector that the server broadcasts in the first round."""
         return ()
 
     def begin(self, state: Tree, start: Tensor, control: Tree, full_gradient: Tree) -> Tree:
@@ -54,8 +60,8 @@ class Correction(Component):
 
         Args:
             state: State that `end` returned.
-            start: Model that the round starts from, after the pull, [P].
-            control: Broadcast of the server half.
+            start: Model that the round starts from, after the download, [P].
+            control: Control vector that the server broadcast.
             full_gradient: Gradient at `start` over all of the client's examples, [P]; () unless
                 `reads_all_data`.
         """
@@ -66,14 +72,16 @@ class Correction(Component):
     ) -> Tensor | tuple[Tensor, Tree]:
         """Return the direction of the step at x, [P], given the mini-batch gradient there.
 
-        With `updates_state` return the next state beside it, with tensors of the same shapes.
+        If `updates_state` is true, return (direction, next state). The tensors of the state must
+        keep their shapes.
         """
         return grad
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
-        """Return the direction of a step of the personal parameters x [Q]: their gradient.
+        """Return the step direction of the personal parameters x [Q]; by default their gradient.
 
-        A correction that has the weight decay in place of the inner optimiser adds it here, too.
+        A correction that applies the weight decay instead of the client optimizer also adds it
+        here.
         """
         return grad
 
@@ -83,13 +91,14 @@ class Correction(Component):
         """Return the state to keep and the report to upload.
 
         Args:
-            state: State that `begin` returned, or the last one of `correct`.
+            state: State that `begin` returned, or the last state that `correct` returned.
             start: Model that the round started from, [P].
-            public_copy: The server's copy of this client's model, [P]; behind a lossy uplink it
+            public_copy: The server's copy of this client's model, [P]; with a lossy uplink it
                 differs from the exact model.
-            step_sum: Distance that a constant direction of 1 moves the client in the round, []:
-                for SGD the sum of step sizes, with momentum that of `InnerOptimiser.effective`.
-            control: Broadcast of the server half.
+            step_sum: Distance that the client would move in the round if its gradient were always
+                1, []. For SGD this is the sum of the learning rates; with momentum it is the sum of
+                `InnerOptimiser.effective`.
+            control: Control vector that the server broadcast.
         """
         return state, ()
 
@@ -108,5 +117,5 @@ class NoCorrection(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Nothing."""
+        """No guarantees are required."""
         return frozenset()

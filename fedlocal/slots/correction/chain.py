@@ -17,20 +17,21 @@ from fedlocal.vectors.trees import ParamSpec, Tree, leaves
 
 @dataclass(frozen=True, init=False, repr=False)
 class Chain(Correction, Delegates):
-    """Corrections in order: each corrects the gradients that those before it leave.
+    """A sequence of corrections, each applied to the gradient that the previous ones return.
 
-    That holds at every point. `view.gradient` of a part is the gradient as the parts before it
-    correct it, so a part that looks elsewhere sees the same loss there. States, controls and
-    reports are those of the parts, in tuples; a part gives the same numbers as alone.
+    This holds at every point, not only at the current model: the `view.gradient` of a correction
+    includes all corrections before it, so a correction that evaluates the gradient elsewhere sees
+    the same loss there. States, control vectors and reports are tuples with one entry per
+    correction. Each correction computes the same numbers as it does outside a chain.
 
-    One part at most may learn from the rounds, as control variates do: two would each correct what
-    the other has corrected, and swing. A part that reads gradients over all data comes first, since
-    these are not corrected. Of each class there is one part: two proximal terms are one, with the
-    sum of their weights. All sharpness-aware steps count as one class.
+    At most one correction may learn from earlier rounds, as control variates do: two would each
+    correct what the other has corrected, and oscillate. A correction that reads gradients over all
+    data must come first, since these gradients are not corrected. Each class may occur only once:
+    replace two proximal terms by one with the sum of their weights. All sharpness-aware corrections
+    count as one class.
 
     Attributes:
-        parts: The corrections; those of a chain in it stand for themselves, and `NoCorrection` is
-            left out.
+        parts: The corrections. Nested chains are flattened, and `NoCorrection` is dropped.
 
     >>> from fedlocal.slots.correction import Proximal
     >>> Chain(Proximal(0.1), NoCorrection())
@@ -55,13 +56,15 @@ class Chain(Correction, Delegates):
         learning = [part for part in self.parts if ours(part).learns]
         if len(learning) > 1:
             raise ValueError(
-                f"{learning[0]} and {learning[1]} both learn from the rounds, and each would"
-                " correct what the other has corrected; keep one of the two"
+                f"{learning[0]} and {learning[1]} both learn from the rounds (like control"
+                " variates), and each would correct what the other has corrected; keep one of the"
+                " two"
             )
         for i, part in enumerate(self.parts):
             if same := [other for other in self.parts[:i] if _kind(other) is _kind(part)]:
                 raise ValueError(
-                    f"{same[0]} and {part} are of one kind; give a single {_kind(part).__name__}"
+                    f"{same[0]} and {part} are of the same kind; give a single"
+                    f" {_kind(part).__name__}"
                 )
         for part in self.parts[1:]:
             if part.reads_all_data or part.needs_gradient_exchange:
@@ -76,37 +79,37 @@ class Chain(Correction, Delegates):
 
     @property
     def reads_all_data(self) -> bool:  # type: ignore[override]
-        """Whether a part does."""
+        """Whether this holds for any correction in the chain."""
         return any(part.reads_all_data for part in self.parts)
 
     @property
     def needs_gradient_exchange(self) -> bool:  # type: ignore[override]
-        """Whether a part does."""
+        """Whether this holds for any correction in the chain."""
         return any(part.needs_gradient_exchange for part in self.parts)
 
     @property
     def updates_state(self) -> bool:  # type: ignore[override]
-        """Whether a part does."""
+        """Whether this holds for any correction in the chain."""
         return any(each.updates_state for each in self._resolved)
 
     @property
     def learns(self) -> bool:
-        """Whether a part does."""
+        """Whether this holds for any correction in the chain."""
         return any(each.learns for each in self._resolved)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """What any part requires."""
+        """The guarantees that any of the corrections requires."""
         return frozenset().union(*(part.requires for part in self.parts))
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """What any part breaks."""
+        """The guarantees that any of the corrections breaks."""
         return frozenset().union(*(part.breaks for part in self.parts))
 
     @property
     def unstated(self) -> frozenset[Guarantee]:
-        """What any part leaves open."""
+        """The guarantees that any of the corrections leaves undeclared."""
         return frozenset().union(*(each.unstated for each in self._resolved))
 
     def delegates(self) -> tuple[Correction, ...]:

@@ -13,7 +13,7 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Proximal(Correction):
-    """Add the gradient of mu / 2 |x - start|^2.
+    """The proximal term of FedProx, which adds the gradient of mu / 2 |x - start|^2.
 
     Reference: Li et al. Federated Optimization in Heterogeneous Networks. 2020.
     https://arxiv.org/abs/1812.06127
@@ -28,7 +28,7 @@ class Proximal(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Nothing: the term is relative to each client's own start."""
+        """No guarantees: the term is relative to the model that each client starts from."""
         return frozenset()
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:

@@ -16,7 +16,9 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 @dataclass(frozen=True)
 class SharpnessAware(Correction):
-    """Step along the gradient at x + e, with e = rho g / |g|; a step takes two gradients.
+    """Sharpness-aware minimization (SAM): step along the gradient at x + e, e = rho g / |g|.
+
+    Each step computes two gradients.
 
     Reference: Foret, Kleiner, Mobahi, Neyshabur. Sharpness-Aware Minimization for Efficiently
     Improving Generalization. 2021. https://arxiv.org/abs/2010.01412
@@ -31,7 +33,7 @@ class SharpnessAware(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Nothing: a step depends on the client's mini-batch alone."""
+        """No guarantees: a step depends only on the client's mini-batch."""
         return frozenset()
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
@@ -41,7 +43,7 @@ class SharpnessAware(Correction):
 
 @dataclass(frozen=True)
 class AdaptivelySharpnessAware(SharpnessAware):
-    """The same with e = rho T^2 g / |T g|, so that large weights move further.
+    """Adaptive SAM (ASAM): e = rho T^2 g / |T g|, so that large weights are perturbed more.
 
     T is |w| + eta for the weights of a layer, and 1 for its biases.
 

@@ -15,9 +15,9 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class WeightDecay(Correction):
-    """Add the gradient of weight_decay / 2 |x|^2, which the corrections behind it then correct.
+    """Add the gradient of weight_decay / 2 |x|^2 before the later corrections of a chain.
 
-    The inner optimiser's own weight decay comes after all corrections.
+    The client optimizer's own weight decay, in contrast, is applied after all corrections.
     """
 
     weight_decay: float
@@ -28,7 +28,7 @@ class WeightDecay(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Nothing."""
+        """No guarantees are required."""
         return frozenset()
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
@@ -39,7 +39,7 @@ class WeightDecay(Correction):
 
 
 def with_decay(weight_decay: float, *parts: Correction) -> Correction:
-    """Return the corrections of a loss with weight decay; a single one without it as it is.
+    """Chain weight decay and the corrections; without decay, return a single one unchanged.
 
     Args:
         weight_decay: Factor of the L2 term that is added to the gradient; 0 adds no term.
@@ -51,7 +51,7 @@ def with_decay(weight_decay: float, *parts: Correction) -> Correction:
 
 
 def decay_of(correction: Correction) -> float:
-    """Return the weight decay that a correction has in place of the inner optimiser.
+    """Return the weight decay that a correction applies instead of the client optimizer.
 
     Args:
         correction: The gradient correction to inspect.

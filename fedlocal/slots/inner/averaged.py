@@ -29,11 +29,11 @@ class IterateState(NamedTuple):
 
 @dataclass(frozen=True)
 class WeightedIterate(Around):
-    """An optimiser whose result is the mean of its iterates x_t, weighted by (shift + t)^2.
+    """Iterate averaging: the result is the mean of the iterates x_t, weighted by (shift + t)^2.
 
     x_t is the model before local step t, counted from 0. The clients' means are averaged at the
-    end, which in a deployment costs one more upload per client. The treatment of buffers at a
-    synchronisation applies to the inner optimiser and not to these sums.
+    end, which in a deployment costs one more upload per client. The `buffers` setting applies to
+    the wrapped optimizer and not to these sums.
 
     Reference: Stich. Local SGD Converges Fast and Communicates Little. 2019 (theorem 2.2).
     https://arxiv.org/abs/1805.09767
@@ -45,12 +45,12 @@ class WeightedIterate(Around):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless shift is finite and >= 0."""
-        advice = "; the theorem asks for one above 16 kappa and above the period"
+        advice = "; the theorem requires a shift above 16 kappa and above the period"
         check_number("average_shift", self.shift, advice, least=0)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """The inner optimiser's requirements, equal steps and equal weights of all clients."""
+        """The wrapped optimizer's requirements, and equal steps and weights for all clients."""
         equal = {Guarantee.FULL_PARTICIPATION, Guarantee.EQUAL_STEPS, Guarantee.EQUAL_WEIGHTS}
         return self.inner.requires | equal
 

@@ -44,7 +44,9 @@ class Desynced(Around, ReadsSums):
         for rounds in self.every:
             check_whole("each of every", rounds, 1)
         if getattr(self.inner, "buffers", "keep") != "keep":
-            raise ValueError(f"{self.inner} treats its buffers in every round; give buffers='keep'")
+            raise ValueError(
+                f"{self.inner} resets or averages its buffers in every round; give buffers='keep'"
+            )
         if len(self.every) != (count := len([*leaves(self.inner.init(torch.zeros(1)))])):
             raise ValueError(f"every needs {count} numbers for {self.inner}, got {self.every}")
 

@@ -69,10 +69,10 @@ class ExponentialRate(Rate):
 class CosineRate(Rate):
     """A cosine schedule from `lr` to `last` over `rounds` rounds, updated at every step.
 
-    Time is in rounds, so that the schedule ends with the run for all periods. Later rounds keep the
-    last step size. The first `after` local steps have the size `lr`, and the rounds that are left
-    take the whole cosine. So `WarmupRate(CosineRate(0.1, 50, after=100), steps=100)` warms up and
-    then falls, while without `after` the two are multiplied.
+    Time is measured in rounds, so that the schedule ends with the run for any number of local
+    steps. Later rounds keep the last learning rate. The first `after` local steps use `lr`, and the
+    whole cosine is spread over the remaining rounds. So `WarmupRate(CosineRate(0.1, 50, after=100),
+    steps=100)` warms up and then decays, while without `after` the two schedules are multiplied.
 
     >>> CosineRate(0.1, rounds=2).at(round_index=1, first_step=3, steps=2).round(4)
     array([0.05  , 0.0146])
@@ -111,7 +111,7 @@ class CosineRate(Rate):
 class InverseTimeRate(Rate):
     """An inverse-time schedule, eta_t = lr shift / (shift + t) in local step t.
 
-    It starts at `lr` and is half of it at t = shift.
+    The learning rate starts at `lr` and is halved at t = shift.
     """
 
     lr: float

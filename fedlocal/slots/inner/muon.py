@@ -24,15 +24,17 @@ SMALLEST = 1e-7
 class Muon(LayeredAdamW):
     """`torch.optim.Muon` for matrices, and `torch.optim.AdamW` for vectors and embeddings.
 
-    Both have the same step size and weight decay. A tensor of more dimensions is a matrix with a
-    row for each output. The iteration runs in the dtype of the run, and torch's in bfloat16.
+    Both optimizers use the same learning rate and weight decay. A tensor with more than two
+    dimensions is treated as a matrix with one row per output. The Newton-Schulz iteration runs in
+    the dtype of the run, whereas PyTorch runs it in bfloat16.
 
     Reference: Jordan et al. Muon: An optimizer for hidden layers in neural networks. 2024.
     https://kellerjordan.github.io/posts/muon/
 
     Attributes:
         adjust_lr: Factor of the step of a matrix [m, n]: "match_rms_adamw" is 0.2 sqrt(max(m, n)),
-            with which AdamW's step size suits both; "original" is sqrt(max(1, m / n)).
+            with which AdamW's learning rate suits both optimizers; "original" is sqrt(max(1, m /
+            n)).
         exclude: Patterns of parameters or modules that are left to AdamW, such as the output layer.
     """
 
@@ -60,7 +62,7 @@ class Muon(LayeredAdamW):
         object.__setattr__(self, "exclude", tuple(self.exclude))
 
     def bind(self, spec: ParamSpec) -> Self:
-        """Return it with the model's layers; raise ValueError for a pattern that matches none."""
+        """Bind the optimizer to the layers; raise ValueError if a pattern matches no parameter."""
         # Personal parameters are bound later, and are a part of the model.
         for pattern in self.exclude if self.spec is None else ():
             if not any(_matches(name, [pattern]) for name in spec.names):
@@ -75,7 +77,7 @@ class Muon(LayeredAdamW):
         return replace(self, spec=spec, chosen=chosen)
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
-        assert self.spec is not None, "bind the optimiser to the model's layers"
+        assert self.spec is not None, "bind the optimizer to the model's layers"
         sizes, taken = list(self.spec.sizes), state.taken + 1
         parts = zip(*(v.split(sizes) for v in (direction, state.mean, state.square)), strict=True)
         moved = [

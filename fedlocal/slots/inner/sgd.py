@@ -46,7 +46,7 @@ class Momentum(SGD):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The guarantees of the buffers' treatment; steps are linear."""
+        """The guarantees that the `buffers` setting breaks; steps remain linear."""
         return BROKEN_BY_BUFFERS[self.buffers]
 
     def effective(self, rates: Tensor) -> Tensor:

@@ -46,15 +46,16 @@ class Auxiliary(NamedTuple):
 class Cooperative(OwnModels):
     """Mixing by a matrix: X <- (X - lr G) W^T over the K clients' models and v auxiliary ones.
 
-    Each client has its own anchor row, the model from which it starts the next round. Neighbours do
-    not hold that row, so a message counts as a whole model. That is invalid behind a lossy uplink,
-    for which there is `CompressedGossip`.
+    Each client has its own anchor row, the model from which it starts the next round. Neighbors do
+    not hold that row, so a message counts as a whole model. A lossy uplink is therefore not
+    supported; use `CompressedGossip` for compression.
 
     Attributes:
         graph: Graph of K + v nodes; the last v are the auxiliary variables.
         auxiliary: v, the number of auxiliary variables.
         order: "adapt_then_combine" mixes the models after the local steps. "combine_then_adapt",
-            the order of D-PSGD, mixes those before and adds the local steps unmixed.
+            the order of D-PSGD, mixes the models from before the local steps and adds the local
+            steps unmixed.
     """
 
     graph: Graph
@@ -71,7 +72,7 @@ class Cooperative(OwnModels):
 
     @property
     def switches(self) -> Switches:  # type: ignore[override]
-        """No waiting for the round before if models from before the local steps are mixed."""
+        """Communication overlaps computation if models from before the local steps are mixed."""
         return Switches(waits=False) if self.order == "combine_then_adapt" else Switches()
 
     @property

@@ -57,10 +57,10 @@ class CompressedGossip(OwnModels):
 
     Attributes:
         graph: Communication graph, the same in every round.
-        step: gamma, or a rule for it.
+        step: The consensus factor gamma, or a rule that computes gamma.
         order: "compress_first" encodes the models after the local steps, and mixes them at once.
-            "mix_first" encodes the models before the local steps, so that communication may
-            overlap with them, and takes gradients at the mixed models.
+            "mix_first" encodes the models before the local steps, so that communication may overlap
+            with them, and takes gradients at the mixed models.
     """
 
     graph: Graph
@@ -82,7 +82,7 @@ class CompressedGossip(OwnModels):
 
     @property
     def switches(self) -> Switches:  # type: ignore[override]
-        """No waiting for the round before if models from before the local steps are mixed."""
+        """Communication overlaps computation if models from before the local steps are mixed."""
         return Switches(waits=False) if self.order == "mix_first" else Switches()
 
     def bind(self, spec: ParamSpec) -> "CompressedGossip":
@@ -107,7 +107,7 @@ class CompressedGossip(OwnModels):
         if self.graph.rounds(num_clients) > 1:
             raise ValueError(
                 f"graph={self.graph} changes from round to round, and a node that misses a"
-                " neighbour's message has a wrong copy of its model; use a constant graph, such as"
+                " neighbor's message has a wrong copy of its model; use a constant graph, such as"
                 " ring or torus"
             )
         return PublicCopies(torch.zeros_like(x).repeat(num_clients, 1))

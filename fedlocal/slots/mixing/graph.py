@@ -160,14 +160,15 @@ def links_of(graph: Graph, round_index: int, num_clients: int) -> "Links":
 
 @lru_cache(maxsize=32)
 def spectral_gap(graph: Graph, num_clients: int) -> float:
-    """Return the share of the nodes' disagreement that a round removes: 1 for all, 0 for none.
+    """Return the spectral gap: the fraction of the nodes' disagreement that a round removes.
 
-    1 - |second eigenvalue| of a symmetric matrix. Of any other whose rows and columns sum to 1, its
-    second singular value takes that place; if only one of the two do, the second eigenvalue does
-    again. Of matrices that take turns: of their product, as a mean over the rounds. Of random
-    pairs: in the root of the mean square.
+    For a symmetric matrix the gap is 1 - |second eigenvalue|. For any other doubly stochastic
+    matrix the second singular value replaces the eigenvalue; if only the rows or only the columns
+    sum to 1, the second eigenvalue is used. For a time-varying graph the gap is that of the product
+    of the matrices, averaged over the rounds. For random pairs it is measured in root mean square.
 
-    Without a formula (trees, erdos_renyi and given matrices) the time grows with K^3.
+    For graphs without a closed formula (trees, erdos_renyi and given matrices) the time grows with
+    K^3.
 
     >>> round(spectral_gap(as_graph("ring"), 8), 3)
     0.195
@@ -211,7 +212,7 @@ def _eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | Non
 
 
 def describe(graph: Graph, num_clients: int) -> str:
-    """Describe a graph in a line; without a formula a large one has no spectral gap in it.
+    """Describe a graph in one line; a large graph's spectral gap is given only if a formula exists.
 
     Args:
         graph: The communication graph.
@@ -240,23 +241,25 @@ def check_graph(
     symmetric: bool = False,
     nonnegative: bool = False,
 ) -> None:
-    """Raise ValueError unless repeated mixing over this graph ends at the mean of all models.
+    """Raise ValueError unless repeated mixing over this graph converges to the mean of all models.
 
     Args:
         graph: The graph; all of its rounds are checked.
         num_clients: Number of nodes.
-        rows: Rows must sum to 1: nodes that agree go on to agree.
+        rows: Rows must sum to 1: nodes that agree stay in agreement.
         columns: Columns must sum to 1: mixing does not change the mean.
         symmetric: W must be its own transpose.
         nonnegative: No entry may be negative.
 
     Raises:
-        ValueError: It fails one of these, or some node never hears of another.
+        ValueError: The graph fails one of these checks, or is not connected.
     """
     matrices = [sparse_matrix_of(graph, t, num_clients) for t in range(graph.rounds(num_clients))]
     _check_sums(graph, matrices, rows, columns)
     if symmetric and max(abs(matrix - matrix.T).max() for matrix in matrices) > ROUNDING:
-        raise ValueError(f"graph={graph}: W must be symmetric here; in a link both must send")
+        raise ValueError(
+            f"graph={graph}: W must be symmetric here; every link must go in both directions"
+        )
     least = min(matrix.min() for matrix in matrices)
     if nonnegative and least < 0:
         raise ValueError(f"graph={graph}: no weight may be negative, got {least:.4g}")
@@ -264,15 +267,15 @@ def check_graph(
     union = reduce(add, (abs(matrix.T) > ROUNDING for matrix in matrices))
     if (pair := unheard(union)) is not None:
         raise ValueError(
-            f"graph={graph} is not connected: node {pair[1]} never hears of node {pair[0]}; add"
-            " links"
+            f"graph={graph} is not connected: node {pair[1]} is not reachable from node {pair[0]};"
+            " add links"
         )
     # Means of connected nodes that always keep a share of their own do bring models together.
     means = least >= 0 and min(matrix.diagonal().min() for matrix in matrices) > ROUNDING
     if not means and (gap := spectral_gap(graph, num_clients)) < ROUNDING:
         raise ValueError(
-            f"graph={graph} does not bring models together, its spectral gap is {gap:.4g}; let"
-            " each node keep a larger share of its own (the diagonal of W)"
+            f"graph={graph} does not converge to consensus, its spectral gap is {gap:.4g}; let"
+            " each node keep a larger share of its own model (the diagonal of W)"
         )
 
 
@@ -284,7 +287,7 @@ def _check_sums(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: 
                 f"graph={graph}: every {name} of W must sum to 1, one sums to"
                 f" {sums[np.abs(sums - 1).argmax()]:.6g}; "
                 + (
-                    "use links that go both ways, or sgp, which needs columns alone"
+                    "use links that go both ways, or sgp, which needs only the columns to sum to 1"
                     if rows and columns
                     else f"divide each {name} by its sum"
                 )

@@ -36,7 +36,7 @@ SHAPES: dict[str, Callable[[int], "csr_array"]] = {
 
 @dataclass(frozen=True)
 class Graph(ABC):
-    """Mixing matrices for any number of clients, or for one."""
+    """A communication graph: mixing matrices for any number of clients, or for a fixed number."""
 
     def __init_subclass__(cls) -> None:
         """Leave names to the class that came later here."""
@@ -59,19 +59,19 @@ class Graph(ABC):
         return np.stack([self.matrix(t, num_clients) for t in range(self.rounds(num_clients))])
 
     def links(self, round_index: int, num_clients: int) -> NDArray[np.bool_]:
-        """Return which node sends to which in a round, [K, K], row to column; none to itself."""
+        """Return a round's adjacency matrix [K, K], sender by receiver, without self-loops."""
         links = self.matrix(round_index, num_clients).T != 0
         np.fill_diagonal(links, False)
         return links
 
     def sparse_matrix(self, round_index: int, num_clients: int) -> "csr_array":
-        """Return `matrix` by its entries other than 0; not to be changed."""
+        """Return `matrix` in sparse form; the caller must not modify the result."""
         from scipy.sparse import csr_array
 
         return csr_array(self.matrix(round_index, num_clients))
 
     def grid(self, num_clients: int) -> tuple[int, ...] | None:
-        """Return the sides of a grid, if a shift of the nodes along one changes no weight."""
+        """Return the side lengths of a grid if the weights are invariant to shifts along it."""
         return None
 
 
@@ -152,8 +152,8 @@ class ErdosRenyi(Linked):
 
     Attributes:
         p: Probability of each link.
-        seed: Same seed and number of clients, same graph.
-        directed: Each direction of a pair is drawn by itself.
+        seed: Random seed. The same seed and number of clients give the same graph.
+        directed: Whether the two directions of a pair are drawn independently.
         weights: See `topology.weigh`.
     """
 
@@ -180,7 +180,7 @@ class ErdosRenyi(Linked):
 
 @dataclass(frozen=True)
 class RandomPairs(Graph):
-    """Pairs that average, drawn anew in each round; of an odd number of nodes one stays alone."""
+    """Random pairs of nodes that average, redrawn each round; an odd node out stays unpaired."""
 
     seed: int = 0
 
@@ -192,7 +192,7 @@ class RandomPairs(Graph):
         return f"random_pairs:{self.seed}"
 
     def rounds(self, num_clients: int) -> int:
-        """Return so many rounds as stand for all in checks and pictures, since none repeat."""
+        """Return the number of rounds that checks and figures use, since the pairs never cycle."""
         return 32
 
     def matrix(self, round_index: int, num_clients: int) -> Matrix:
@@ -203,7 +203,7 @@ class RandomPairs(Graph):
         return weigh(topology.linked(num_clients, order[:-1:2], order[1::2], both_ways=True))
 
     def mean_square(self, num_clients: int) -> float:
-        """Return the expected share of the nodes' squared disagreement that a round leaves."""
+        """Return the expected fraction of the squared disagreement that remains after a round."""
         if num_clients % 2:
             return 0.5 if num_clients > 1 else 0.0
         return (num_clients - 2) / (2 * num_clients - 2)
@@ -211,19 +211,19 @@ class RandomPairs(Graph):
 
 @dataclass(frozen=True)
 class Given(Graph):
-    """Matrices that somebody else has made, one after another and then again, [T, K, K]."""
+    """User-supplied mixing matrices [T, K, K], which are used in turn and then repeated."""
 
     entries: tuple[tuple[tuple[float, ...], ...], ...]
 
     @classmethod
     def of(cls, matrix: ArrayLike) -> "Given":
-        """Return the graph of a matrix [K, K], or of several that take turns, [T, K, K]."""
+        """Return the graph of a matrix [K, K], or of a time-varying sequence [T, K, K]."""
         values = np.asarray(matrix, dtype=np.float64)
         values = values[None] if values.ndim == 2 else values
         if values.ndim != 3 or values.shape[1] != values.shape[2] or values.size == 0:
             raise ValueError(
-                "a mixing matrix must be [K, K], or [T, K, K] for several that take turns, got"
-                f" shape {np.shape(matrix)}"
+                "a mixing matrix must be [K, K], or [T, K, K] for a time-varying graph, got shape"
+                f" {np.shape(matrix)}"
             )
         if not np.isfinite(values).all():
             raise ValueError("the entries of a mixing matrix must be finite numbers")

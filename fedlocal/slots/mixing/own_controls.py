@@ -41,7 +41,7 @@ def for_all(control: Tree, anchor: Tensor, num_clients: int) -> Tree:
     """Return the server's first control; raise ValueError if clients have no rows of their own."""
     if has_own(control) and len(anchor) != num_clients:
         raise ValueError(
-            "the correction sends each client a control of its own, and all share one model; use a"
-            " mixing on a graph, such as Cooperative"
+            "the correction sends each client its own control variate, but all clients share one"
+            " model; use a mixing on a graph, such as Cooperative"
         )
     return map_own(lambda value: repeat(value, num_clients), control)

@@ -101,8 +101,8 @@ class PartialStep(OuterOptimiser):
         def check(part: Tensor) -> None:
             if part.shape != anchor.shape:
                 raise ValueError(
-                    f"{self.outer} has a state of the whole model, and {self.mask} steps a part of"
-                    " it in each round; take SGD with momentum on the server"
+                    f"{self.outer} keeps state for the whole model, and {self.mask} updates only a"
+                    " part of the model in each round; take SGD with momentum on the server"
                 )
 
         tree_map(check, state)

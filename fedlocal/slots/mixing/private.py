@@ -26,19 +26,20 @@ CHANGES, COUNTS, TREE = 0, 1, 2
 
 @dataclass(frozen=True)
 class PrivateMean(Screening, ReadsClippedSum):
-    """The sum of clipped changes and noise, divided by a constant number of clients.
+    """Client-level DP: the sum of clipped updates plus noise, divided by a fixed client count.
 
-    Each change is scaled down to the norm `clip`, so that one client moves the sum by no more. The
-    divisor is the expected size of a cohort and not the real one, which would tell who is there.
-    Every component reads the released row alone, and what it knows of the round is the same for
-    any cohort.
+    Each update is clipped to the norm `clip`, which bounds the effect of one client on the sum. The
+    divisor is the expected cohort size, because the actual size would reveal who took part. Every
+    component reads only the released result, and round information that is the same for any cohort.
 
     Attributes:
-        clip: C, the largest norm of a client's change.
-        noise: z; the noise of the sum has the standard deviation z C in each coordinate.
+        clip: C, the maximum norm of a client's update.
+        noise: z, the noise multiplier. The noise of the sum has the standard deviation z C in each
+            coordinate.
         expected: Expected number of clients in a round.
         num_clients: Number of clients of the run.
-        restart: Seed of the noise and its first round, where another version has resumed the run.
+        restart: Seed of the noise and the first round that uses it, if a different version of
+            fedlocal has resumed the run.
     """
 
     clip: float = 1.0
@@ -50,7 +51,7 @@ class PrivateMean(Screening, ReadsClippedSum):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Equal steps besides: a number of steps would tell how many examples a client has."""
+        """Also `EQUAL_STEPS`: a step count would reveal how many examples a client has."""
         return super().requires | {Guarantee.EQUAL_STEPS}
 
     def clipping_norm(self, state: Tree) -> float:
@@ -60,14 +61,14 @@ class PrivateMean(Screening, ReadsClippedSum):
         return self.released(changes, info, self.clip, self.noise), state
 
     def released(self, changes: Tensor, info: Round, clip: float, noise: float) -> Tensor:
-        """Return the sum of the clipped changes [S, P] and noise, over the divisor, [P]."""
+        """Return the sum of the clipped updates [S, P] plus noise, divided by the divisor, [P]."""
         clipped = clipped_sum(changes, clip, 1 / self.expected)
         # Running sums have no shape.
         like = clipped.unsqueeze(0) if isinstance(changes, RunningSums) else changes
         return clipped + noise * clip / self.expected * self.draw(like, info)
 
     def draw(self, changes: Tensor, info: Round) -> Tensor:
-        """Return the round's noise of the deviation 1, [P]."""
+        """Return the round's noise, with standard deviation 1, [P]."""
         return standard_normal(changes, info.seed, CHANGES, info.round_index)
 
     def screen(self, state: Tree, updates: Updates, info: Round) -> tuple[Updates, Tree]:
@@ -92,18 +93,18 @@ class PrivateMean(Screening, ReadsClippedSum):
 
 @dataclass(frozen=True)
 class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
-    """A private mean whose clipping norm follows a quantile of the norms of the changes.
+    """A private mean with adaptive clipping: the bound tracks a quantile of the update norms.
 
-    Each client also reports whether its change is within the norm, which is private as well: both
-    releases together cost what `noise` costs.
+    Each client also reports whether its update is within the clipping norm. This report is
+    privatized too: both releases together have the privacy cost of the noise multiplier `noise`.
 
     Andrew, Thakkar, McMahan, Ramaswamy. Differentially Private Learning with Adaptive Clipping.
     2021. https://papers.nips.cc/paper/2021/hash/91cff01af640a24e7f9f7a5ab407889f-Abstract.html
 
     Attributes:
         clip: C in the first round.
-        quantile: gamma, the share of changes that the norm is to leave as they are.
-        rate: eta_C, the speed at which the norm changes.
+        quantile: gamma, the target fraction of updates that are not clipped.
+        rate: eta_C, the learning rate of the clipping norm.
     """
 
     clip: float = 0.1
@@ -112,13 +113,13 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
 
     @property
     def count_noise(self) -> float:
-        """sigma_b, the deviation of the noise of the number of short changes."""
+        """sigma_b, the standard deviation of the noise on the count of unclipped updates."""
         # Above half of `noise`, or nothing would be left for the changes.
         return max(self.expected / 20, self.noise)
 
     @property
     def change_noise(self) -> float:
-        """z_d, the noise multiplier of the changes: a little more than `noise`."""
+        """z_d, the noise multiplier of the updates, which is slightly larger than `noise`."""
         if self.noise == 0:
             return 0.0
         return (self.noise**-2 - (2 * self.count_noise) ** -2) ** -0.5
@@ -143,13 +144,13 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
 
 @dataclass(frozen=True)
 class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
-    """A private mean to which every client adds its part of the noise, so that no server need.
+    """Distributed DP: a private mean in which the clients add the noise instead of the server.
 
-    The server may see the sum alone, by secure aggregation. If fewer than `least` clients answer,
-    their noise is too weak, and the round counts for nothing.
+    The server must see only the sum, through secure aggregation. If fewer than `least` clients
+    respond, their noise is too weak, and the round is discarded.
 
     Attributes:
-        least: Number of clients whose noise has the deviation z C together.
+        least: Number of clients whose combined noise has the standard deviation z C.
     """
 
     least: int = 1
@@ -166,11 +167,12 @@ class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
 
 @dataclass(frozen=True)
 class TreeMean(PrivateMean, ReadsClippedSum):
-    """A private mean for clients that take part once in an epoch, in any order.
+    """A private mean by tree aggregation, for clients that take part once per epoch, in any order.
 
-    The noise of the model is that of a sum over all rounds of the epoch, and not the sum of their
-    noises: after t rounds it consists of as many draws as t has binary ones. So it needs no secret
-    cohorts. This is DP-FTRL without momentum, which an outer optimiser may add.
+    Noise is added to the running sum over the epoch's rounds, and not to each round separately:
+    after t rounds the model's noise consists of as many draws as t has ones in binary. The cohorts
+    therefore need not be secret. This is DP-FTRL without momentum, which a server optimizer may
+    add.
 
     Kairouz, McMahan, Song, Thakkar, Thakurta, Xu. Practical and Private (Deep) Learning without
     Sampling or Shuffling. 2021. https://arxiv.org/abs/2103.00039

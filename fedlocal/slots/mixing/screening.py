@@ -16,14 +16,15 @@ from fedlocal.vectors.trees import Tree, tree_map
 
 @dataclass(frozen=True)
 class Screening(Mixing):
-    """A mixing whose rule makes one row of the clients' rows, which then replaces each of them.
+    """An aggregation rule whose result replaces every client's update for all components.
 
-    So whatever a component computes from the updates, for example a control variate, it computes
-    from the result of the rule. No client reaches the server's state by another way.
+    The rule reduces the clients' updates to one vector. Whatever a component computes from the
+    updates, for example a control variate, it then computes from that vector. No client can
+    influence the server's state in any other way.
 
     Attributes:
-        weights: Weights of the clients in the rule. A client reports its number of examples itself,
-            so that a dishonest one can give itself any weight with "examples".
+        weights: How the rule weights the clients. A client reports its own number of examples, so
+            with "examples" a Byzantine client can give itself any weight.
     """
 
     weights: Weights = field(default="uniform", kw_only=True)
@@ -34,12 +35,12 @@ class Screening(Mixing):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """A barrier, and changes that all start from the anchor."""
+        """Synchronous rounds, and updates that all start from the global model."""
         return super().requires | {Guarantee.FRESH_PUBLIC_COPY}
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The plain mean, and trust in what a single client reports."""
+        """`PLAIN_MEAN`, `HONEST_REPORTS`, and `EQUAL_WEIGHTS` unless the weights are uniform."""
         broken = {Guarantee.PLAIN_MEAN, Guarantee.HONEST_REPORTS}
         return frozenset(
             broken | ({Guarantee.EQUAL_WEIGHTS} if self.weights != "uniform" else set())
@@ -51,14 +52,14 @@ class Screening(Mixing):
 
     @abstractmethod
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        """Return the result of the changes [S, P], which is [P], and the next state."""
+        """Aggregate the updates [S, P]; return the result [P] and the next state."""
 
     def result(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        """Return what `rule` does; a class may prepare the changes here for all of its rules."""
+        """Return the result of `rule`; a subclass may preprocess the updates here."""
         return self.rule(state, changes, info)
 
     def rule_of_reports(self, reports: Tensor, info: Round) -> Tensor:
-        """Return the result of reports [S, ...]; by default the rule's in its first state."""
+        """Aggregate reports [S, ...]; by default apply the rule with its initial state."""
         flat = reports.flatten(1)
         return self.rule(self.init(flat[0], len(flat)), flat, info)[0].view(reports.shape[1:])
 

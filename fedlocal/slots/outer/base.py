@@ -19,25 +19,28 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class OuterOptimiser(Component):
-    """An optimiser that maps the pseudo-gradient (before - after) to the anchor's move."""
+    """Base class of server optimizers, which update the global model from a pseudo-gradient.
+
+    The pseudo-gradient is the global model before the round minus the aggregated model after it.
+    """
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """An averaging server, which computes the pseudo-gradient."""
+        """`AVERAGING_SERVER`, since the server computes the pseudo-gradient."""
         return frozenset({Guarantee.AVERAGING_SERVER})
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The plain mean; an optimiser that moves the anchor to the mean overrides this."""
+        """`PLAIN_MEAN`; an optimizer that sets the global model to the mean overrides this."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def init(self, anchor: Tensor) -> Tree:
-        """Return the state before the first round; anchor [A, P]."""
+        """Return the state before the first round; `anchor` holds the global models, [A, P]."""
         return ()
 
     @abstractmethod
     def step(self, pseudo_grad: Tensor, state: Tree, info: Round) -> tuple[Tensor, Tree]:
-        """Return the move to add to the anchor, [A, P], and the next state."""
+        """Return the update to add to the global models, [A, P], and the next state."""
 
 
 class OuterState(NamedTuple):
@@ -51,10 +54,10 @@ class OuterState(NamedTuple):
 
 @dataclass(frozen=True)
 class OuterSGD(OuterOptimiser):
-    """SGD on the anchor along the pseudo-gradient; with the defaults the anchor becomes the mean.
+    """Server SGD on the pseudo-gradient d; with the defaults the global model becomes the mean.
 
-    v <- momentum v + d, the anchor moves by -lr v; with `nesterov` it moves by
-    -lr (d + momentum v).
+    v <- momentum v + d, and the global model moves by -lr v; with `nesterov` it moves by -lr (d +
+    momentum v).
     """
 
     lr: float = 1.0
@@ -69,17 +72,17 @@ class OuterSGD(OuterOptimiser):
 
     @property
     def plain(self) -> bool:
-        """Return whether the anchor moves exactly to the mean."""
+        """Return whether the global model becomes exactly the mean of the clients' models."""
         return self.lr == 1 and self.momentum == 0
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Nothing if it takes the plain mean, else an averaging server."""
+        """Nothing if the step gives the plain mean, else `AVERAGING_SERVER`."""
         return frozenset() if self.plain else super().requires
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The plain mean, unless lr is 1 and momentum is 0."""
+        """`PLAIN_MEAN`, unless lr is 1 and momentum is 0."""
         return frozenset() if self.plain else super().breaks
 
     def init(self, anchor: Tensor) -> OuterState:
@@ -104,7 +107,10 @@ class SlowState(NamedTuple):
 
 @dataclass(frozen=True)
 class SlowMomentum(OuterOptimiser):
-    """Slow momentum: u <- beta u + (before - after) / gamma, anchor <- anchor - alpha gamma u.
+    """Slow momentum (SlowMo): u <- beta u + (before - after) / gamma, x <- x - alpha gamma u.
+
+    x is the global model, alpha is `slow_lr`, beta is `slow_momentum`, and gamma is the local
+    learning rate.
 
     Reference: Wang, Tantia, Ballas, Rabbat. SlowMo. 2020. https://arxiv.org/abs/1910.00643
     """

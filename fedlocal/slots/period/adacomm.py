@@ -32,7 +32,7 @@ class Block(NamedTuple):
 class AdaComm(Period):
     """AdaComm's period: tau_l = ceil(sqrt((eta_0 / eta_l)^p F_l / F_0) tau_0) in block l.
 
-    If that is not below tau_{l-1}, tau_l = ceil(gamma tau_{l-1}), unless the step size has
+    If that is not below tau_{l-1}, tau_l = ceil(gamma tau_{l-1}), unless the learning rate has
     changed, which may lengthen the period. The first round measures F_0; blocks count from its end.
 
     Reference: Wang, Joshi. Adaptive Communication Strategies to Achieve the Best Error-Runtime
@@ -40,9 +40,10 @@ class AdaComm(Period):
 
     Attributes:
         initial_period: tau_0.
-        gamma: Factor of the shrinkage, in (0, 1).
-        exponent: p, 1 or 3; 0 ignores the step size.
-        block: Minimum length of a block; it ends with the next round that has a loss.
+        gamma: Factor by which the period shrinks, in (0, 1).
+        exponent: p, 1 or 3; 0 ignores the learning rate.
+        block: Minimum length of a block; the block then ends with the next round that reports a
+            loss.
         unit: Unit of `block`, rounds or simulated seconds.
         loss: local_loss, known in every round, or train_loss, known when the run evaluates.
     """

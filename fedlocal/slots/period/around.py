@@ -33,8 +33,8 @@ class Around(Period):
         object.__setattr__(self, "period", period_of(self.period))
         if (twice := layer_of(self.within, type(self))) is not None:
             raise ValueError(
-                f"period={twice} would be within a second {type(self).__name__}; if the method"
-                " brings one, leave period= out"
+                f"period={twice} would be nested in a second {type(self).__name__}; if the method"
+                " already has one, leave period= out"
             )
 
     @property
@@ -74,9 +74,10 @@ class Around(Period):
 
 @dataclass(frozen=True)
 class BySpeed(Around, ScalesSteps):
-    """Steps in proportion to a client's mean speed, so that all compute about equally long.
+    """Local steps in proportion to each client's mean speed, so that compute times are similar.
 
-    The fastest client of the run takes those of `period`, and each takes at least one.
+    The fastest client of the run takes the number of steps that `period` gives, and every client
+    takes at least one step.
 
     Reference: Liu et al. Asynchronous Local-SGD Training for Language Modeling. 2024 (DyLU).
     https://arxiv.org/abs/2401.09135
@@ -84,11 +85,11 @@ class BySpeed(Around, ScalesSteps):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Also equal steps."""
+        """Also `EQUAL_STEPS`."""
         return super().breaks | {Guarantee.EQUAL_STEPS}
 
     def scaled(self, steps: IntArray, speeds: FloatArray) -> IntArray:
-        """Return the steps [S] of clients with these shares [S] of the highest speed.
+        """Return the clients' steps [S], given their speeds [S] as fractions of the highest.
 
         >>> BySpeed(10).scaled(np.full(3, 10), np.array([1, 0.35, 0.01]))
         array([10,  3,  1])
@@ -99,10 +100,11 @@ class BySpeed(Around, ScalesSteps):
 
 @dataclass(frozen=True)
 class Grace(Around, GroupsArrivals):
-    """Asynchronous clients that arrive within `seconds` of a first one start again together.
+    """A grace period: asynchronous clients that arrive within `seconds` restart together.
 
-    They read the model after all of their updates, at the end of that time or when none is missing.
-    Behind a barrier all start together anyway.
+    The grace period begins with the first arrival, and ends after `seconds` or when all clients
+    have arrived. The clients then receive the model that includes all of their updates. In
+    synchronous rounds all clients start together anyway.
     """
 
     seconds: float = 0.0
@@ -115,15 +117,16 @@ class Grace(Around, GroupsArrivals):
 
 @dataclass(frozen=True)
 class Quorum(Around, EndsAtQuorum):
-    """Clients compute until the first of them have finished their steps, and `grace` beyond.
+    """End a round `grace` seconds after a quorum of clients has finished its local steps.
 
-    The others then send what they have done, and nothing without a whole step. Nobody waits for a
-    client that has failed: where fewer than the quorum are at work, the last of them ends a round.
+    The other clients then send their partial work; a client that has not completed one step sends
+    nothing. The server does not wait for a failed client: if fewer clients than the quorum are
+    working, the last of them ends the round.
 
     Attributes:
-        share: Share of the invited clients that make the quorum, rounded up.
-        clients: Their number, in place of `share`.
-        grace: Simulated seconds.
+        share: Fraction of the sampled clients that form the quorum, rounded up.
+        clients: Number of clients that form the quorum, instead of `share`.
+        grace: Simulated seconds for which clients continue after the quorum is reached.
     """
 
     share: float = 0.5
@@ -154,7 +157,7 @@ class Quorum(Around, EndsAtQuorum):
         return super().breaks | {Guarantee.EQUAL_STEPS, Guarantee.FULL_PARTICIPATION}
 
     def stop(self, finishes: FloatArray, invited: int) -> float:
-        """Return the second at which members stop that would finish at these seconds, [S].
+        """Return the time at which the cohort stops, given each client's finishing time, [S].
 
         >>> Quorum(10, share=0.5, grace=0.5).stop(np.array([9.0, 1.0, 2.0]), invited=4)
         2.5

@@ -15,11 +15,11 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Period(Component):
-    """A rule for the number of local steps in a round."""
+    """Base class of rules for the number of local steps in a round."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Honest reports if it observes the clients' mean loss."""
+        """`HONEST_REPORTS` if the rule observes the clients' mean loss."""
         reads_reports = self.column == "local_loss"
         return frozenset({Guarantee.HONEST_REPORTS}) if reads_reports else frozenset()
 
@@ -35,7 +35,7 @@ class Period(Component):
 
     @property
     def column(self) -> str | None:
-        """Metrics column that `observe` needs; None if it needs none."""
+        """Name of the metrics column that `observe` needs, or None."""
         return None
 
     def init(self) -> Tree:
@@ -44,10 +44,10 @@ class Period(Component):
 
     @abstractmethod
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
-        """Return the local steps of each client, [S]; `epoch` [S] is its mini-batches per epoch."""
+        """Return each client's number of local steps, [S]; `epoch` [S] is its batches per epoch."""
 
     def steps_in(self, rounds: int) -> int | None:
-        """Return the local steps in this many rounds; None where only the run decides them."""
+        """Return the total local steps in `rounds` rounds; None if not known before the run."""
         return None
 
     def observe(self, state: Tree, metrics: dict[str, float | None]) -> Tree:

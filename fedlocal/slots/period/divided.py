@@ -31,7 +31,7 @@ class Divided(Period):
         if self.period < self.parts:
             raise ValueError(
                 f"{self.parts} fragments need a period (H) of at least as many local steps, got"
-                f" {self.period}; take a longer one, or fewer fragments"
+                f" {self.period}; use a longer period, or fewer fragments"
             )
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:

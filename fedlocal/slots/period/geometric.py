@@ -13,9 +13,10 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class GeometricPeriod(Period):
-    """After each local step one coin, the same for all, ends the round with probability 1 / `mean`.
+    """A random period: after each local step, the round ends with probability 1 / `mean`.
 
-    The tosses follow from `seed`, so nobody needs to send them.
+    All clients use the same coin tosses. The tosses are derived from `seed`, so they need not be
+    sent.
 
     >>> GeometricPeriod(1).steps((), 0, np.ones(2))
     array([1, 1])
@@ -26,7 +27,7 @@ class GeometricPeriod(Period):
 
     def __post_init__(self) -> None:
         """Raise ValueError for a mean below 1, or a seed that is no whole number."""
-        hint = "; it is 1 / the probability of a synchronisation"
+        hint = "; it is 1 / the probability of a synchronization"
         check_number("the mean period (H)", self.mean, hint, least=1)
         check_seed(self.seed)
 

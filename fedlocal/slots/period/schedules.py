@@ -74,7 +74,7 @@ class StepPeriod(Period):
             check_period("each of periods", period)
         if len(self.periods) != len(self.at) + 1 or list(self.at) != sorted(set(self.at)):
             raise ValueError(
-                "at must hold growing rounds, one less than there are periods, got"
+                "at must hold increasing rounds, one fewer than there are periods, got"
                 f" periods={list(self.periods)} and at={list(self.at)}"
             )
 
@@ -108,7 +108,7 @@ class GapSet(Period):
 
     @classmethod
     def at_steps(cls, steps: Sequence[int]) -> "GapSet":
-        """Return the gaps for synchronisation after these local steps, counted from 1.
+        """Return the gaps for synchronization after these local steps, counted from 1.
 
         >>> GapSet.at_steps([1, 4, 10])
         GapSet(gaps=(1, 3, 6))

@@ -20,17 +20,18 @@ NO_NUMBERS = np.zeros(0)
 
 
 class Candidates(NamedTuple):
-    """The clients that can be invited to a round, and what is known about them.
+    """The clients that are available for selection in a round, and what is known about them.
 
-    clients: Their sorted ids, [A].
-    num_clients: Number of all clients, K.
-    participation: Desired share of all clients.
-    seed: Seed of the run.
-    round_index: Index of the round.
-    counts: Number of examples of every client, [K].
-    weigh: Returns the weights of some clients in the mean over them, which sum to 1.
-    asked: Ids of those that `Sampling.ask` has named, [D].
-    losses: Loss of the round's model on all examples of each of these, [D].
+    Attributes:
+        clients: Sorted ids of the available clients, [A].
+        num_clients: Total number of clients, K.
+        participation: Desired fraction of all clients.
+        seed: Seed of the run.
+        round_index: Index of the round.
+        counts: Number of examples of every client, [K].
+        weigh: Function that returns the aggregation weights of the given clients, which sum to 1.
+        asked: Ids of the clients that `Sampling.ask` returned, [D].
+        losses: Loss of the round's model on all examples of each client in `asked`, [D].
     """
 
     clients: IntArray
@@ -45,20 +46,21 @@ class Candidates(NamedTuple):
 
     @property
     def wanted(self) -> int:
-        """Number of clients to invite: the cohort's size, or all that are available."""
+        """Number of clients to select: the cohort size, or all available clients if fewer."""
         return min(cohort_size(self.num_clients, self.participation), len(self.clients))
 
 
 class Attendance(NamedTuple):
-    """Clients of a finished round, as the server knows them.
+    """What the server knows about the clients of a finished round.
 
-    round_index: Index of the round.
-    invited: Ids of the clients that were asked, [I].
-    clients: Ids of those whose updates arrived in time and count, [S].
-    losses: Mean loss of the local steps of each, [S].
-    seconds: Simulated seconds that each took to receive, compute and send, [S].
-    examples: Number of different examples that each trained on, [S].
-    norms: Euclidean length of the update of each, as the server decoded it, [S].
+    Attributes:
+        round_index: Index of the round.
+        invited: Ids of the selected clients, [I].
+        clients: Ids of the clients whose updates arrived in time and were used, [S].
+        losses: Mean loss of each client's local steps, [S].
+        seconds: Simulated seconds that each client took to receive, compute and send, [S].
+        examples: Number of distinct examples that each client trained on, [S].
+        norms: Euclidean norm of each client's update, as the server decoded it, [S].
     """
 
     round_index: int
@@ -72,22 +74,22 @@ class Attendance(NamedTuple):
 
 @dataclass(frozen=True)
 class Sampling(Component):
-    """The rule that selects the cohort of a round.
+    """Base class of client selection rules, which choose the cohort of each round.
 
-    One that learns from former rounds also defines `init`, `select` and `observe`. Where clients
-    are not always available, those of the cohort that are take part; a rule that is to choose among
-    the available ones defines `choose`.
+    A rule that learns from earlier rounds also defines `init`, `select` and `observe`. If clients
+    are not always available, only the available members of the cohort take part. To select among
+    the available clients instead, define `choose`.
     """
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Honest reports if it observes; one that reads no losses and seconds overrides this."""
+        """`HONEST_REPORTS` if the rule observes rounds; override if it reads no losses or times."""
         observes = meant(type(self), "observe") is not Sampling.observe
         return frozenset({Guarantee.HONEST_REPORTS}) if observes else frozenset()
 
     @property
     def polls(self) -> bool:
-        """Whether clients report the loss of the round's model before the choice, see `ask`."""
+        """Whether clients report the loss of the round's model before selection; see `ask`."""
         return False
 
     def __init_subclass__(cls) -> None:
@@ -105,55 +107,55 @@ class Sampling(Component):
     def cohort(
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
-        """Return the sorted client ids of a round; `participation` is the desired share."""
+        """Return the sorted client ids of a round; `participation` is the desired fraction."""
 
     def select(
         self, state: Tree, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
-        """Return the sorted client ids of a round, given the state; by default `cohort` does."""
+        """Return the sorted client ids of a round, given the state; by default call `cohort`."""
         return self.cohort(num_clients, participation, seed, round_index)
 
     def ask(self, state: Tree, candidates: Candidates) -> IntArray:
-        """Return the available clients that report a loss; called where `polls` says so."""
+        """Return the available clients that must report a loss; called only if `polls` is true."""
         return candidates.clients
 
     def chances(self, state: Tree, candidates: Candidates) -> FloatArray | None:
-        """Return the probability with which `choose` takes each available client, [A].
+        """Return the probability with which `choose` selects each available client, [A].
 
-        Then the server's move is the sum over the cohort of weight / probability times change,
-        whose expectation is the mean over all available clients. With None, the default, it is the
-        mean over the cohort.
+        The server's update is then the sum over the cohort of weight / probability times the
+        client's update. Its expectation is the mean over all available clients. With None, the
+        default, the server's update is the mean over the cohort.
         """
         return None
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
-        """Return the sorted ids of the available clients to invite; by default see `select`."""
+        """Return the sorted ids of the selected available clients; by default based on `select`."""
         _, num_clients, participation, seed, round_index, *_ = candidates
         cohort = ours(self).select(state, num_clients, participation, seed, round_index)
         everyone = len(candidates.clients) == num_clients
         return cohort if everyone else cohort[np.isin(cohort, candidates.clients)]
 
     def observe(self, state: Tree, attendance: Attendance) -> Tree:
-        """Return the state after a round; called where `init` returns one."""
+        """Return the state after a round; called only if `init` returns a state."""
         return state
 
     def check(self, num_clients: int, participation: float) -> None:
-        """Raise ValueError, before a run, for settings that do not suit its numbers of clients."""
+        """Raise ValueError before a run if the settings do not suit its numbers of clients."""
 
 
 @dataclass(frozen=True)
 class Choice(Sampling):
-    """A sampling that is defined by `choose`."""
+    """Base class of client selection rules that are defined by `choose`."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Rounds as well: without a barrier there are no cohorts."""
+        """Also `BARRIER`: an asynchronous run has no cohorts to select."""
         return super().requires | {Guarantee.BARRIER}
 
     def cohort(
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
-        """Return the first choice among clients that are all available and alike."""
+        """Return the initial selection, assuming that all clients are available and identical."""
         everyone, ones = np.arange(num_clients), np.ones(num_clients)
         candidates = Candidates(
             *(everyone, num_clients, participation, seed, round_index, ones),
@@ -163,14 +165,15 @@ class Choice(Sampling):
 
     @abstractmethod
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
-        """Return the sorted ids of the available clients to invite."""
+        """Return the sorted ids of the clients that are selected among the available ones."""
 
 
 @dataclass(frozen=True)
 class UniformSampling(Sampling):
     """Uniform sampling without replacement.
 
-    It is keyed by client id, so that a cohort does not depend on the order of calls.
+    The random numbers are keyed by client id, so that a cohort does not depend on the order of
+    calls.
 
     Reference: McMahan et al. 2017. https://arxiv.org/abs/1602.05629
     """
@@ -218,7 +221,7 @@ def cohort_size(num_clients: int, participation: float) -> int:
 
 
 def smallest(keys: NDArray[np.generic], clients: IntArray, count: int) -> IntArray:
-    """Return the sorted ids of the `count` clients with the smallest keys, of equal ones the first.
+    """Return the sorted ids of the `count` clients with the smallest keys; the first wins a tie.
 
     Args:
         keys: One sort key for each entry of `clients`.

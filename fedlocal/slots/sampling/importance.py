@@ -14,17 +14,18 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Importance(Choice, IgnoresSeconds):
-    """Clients that join independently, each with a chance that grows with its last update.
+    """Importance sampling: a client's selection probability grows with its last update's norm.
 
-    The move is the sum of weight / chance times change over those that have joined. Its expectation
-    is the mean over all clients for any chances, and its variance is the least for those of
-    `best_chances`. A cohort has the desired size on average, and may be empty.
+    Clients are selected independently. The server's update is the sum of weight / probability times
+    the client's update over the selected clients. Its expectation is the mean over all clients for
+    any probabilities, and its variance is smallest for the probabilities of `best_chances`. A
+    cohort has the desired size on average, and may be empty.
 
     Reference: Chen, Horvath, Richtarik. 2020. https://arxiv.org/abs/2010.13723
 
     Attributes:
-        floor: Part of the chances that is equal for all, in (0, 1], so that a client whose update
-            was short once is not forgotten. With 1 the sampling is uniform.
+        floor: Fraction of the probability that is spread uniformly, in (0, 1], so that a client
+            with one small update is still selected later. With 1 the sampling is uniform.
     """
 
     floor: float = 0.1
@@ -37,7 +38,7 @@ class Importance(Choice, IgnoresSeconds):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """A server that takes the mean as well."""
+        """Also a server that takes the mean of the updates."""
         return super().requires | {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
 
     def init(self, num_clients: int) -> Tree:

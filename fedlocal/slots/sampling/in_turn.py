@@ -15,11 +15,11 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Fixed(Sampling):
-    """The same clients in every round; nobody takes the place of one that is not available.
+    """Select the same clients in every round; an unavailable client is not replaced.
 
     Attributes:
-        clients: Their ids; the first S of them take part, all with a participation of 1. None
-            stands for all clients.
+        clients: Ids of the clients. The first S of them take part, or all of them if participation
+            is 1. None stands for all clients.
     """
 
     clients: Sequence[int] | None = None
@@ -41,12 +41,12 @@ class Fixed(Sampling):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Rounds: without a barrier there are no cohorts."""
+        """`BARRIER`: an asynchronous run has no cohorts to select."""
         return frozenset({Guarantee.BARRIER})
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Full participation where clients are named."""
+        """`FULL_PARTICIPATION` if `clients` is given."""
         return frozenset() if self.clients is None else frozenset({Guarantee.FULL_PARTICIPATION})
 
     def cohort(
@@ -65,7 +65,7 @@ class Fixed(Sampling):
 
 @dataclass(frozen=True)
 class RoundRobin(Choice):
-    """The next S clients in every round, in the order of their ids; absent ones are passed over."""
+    """Select the next S clients in each round, in order of id, and skip unavailable clients."""
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
         count = candidates.num_clients

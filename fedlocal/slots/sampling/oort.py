@@ -33,21 +33,22 @@ class Known(NamedTuple):
 
 @dataclass(frozen=True)
 class Oort(Choice):
-    """Some clients by their utility, the others among those that have not taken part yet.
+    """Oort: select some clients by utility, and the rest among clients that have not trained yet.
 
-    The utility is the number of examples that a client trained on times their loss. It is raised
-    for clients that were not there for long, and lowered for slow ones.
+    A client's utility is the number of examples that it trained on times their loss. The utility is
+    raised for clients that have not taken part for a long time, and lowered for slow clients.
 
     Reference: Lai, Zhu, Madhyastha, Chowdhury. 2021. https://arxiv.org/abs/2010.06081
 
     Attributes:
-        exploration: Share of new clients in the first cohort.
-        decay: Factor of this share from round to round.
-        least_exploration: Smallest share.
-        cut_off: Clients are drawn among those whose utility is at least this part of the utility of
-            the last one that would be in the cohort.
-        penalty: Exponent of preferred duration / duration, for slower clients; 0 for none.
-        percentile: Of the durations that is the preferred one at the beginning.
+        exploration: Fraction of new clients in the first cohort.
+        decay: Factor by which this fraction is multiplied in each round.
+        least_exploration: Lower bound of this fraction.
+        cut_off: Clients are drawn among those whose utility is at least `cut_off` times the utility
+            of the last client that would make the cohort.
+        penalty: Exponent of (preferred duration / duration), the factor for slower clients; 0
+            disables the penalty.
+        percentile: Percentile of the clients' durations that is the initial preferred duration.
     """
 
     exploration: float = 0.9
@@ -88,7 +89,7 @@ class Oort(Choice):
         return found
 
     def scores(self, state: Known, clients: IntArray, number: int) -> FloatArray:
-        """Return the scores of clients that have taken part, in round `number` from 1, [S]."""
+        """Return the scores [S] of clients that have taken part; `number` counts rounds from 1."""
         utility, seconds = state.utility[clients], state.seconds[clients]
         least, most = utility.min(), np.quantile(utility, CLIP)
         scaled = (np.minimum(utility, most) - least) / max(most - least, 1e-12)

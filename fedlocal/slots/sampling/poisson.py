@@ -17,7 +17,8 @@ class PoissonSampling(Sampling):
     So the size of a cohort varies, and a cohort may be empty.
 
     Attributes:
-        bound: Largest size of a cohort; a random part of a larger one is kept. None keeps all.
+        bound: Maximum cohort size; a larger cohort is reduced to a random subset. None sets no
+            limit.
     """
 
     bound: int | None = None

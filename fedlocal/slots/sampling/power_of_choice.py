@@ -24,18 +24,20 @@ Losses = Literal["fresh", "last"]
 
 @dataclass(frozen=True)
 class PowerOfChoice(Choice, IgnoresSeconds):
-    """The clients with the largest losses among d candidates, drawn in proportion to their sizes.
+    """Power-of-choice: select the clients with the largest losses among d random candidates.
 
-    It prefers clients for whom the model is bad, on purpose: the loss falls faster, towards a point
-    that is not quite the optimum of the mean. With d = S it is a plain sampling, with d = K greedy.
+    Candidates are drawn in proportion to their dataset sizes. The selection is deliberately biased
+    toward clients on which the model performs badly: the loss falls faster, but toward a point that
+    is not quite the optimum of the mean loss. With d = S this is plain sampling, and with d = K it
+    is greedy.
 
     Reference: Cho, Wang, Joshi. 2020. https://arxiv.org/abs/2010.01243
 
     Attributes:
-        candidates: Their number d; None for twice the cohort, at most all.
+        candidates: Number of candidates, d. None uses twice the cohort size, capped at all clients.
         losses: "fresh": the candidates receive the model, compute its loss on all of their examples
             and report it before the round. "last": the mean loss of the local steps in the last
-            round of each client, which costs no message; clients that have none come first.
+            round of each client, which costs no message; clients without a loss are selected first.
     """
 
     candidates: int | None = None
@@ -52,7 +54,7 @@ class PowerOfChoice(Choice, IgnoresSeconds):
 
     @property
     def polls(self) -> bool:
-        """Whether the losses are fresh."""
+        """Whether candidates report their loss before the round, as with losses="fresh"."""
         return self.losses == "fresh"
 
     def check(self, num_clients: int, participation: float) -> None:

@@ -19,15 +19,17 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class RobustRule(Screening):
-    """A rule whose result a few dishonest clients cannot move far.
+    """Base class of robust aggregation rules, whose result a few Byzantine clients cannot move far.
 
-    What clients send beside their change, such as buffers of the model, has no scale in common. Its
-    coordinate-wise median therefore takes the place of the rule, and `before` leaves it as it is.
+    Values that clients send in addition to their update, such as model buffers, have no common
+    scale. They are therefore aggregated by the coordinate-wise median instead of the rule, and
+    `before` is not applied to them.
 
     Attributes:
-        f: Number of dishonest clients in a round that the rule must stand; None for as many as it
-            can. A round with too few clients for that number changes nothing.
-        before: Steps before the rule: `Bucketing(3)`, or its name in a configuration, bucketing:3.
+        f: Number of Byzantine clients per round that the rule must tolerate; None uses the largest
+            number that the rule can tolerate. A round with too few clients for f changes nothing.
+        before: Pre-aggregation steps, such as `Bucketing(3)`, which is bucketing:3 in a
+            configuration.
     """
 
     f: int | None = None
@@ -37,16 +39,16 @@ class RobustRule(Screening):
         """Raise ValueError for an f that is not a whole number, or an unknown step before."""
         super().__post_init__()
         if self.f is not None:
-            check_whole("f", self.f, 0, "; it is the number of dishonest clients")
+            check_whole("f", self.f, 0, "; it is the number of Byzantine clients")
         given = (self.before,) if isinstance(self.before, str | Blend) else self.before
         object.__setattr__(self, "before", tuple(map(as_blend, given)))
 
     @abstractmethod
     def most(self, rows: int) -> int:
-        """Return how many of so many rows may be dishonest, at most."""
+        """Return the largest number of Byzantine updates that the rule tolerates among `rows`."""
 
     def stands(self, clients: int) -> int:
-        """Return how many dishonest ones of so many clients the rule can stand, `before` included.
+        """Return how many of `clients` may be Byzantine, taking `before` into account.
 
         >>> from fedlocal.slots.mixing import Bucketing, Krum
         >>> Krum().stands(11), Krum(before=(Bucketing(2),)).stands(11)
@@ -58,33 +60,36 @@ class RobustRule(Screening):
         return max(0, min(most, self.most(clients)))
 
     def combines(self, clients: int) -> bool:
-        """Return whether it can stand f of so many clients."""
+        """Return whether the rule tolerates f Byzantine clients among `clients`."""
         return self.f is None or self.stands(clients) >= self.f
 
     def check_cohort(self, clients: int, dishonest: float) -> None:
         most = self.stands(clients)
-        stands = f"{self._name} can stand {most} dishonest clients of {clients} in a round"
+        stands = f"{self._name} tolerates {most} Byzantine clients of {clients} in a round"
         if not self.combines(clients):
-            raise ValueError(f"{stands}, and f={self.f} is more; take a smaller f, or more clients")
+            raise ValueError(f"{stands}, and f={self.f} is more; use a smaller f, or more clients")
         if dishonest > most:
             raise ValueError(
-                f"{stands}, and the attack has {dishonest:.3g}; take fewer, or more clients"
+                f"{stands}, and the attack has {dishonest:.3g}; use fewer attackers, or more"
+                " clients"
             )
         if self.f is not None and dishonest > self.f:
             warnings.warn(
-                f"the attack has {dishonest:.3g} dishonest clients in a round, and {self._name} is"
-                f" told of f={self.f}; it can stand {most}",
+                f"the attack has {dishonest:.3g} Byzantine clients in a round, and {self._name} is"
+                f" configured with f={self.f}; it tolerates {most}",
                 stacklevel=4,
             )
         if self.f is None and most == 0:
-            warnings.warn(f"{stands}: a single one may decide the result", stacklevel=4)
+            warnings.warn(
+                f"{stands}: a single Byzantine client may decide the result", stacklevel=4
+            )
 
     @property
     def _name(self) -> str:
         return " after ".join(type(each).__name__ for each in (self, *self.before[::-1]))
 
     def dishonest(self, rows: int) -> int:
-        """Return the number of rows that the rule takes for dishonest."""
+        """Return how many of `rows` updates the rule assumes to be Byzantine."""
         return max(0, self.most(rows)) if self.f is None else self.f
 
     def result(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:

@@ -21,10 +21,10 @@ from fedlocal.vectors.trees import weighted_mean
 
 @dataclass(frozen=True)
 class Bucketing(Blend):
-    """Means of groups of `size` clients, which are drawn anew in every round.
+    """Average random groups of `size` clients before the rule; groups are redrawn every round.
 
-    A dishonest client spoils its whole group, so the rule stands as many of them as it stands
-    groups. The last group may be smaller, and has less weight.
+    One Byzantine client corrupts its whole group, so the rule tolerates as many Byzantine clients
+    as it tolerates corrupted groups. The last group may be smaller, and then has less weight.
     """
 
     size: int = 2
@@ -41,7 +41,7 @@ class Bucketing(Blend):
         return self.means(rows, weights, torch.from_numpy(order).to(rows.device))
 
     def means(self, rows: Tensor, weights: Tensor, order: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weighted means of groups, taken one after another in this order."""
+        """Return the weighted means of consecutive groups of rows in the given order."""
         groups = order.split(self.size)
         total = torch.stack([weights[own].sum() for own in groups])
         means = [

@@ -19,9 +19,10 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Bulyan(RobustRule):
-    """The mean of the S - 4 f values nearest to the median, of S - 2 f changes selected by Krum.
+    """Select S - 2 f updates by Krum, then average the S - 4 f values nearest to each median.
 
-    Krum runs again on what is left after each selection. The method has no weights.
+    Krum runs again on the remaining updates after each selection. Bulyan does not support client
+    weights.
     """
 
     coordinatewise: ClassVar[bool] = True
@@ -31,8 +32,8 @@ class Bulyan(RobustRule):
         super().__post_init__()
         if self.weights != "uniform":
             raise ValueError(
-                f"Bulyan has no weights, got weights={self.weights}; use weights=uniform, or"
-                " MultiKrum, which has them"
+                f"Bulyan does not support weights, got weights={self.weights}; use"
+                " weights=uniform, or MultiKrum, which does"
             )
 
     def most(self, rows: int) -> int:
@@ -48,8 +49,8 @@ class Bulyan(RobustRule):
     def selected(self, changes: Tensor, f: int) -> list[int]:
         """Return the rows that Krum selects, one after another.
 
-        Of the last rows two often have the same score, the distance between them. Then the one with
-        the smaller score among all rows comes first.
+        Among the last rows, two often have the same score, namely the distance between them. The
+        row with the smaller score among all rows is then selected first.
         """
         apart, chosen = squared_distances(changes), list[int]()
         left: list[int] = krum_scores(apart, f).argsort(stable=True).tolist()

@@ -35,12 +35,12 @@ class Centre(NamedTuple):
 
 @dataclass(frozen=True)
 class CenteredClipping(RobustRule):
-    """v <- v + mean of (m_i - v) min(1, tau / |m_i - v|), a few times.
+    """Centered clipping: iterate v <- v + mean of (m_i - v) min(1, tau / |m_i - v|).
 
     Attributes:
-        tau: Largest distance from v that counts, in the unit of a gradient: it is multiplied by the
-            mean sum of the round's step sizes. A very large one gives the mean.
-        iterations: Number of times.
+        tau: Clipping radius around v, in units of a gradient: it is multiplied by the clients' mean
+            sum of learning rates in the round. A very large radius gives the mean.
+        iterations: Number of iterations.
     """
 
     tau: float = 10.0

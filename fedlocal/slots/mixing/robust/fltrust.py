@@ -19,16 +19,17 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class FLTrust(RobustRule):
-    """The mean of changes, scaled to the length of the server's own, weighted by their cosine.
+    """FLTrust: the mean of the updates, weighted by cosine similarity to the server's own update.
 
-    The server takes the same local steps as a client, on clean examples. Changes that point away
-    from its own have no weight; if all do, the model does not move.
+    The server takes the same local steps as a client, on clean examples. Each client's update is
+    rescaled to the norm of the server's update. Updates that point away from the server's update
+    get weight 0; if all do, the model does not change.
 
     Attributes:
         root_examples: Number of the server's examples, which are taken from the validation set.
-        root: Examples (x, y) of the server, in place of those.
-        public: Whether anybody may know them. Else privacy of examples protects them as well, by
-            noise in the server's own steps.
+        root: Examples (x, y) of the server, instead of examples from the validation set.
+        public: Whether the server's examples are public. If not, example-level DP protects them as
+            well, by adding noise to the server's own steps.
     """
 
     root_examples: int = 100
@@ -41,12 +42,12 @@ class FLTrust(RobustRule):
         check_whole("root_examples", self.root_examples, 1, "; the paper takes 100")
         if self.weights != "uniform":
             raise ValueError(
-                f"FLTrust has weights of its own, got weights={self.weights}; use weights=uniform"
+                f"FLTrust computes its own weights, got weights={self.weights}; use weights=uniform"
             )
 
     @property
     def learns_from(self) -> Any:
-        """The given examples, or the number of those of the validation set."""
+        """The given examples, or the number of examples to take from the validation set."""
         return self.root_examples if self.root is None else self.root
 
     def most(self, rows: int) -> int:

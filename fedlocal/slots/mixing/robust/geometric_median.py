@@ -38,9 +38,10 @@ class GeometricMedian(RobustRule):
     """The weighted geometric median.
 
     Attributes:
-        smoothing: Distances below this count as this; a very large one gives the mean.
-        iterations: Take at most so many steps of Weiszfeld from the coordinate-wise median, and
-            none that hardly moves; they may end far from the geometric median. None finds it.
+        smoothing: Smaller distances are raised to this value; a very large value gives the mean.
+        iterations: Maximum number of Weiszfeld iterations, which start at the coordinate-wise
+            median and stop when they hardly move. The result may be far from the geometric median.
+            None computes the geometric median itself.
     """
 
     smoothing: float = 0.0
@@ -63,7 +64,7 @@ class GeometricMedian(RobustRule):
         return self.approach(start, changes, weights), state
 
     def approach(self, point: Tensor, rows: Tensor, weights: Tensor) -> Tensor:
-        """Return the point [P] after the steps of Weiszfeld from this one."""
+        """Return the point [P] that the Weiszfeld iterations reach from `point`."""
         smallest = self.smoothing or SMALLEST
         for _ in range(self.iterations or 1):
             apart = distances_to(point, rows)

@@ -19,11 +19,11 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 @dataclass(frozen=True)
 class Krum(RobustRule):
-    """The change with the smallest score, the sum of squared distances to its S - f - 2 nearest.
+    """Krum: select the update with the smallest sum of squared distances to its S - f - 2 nearest.
 
     Attributes:
-        power: 2 for squared distances, as in the paper; 4 for their squares, as in the code that
-            published tables of the method on heterogeneous data were made with.
+        power: 2 for squared distances, as in the paper; 4 for fourth powers, as in the code that
+            produced published results of Krum on non-IID data.
     """
 
     power: Literal[2, 4] = 2
@@ -48,7 +48,7 @@ class Krum(RobustRule):
 
 @dataclass(frozen=True)
 class MultiKrum(Krum):
-    """The weighted mean of the m changes with the smallest scores; m is S - f by default."""
+    """The weighted mean of the m updates with the smallest Krum scores; m is S - f by default."""
 
     m: int | None = None
 
@@ -56,7 +56,7 @@ class MultiKrum(Krum):
         """Raise ValueError for an m that is not a whole number >= 1."""
         super().__post_init__()
         if self.m is not None:
-            check_whole("m", self.m, 1, "; it is the number of changes to average")
+            check_whole("m", self.m, 1, "; it is the number of updates to average")
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         count = self.m or len(changes) - self.dishonest(len(changes))

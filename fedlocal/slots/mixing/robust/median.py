@@ -21,7 +21,7 @@ MOST = 0.5 - 1e-5
 
 @dataclass(frozen=True)
 class Median(RobustRule):
-    """The weighted median of each coordinate; of two in the middle their mean."""
+    """The coordinate-wise weighted median; two middle values are averaged."""
 
     coordinatewise: ClassVar[bool] = True
 
@@ -36,9 +36,9 @@ class Median(RobustRule):
 class TrimmedMean(RobustRule):
     """The mean of each coordinate without its f smallest and its f largest values.
 
-    With weights, such as those of groups of unequal size, either side loses the weight of the f
-    heaviest rows: f dishonest ones at an end then count for nothing. Where f is None, as much is
-    cut off as can be, which leaves the median.
+    With weights, such as those of buckets of unequal size, each side is trimmed by the total weight
+    of the f heaviest updates, so that f Byzantine values at one end have no effect. If f is None,
+    as much as possible is trimmed, which gives the median.
     """
 
     coordinatewise: ClassVar[bool] = True

@@ -16,7 +16,7 @@ from fedlocal.slots.mixing.robust.distances import squared_distances
 
 @dataclass(frozen=True)
 class NearestNeighbourMixing(Blend):
-    """Each of S rows becomes the weighted mean of the S - f that are nearest to it."""
+    """Replace each of the S updates by the weighted mean of the S - f updates nearest to it."""
 
     def most(self, clients: int) -> int:
         return (clients - 1) // 2

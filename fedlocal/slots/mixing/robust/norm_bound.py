@@ -18,12 +18,12 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 @dataclass(frozen=True)
 class NormBound(RobustRule):
-    """The weighted mean of changes, of which longer ones are scaled down to a norm.
+    """Norm clipping: the weighted mean of the updates, each clipped to a maximum norm.
 
-    It bounds what a dishonest client does and does not remove it.
+    The rule bounds the influence of a Byzantine client, but does not remove that influence.
 
     Attributes:
-        norm: Largest norm of a change; None takes the median of the round's.
+        norm: Maximum norm of an update; None uses the median norm of the round's updates.
     """
 
     norm: float | None = None
@@ -32,7 +32,7 @@ class NormBound(RobustRule):
         """Raise ValueError unless norm is positive."""
         super().__post_init__()
         if self.norm is not None:
-            check_number("norm", self.norm, "; null takes the median of the changes", above=0)
+            check_number("norm", self.norm, "; null takes the median norm of the updates", above=0)
 
     def most(self, rows: int) -> int:
         return (rows - 1) // 2
