@@ -63,6 +63,6 @@ __all__ = [
 ]
 
 # `masked` imports `fedlocal.slots.capabilities`, which imports this package, so it is loaded late.
-HOMES = dict.fromkeys(("Fragments", "Mask", "Masked", "RandomMask"), "masked")
+HOMES: dict[str, str] = dict.fromkeys(("Fragments", "Mask", "Masked", "RandomMask"), "masked")
 
 __getattr__, __dir__ = lazy(__name__, HOMES)

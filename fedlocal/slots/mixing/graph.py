@@ -170,6 +170,10 @@ def spectral_gap(graph: Graph, num_clients: int) -> float:
     For graphs without a closed formula (trees, erdos_renyi and given matrices) the time grows with
     K^3.
 
+    Args:
+        graph: The communication graph.
+        num_clients: Number of clients, which are the nodes of the graph.
+
     >>> round(spectral_gap(as_graph("ring"), 8), 3)
     0.195
     """
