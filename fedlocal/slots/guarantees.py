@@ -12,21 +12,21 @@ from fedlocal.vectors.trees import Tree
 class Guarantee(Enum):
     """A property that a component may require; the value is its text in error messages."""
 
-    PLAIN_MEAN = "the next global model is the weighted mean of the clients' models"
+    PLAIN_MEAN = "the next anchor is the weighted mean of the clients' models"
     FRESH_PUBLIC_COPY = "the server's copy of a client starts every round at the broadcast model"
     FRESH_BELIEF = FRESH_PUBLIC_COPY  # its former name
     LOSSLESS_UPLINK = "the server reads every upload exactly"
-    LOSSLESS_DOWNLINK = "every client receives the global model exactly"
+    LOSSLESS_DOWNLINK = "every client receives the anchor exactly"
     EQUAL_STEPS = "all clients take the same number of local steps in a round"
     FULL_PARTICIPATION = "every client takes part in every round"
-    AVERAGING_SERVER = "a server averages the models of clients that start from its global model"
+    AVERAGING_SERVER = "a server averages the models of clients that start from its anchor"
     BARRIER = "a round begins when the one before is finished"
     EQUAL_WEIGHTS = "all clients have equal weight in the mean"
     LINEAR_STEPS = "each local step is a known multiple of its direction"
     EQUAL_BUFFERS = "clients' buffers are equal when a round begins (buffers=reset or average)"
     FRESH_BUFFERS = "clients' buffers begin every round at zero (buffers=reset)"
     HONEST_REPORTS = "what a single client reports, such as its loss, is true"
-    SCREENED_UPDATES = "every component reads the updates as the aggregation rule (mixing) does"
+    SCREENED_UPDATES = "every component reads the updates as the mixing does"
 
 
 class Timing(Enum):
