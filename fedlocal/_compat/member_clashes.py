@@ -89,9 +89,15 @@ def doubts_on_names(component: Any) -> Iterator[str]:
         if isfunction(first):
             if is_meant(own, first, by_name=False) and not is_meant(own, first):
                 call = ", ".join([*signature(first).parameters][1:])
-                yield f"{kind.__name__}: {name} is its own helper; a run would call {name}({call})"
+                yield (
+                    f"{kind.__name__}: {name} is treated as a helper of this class, not as an"
+                    f" override; an override needs the signature {name}({call})"
+                )
         elif getattr(component, name) is True and getattr(ours(component), name) is False:
-            yield f"{kind.__name__}: {name} is its own field; a run reads a plain class attribute"
+            yield (
+                f"{kind.__name__}: {name} is treated as a field of this class, not as a flag; to"
+                " set the flag, use a plain class attribute"
+            )
 
 
 def is_meant(value: Any, first: Any, by_name: bool = True) -> bool:

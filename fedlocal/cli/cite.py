@@ -33,8 +33,8 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the command; exit with code 2 for an unknown name."""
     parser = argparse.ArgumentParser(
         prog="fedlocal-cite",
-        description="Print BibTeX for options of strategy=, mixing=, attack= and loss=, or for"
-        " fedlocal itself; without a name, list them with their citation keys.",
+        description="Print BibTeX for options of strategy=, mixing=, attack= and loss=, or"
+        " for fedlocal itself. Without a name, list all options with their citation keys.",
     )
     parser.add_argument("names", nargs="*", metavar="STRATEGY")
     names = parser.parse_args(arguments).names

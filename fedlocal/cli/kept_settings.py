@@ -69,7 +69,7 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
         OmegaConf.update(cfg, key, value, force_add=True)
     lines = {key: f"{key}={_text(value)}" for key, value in kept.items()}
     if told := [line for key, line in lines.items() if key not in own]:
-        log.warning("%s keeps %s, as it began", folder, " ".join(told))
+        log.warning("%s keeps %s, as it did at its start", folder, " ".join(told))
     return [*clients, *lines.values()]
 
 
@@ -113,7 +113,9 @@ def _keep_data(
     if reading in (None, OmegaConf.select(cfg, READING)):
         return clients
     OmegaConf.update(cfg, READING, reading)
-    log.warning("%s has %s=%s, as fedlocal %s read the data", folder, READING, reading, version)
+    log.warning(
+        "%s uses %s=%s, which is how fedlocal %s read the data", folder, READING, reading, version
+    )
     return [*clients, f"{READING}={reading}"]
 
 

@@ -105,7 +105,7 @@ def main() -> None:
         codes.append(refuse(error))
     except Interrupted as stop:
         place = SweepReport.folder or stop.folder
-        tell(f"interrupted {stop}; fedlocal {shlex.quote(f'resume={place}')} goes on")
+        tell(f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={place}')}")
         sys.exit(stop.code)
     except KeyboardInterrupt:
         tell("interrupted")
@@ -187,8 +187,9 @@ def _run(
         shared = "1 example is" if job.shared == 1 else f"{job.shared} examples are"
         copies = "1 copy" if job.copies == 1 else f"{job.copies} copies"
         print(
-            f"{shared} held by more than one client, with {copies} beside the first of each;"
-            " weights by example count share them, so that each counts once"
+            f"{shared} held by more than one client, with {copies} in addition to the originals;"
+            " weights by example count are split among the copies, so that each example counts"
+            " once"
         )
     mixing = job.simulation.strategy.mixing.describe(len(job.simulation.clients))
     if mixing and sweep is None:

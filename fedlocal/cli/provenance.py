@@ -143,11 +143,11 @@ def check_same(
         )
     if code and strict:
         raise ConfigError(
-            f"{folder} holds a run of other code: {_listed(code)}; checkpoint.strict=false goes on"
-            " all the same"
+            f"{folder} holds a run of other code: {_listed(code)}; set checkpoint.strict=false to"
+            " resume it anyway"
         )
     if code:
-        warnings.warn(f"{folder} goes on with other code: {_listed(code)}", stacklevel=2)
+        warnings.warn(f"{folder} is resumed with changed code: {_listed(code)}", stacklevel=2)
 
 
 def is_upgrade(before: Origin, now: Origin) -> bool:

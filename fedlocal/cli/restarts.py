@@ -26,8 +26,8 @@ def with_former_folder(typed: Sequence[str], arguments: list[str]) -> list[str]:
         return [*others, KEY + quoted(os.fsdecode(note.read_bytes()))]
     if others == arguments:
         tell(
-            "torchrun has started again, and no earlier folder is known here: the run begins anew;"
-            f" with {KEY}DIR it goes on from its checkpoint"
+            "torchrun has restarted the job, and the earlier run folder is unknown: the run"
+            f" starts from scratch; set {KEY}DIR so that a restart resumes from the checkpoint"
         )
     return arguments
 

@@ -63,8 +63,8 @@ def _check(argument: str, folder: Path) -> None:
         return
     was = "" if before is None else f" (it has {key}={before})"
     raise ConfigError(
-        f"{argument} would make another run of it{was}; besides resume= only {', '.join(FREE)} may"
-        " be given"
+        f"{argument} would change the resumed run{was}; besides resume= only"
+        f" {', '.join(FREE)} may be given"
     )
 
 

@@ -127,7 +127,7 @@ def _run(
     if sweep is None:
         print_first_lines(job, about["choices"])
         if progress.history:
-            print(f"goes on after round {len(progress.history)}")
+            print(f"resuming after round {len(progress.history)}")
     else:
         print_sweep_lines(job)
     # The files of the run change from here on; a run that is extended is no longer finished.
@@ -139,8 +139,8 @@ def _run(
         write_atomically(folder / PUBLIC, job.template)
         if sweep is None:
             print(
-                f"{visible(str(folder / PUBLIC))} names the columns: fill in what is publicly known"
-                " of them, and give it as dataset.preparation"
+                f"{visible(str(folder / PUBLIC))} lists the columns: fill in what is publicly"
+                " known about them, and pass the file as dataset.preparation"
             )
     tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
     followers = [
@@ -229,7 +229,7 @@ def resumable_progress(
     if saved is None:
         raise ConfigError(
             f"{folder} holds this run, finished after {count_of(len(rows), 'round')}, and no"
-            " checkpoint to go on from; checkpoint.keep=true would have kept it"
+            " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
         )
     now = identity_of(job.simulation, saved.identity)
     difference = saved.identity.difference(now)
@@ -249,8 +249,9 @@ def resumable_progress(
     if saved.identity.version != now.version:
         unknown = "" if saved.identity.data else "; whether both read the same examples is unknown"
         print(
-            f"fedlocal: {visible(str(folder))} was begun with fedlocal {saved.identity.version} and"
-            f" goes on with {now.version}{unknown}{other_draws(saved.identity, job.simulation)}",
+            f"fedlocal: {visible(str(folder))} was started with fedlocal {saved.identity.version}"
+            " and is resumed with"
+            f" {now.version}{unknown}{other_draws(saved.identity, job.simulation)}",
             file=sys.stderr,
         )
     if saved.identity.threads != now.threads:

@@ -68,7 +68,10 @@ def write_outcome(
     if (predictions := predictions_of(sim, result, site)) is not None:
         write_atomically(folder / PREDICTIONS, predictions.save)
     if job.terms and sim.account is not None:
-        log.warning("no %s beside privacy=: it takes exact sums of all examples", COEFFICIENTS)
+        log.warning(
+            "%s is not written with privacy=, because it needs exact sums over all examples",
+            COEFFICIENTS,
+        )
     elif job.terms and (rows := coefficients_of(sim.clients, job.terms)):
         write_atomically(folder / COEFFICIENTS, as_csv(rows))
     summary = finite(_summary(job, result, origin)) | about

@@ -70,7 +70,10 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
             for number in others[:NAMED]
         ]
         more = f" and {len(others) - NAMED} more" * (len(others) > NAMED)
-        lines.append(f"other runs stay there, and are in the report: {', '.join(names)}{more}")
+        lines.append(
+            "other runs remain in the folder and are included in the report:"
+            f" {', '.join(names)}{more}"
+        )
     return Placed(numbers, lines)
 
 
@@ -182,7 +185,7 @@ def _copies(
         if first.setdefault(rest, job) != job and at not in places:
             copies.add(at)
             who, what = " ".join(method) or "the method", " and ".join(keys)
-            lines[f"{who} does not read {what}: one run stands for all values"] = None
+            lines[f"{who} does not read {what}: one run is used for all values"] = None
     return copies, [*lines]
 
 

@@ -62,7 +62,8 @@ def check_spelling(arguments: Sequence[str]) -> None:
             raise ValueError(f"there is no flag {key} ({hint})")
         if key in groups and key not in OF_SEVERAL and re.fullmatch(r"\[.+,.+]", value):
             raise ValueError(
-                f"{one} is one run with several; for a run of each: -m {key}={value[1:-1]}"
+                f"{one} is a single run with a list of options; for one run per option, use -m"
+                f" {key}={value[1:-1]}"
             )
 
 
@@ -107,7 +108,9 @@ def with_sweep(arguments: Sequence[str]) -> list[str]:
     if not any(one.lower() == "baselines=true" for one in arguments):
         return [*arguments]
     if any(one.startswith("hydra/sweeper=") and one != "hydra/sweeper=grid" for one in arguments):
-        raise ValueError("baselines=true adds jobs to a grid, and not to a search; run them apart")
+        raise ValueError(
+            "baselines=true adds jobs to a grid, and not to a search; run the baselines separately"
+        )
     return [*arguments] if MULTIRUN & {*arguments} else ["-m", *arguments]
 
 

@@ -72,8 +72,8 @@ def _with_inner(cfg: DictConfig, strategy: Strategy) -> Strategy:
         return strategy
     if type(own := strategy.inner) not in (AdamW, LayeredAdamW):
         raise ValueError(
-            f"inner= replaces AdamW, and {cfg.strategy._target_} steps with {type(own).__name__};"
-            " leave it out, or take strategy=diloco or adamw"
+            f"inner= replaces AdamW, but the local optimizer of {cfg.strategy._target_} is"
+            f" {type(own).__name__}; leave inner= out, or use strategy=diloco or adamw"
         )
     settings = {one.name: getattr(own, one.name) for one in fields(own) if one.repr}
     make = made("inner", cfg.inner, _convert_="all", _partial_=True)
@@ -118,7 +118,7 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     if found is not None and not isinstance(part, Companion):
         raise ValueError(
             f"companion._target_={group._target_} returned {found!r}; it must return a"
-            " fedlocal.slots.Companion, or a method with one"
+            " fedlocal.slots.Companion, or a strategy that has a companion"
         )
     if part is None or "momentum" not in left_open or isinstance(inner, SGD):
         return part
@@ -179,8 +179,8 @@ def _check_takes_two(path: str, loss: Any) -> None:
         signature(without_context(loss)).bind(None, None)
     except TypeError as error:
         raise ValueError(
-            f"loss._target_={path} must be a function (output, target) -> mean over the batch, or a"
-            f" class of such; called with two it says: {error}"
+            f"loss._target_={path} must be a function (output, target) -> mean over the batch, or"
+            f" a class of such functions; calling it with two arguments fails: {error}"
         ) from error
 
 
@@ -194,8 +194,8 @@ def _check_loss(loss: Any, dataset: Dataset) -> None:
     balanced = isinstance(loss, CrossEntropy) and loss.class_weights == "balanced"
     if balanced and dataset.here is not None:
         raise ValueError(
-            "loss.class_weights=balanced needs all labels in one place, and the machines of"
-            f" dataset {dataset.name} keep theirs; give the weights as a list"
+            "loss.class_weights=balanced needs all labels in one place, but the labels of dataset"
+            f" {dataset.name} stay on the clients' machines; give the weights as a list"
         )
 
 
@@ -213,8 +213,8 @@ def _check_feedback(cfg: DictConfig, slot: str, made: Compressor) -> None:
     """Warn of a method whose error feedback is switched off to no effect."""
     if cfg[slot].get("error_feedback") is False and has_error_feedback(made) and not made.lossless:
         log.warning(
-            "%s.error_feedback=false does nothing: error feedback is part of %s; strategy=local_sgd"
-            " takes %s= as it is", slot, cfg.strategy._target_, slot,
+            "%s.error_feedback=false does nothing: error feedback is part of %s;"
+            " strategy=local_sgd uses %s= as configured", slot, cfg.strategy._target_, slot,
         )  # fmt: skip
 
 
@@ -228,20 +228,20 @@ def _schedules(cfg: DictConfig) -> dict[str, Component]:
         if kind not in get_args(hints.get(setting)):
             raise ValueError(
                 f"the {group} of {cfg.strategy._target_} cannot be chosen: its {setting} is part"
-                f" of the method. Leave {group}= out, or take a strategy that has none of its own,"
-                " for example strategy=local_sgd"
+                f" of the method. Leave {group}= out, or use a strategy that does not fix it, for"
+                " example strategy=local_sgd"
             )
         if not OmegaConf.is_interpolation(cfg.strategy, setting) and setting == "period":
             raise ValueError(
-                f"strategy.period={cfg.strategy.period} would do nothing, as the group period goes"
-                " before it; leave one of the two out"
+                f"strategy.period={cfg.strategy.period} would do nothing, because period= takes"
+                " precedence; leave one of the two out"
             )
         given[setting] = made(group, cfg[group], _convert_="all")
     if cfg.get("outer_rate") is not None:
         if Rate not in get_args(hints.get("outer_lr")):
             raise ValueError(
                 f"outer_rate= is a schedule of strategy.outer_lr, which {cfg.strategy._target_}"
-                " does not take; leave it out, or take strategy=diloco"
+                " does not take; leave outer_rate= out, or use strategy=diloco"
             )
         given["outer_lr"] = made("outer_rate", cfg.outer_rate, _convert_="all")
     return given
@@ -266,8 +266,9 @@ def _check_regions(cfg: DictConfig, strategy: Strategy) -> None:
     """Warn of links between regions that a method does not use."""
     if "region_latency_seconds" in cfg.clock and not isinstance(strategy.mixing, InRegions):
         log.warning(
-            "this method has no regions, and pays nothing for the far links of clock=regions; for a"
-            " fair comparison raise clock.latency_seconds, or lower clock.bandwidth_bytes"
+            "this method has no regions, so it is not charged for the links between regions of"
+            " clock=regions; for a fair comparison raise clock.latency_seconds, or lower"
+            " clock.bandwidth_bytes"
         )
 
 
@@ -275,8 +276,8 @@ def _check_warmup(rate: Component | None, steps: int | None) -> None:
     """Warn of a warm-up that lasts longer than the run, of so many local steps."""
     if isinstance(rate, WarmupRate) and steps is not None and steps < rate.steps:
         log.warning(
-            "the warm-up of rate.steps=%s is not over at the end of the run, after %s local steps;"
-            " give fewer", rate.steps, steps,
+            "the learning rate warm-up of rate.steps=%s is longer than the run, which has %s"
+            " local steps; lower rate.steps", rate.steps, steps,
         )  # fmt: skip
 
 
@@ -291,8 +292,8 @@ def _check_period(cfg: DictConfig, strategy: Strategy, given: Component | None) 
         )
     if not any(each is given for each in layers(strategy.period)):
         raise ValueError(
-            f"{cfg.strategy._target_} has {strategy.period}, which goes before period={given};"
-            " leave one of the two out"
+            f"{cfg.strategy._target_} has {strategy.period}, which takes precedence over"
+            f" period={given}; leave one of the two out"
         )
 
 

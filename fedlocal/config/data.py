@@ -143,7 +143,10 @@ def _tested_on(part: Fold | Site, group: DictConfig) -> Dataset:
         dataset = _made(group)
         return dataset if by_clients else replace(dataset, test_client_ids=None)
     if whole.learnt and not isinstance(whole, Unprepared):
-        log.warning("%s are those of all examples, also the tested", ", ".join(whole.learnt))
+        log.warning(
+            "%s are computed from all examples, including the test examples",
+            ", ".join(whole.learnt),
+        )
     return tested_on(whole, rows, by_clients)
 
 

@@ -31,7 +31,8 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
     if stored is None:
         if now.characters or now.words:
             log.warning(
-                "%s has no %s next to it, so it is not checked that its %s are numbered as here",
+                "%s has no %s next to it, so fedlocal cannot check that its %s have the same"
+                " indices as in this run",
                 *(weights, VOCABULARY, _kind(now)),
             )
         return

@@ -50,8 +50,8 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
         inspect.signature(make).bind(*given)
     except TypeError as error:
         raise ValueError(
-            f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), and"
-            f" says: {error}"
+            f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), which"
+            f" fails: {error}"
         ) from error
     # A run copies its model, and without a GPU both stay in the host's memory.
     copies = 1 if torch.accelerator.is_available() else 2
@@ -81,8 +81,9 @@ def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
         return
     if read_preparation(stored).columns != preparation.columns:
         log.warning(
-            "%s was trained on a table that was scaled and encoded otherwise: the same row gives"
-            " other inputs here; dataset.preparation=%s gives the same",
+            "%s was trained on a table with different preprocessing, so the same row gives"
+            " different inputs in this run; set dataset.preparation=%s to use the same scaling"
+            " and encoding",
             *(weights, stored),
         )
 

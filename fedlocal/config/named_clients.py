@@ -109,8 +109,8 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
     source = f"dataset.client={client}" if client else place or dataset.name
     if not by_client_id:
         log.warning(
-            "the clients are not those of %s; partition=natural takes them, with K=%d. This run"
-            " mixes their examples and splits them by %s over %s",
+            "the run does not use the clients of %s; to use them, set partition=natural and K=%d."
+            " This run pools their examples and splits them by %s over %s",
             *(source, count, cfg.partition._target_, count_of(cfg.K, "client")),
         )
     elif count > cfg.K:

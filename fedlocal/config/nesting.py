@@ -51,8 +51,8 @@ def check_yaml_depth(stream: TextIO) -> None:
             _allow(len(opened) - 1 + depth, stream.name)
             if (aliased := aliased + size) > MAX_ALIASED:
                 raise ValueError(
-                    f"{stream.name}: its aliases stand for more than {MAX_ALIASED:,} values, which"
-                    " is the limit; keep large data in a file of their own"
+                    f"{stream.name}: its YAML aliases expand to more than {MAX_ALIASED:,} values,"
+                    " which is the limit; keep large data in a separate file"
                 )
         anchor, deepest, total = opened[-1]
         opened[-1] = anchor, max(deepest, depth + 1), total + size

@@ -49,14 +49,15 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     kind = str(cfg.partition._target_).removeprefix("partitions.")
     if dataset.has_token_targets and kind in BY_LABEL:
         log.warning(
-            "partition=%s splits by class, and windows of tokens have none: the clients' texts are"
-            " alike; partition=natural takes the data's own clients, partition=iid equal shares",
+            "partition=%s splits by class, but token windows have no class, so the clients' texts"
+            " are close to IID; use partition=natural for the dataset's own clients, or"
+            " partition=iid for equal shares",
             kind,
         )
     if kind in BY_LABEL and are_masks(dataset.x_train, dataset.y_train):
         log.warning(
-            "partition=%s splits by class, and an image with a mask has no single class: the"
-            " clients' images are alike; partition=iid gives equal shares",
+            "partition=%s splits by class, but an image with a mask has no single class, so the"
+            " clients' images are close to IID; use partition=iid for equal shares",
             kind,
         )
     ties = dataset.ties if column is labels else None
@@ -76,7 +77,7 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     except TypeError as error:
         raise ValueError(
             f"partition._target_={cfg.partition._target_} is called with (labels, num_clients,"
-            f" seed=...), and says: {error}"
+            f" seed=...), which fails: {error}"
         ) from error
     try:
         found = Partition.of(scheme(column, cfg.K, seed=seed), cfg.K, len(column))
@@ -111,8 +112,8 @@ def _scheme(cfg: DictConfig) -> tuple[Any, int]:
             seed = group.pop("seed", None)
         if seed is not None and place != "partition":
             raise ValueError(
-                f"{place}.seed={seed} would do nothing: a base is split by the seed of what is"
-                f" built on it; give partition.seed={seed}"
+                f"{place}.seed={seed} would do nothing: a base partition uses the seed of the"
+                f" partition that wraps it; set partition.seed={seed}"
             )
         group, place = group.get("base"), f"{place}.base"
     return made("partition", scheme), cfg.seed if given is None else given

@@ -48,11 +48,11 @@ def _imported(given: str, module: str) -> ModuleType:
         reason = own_failure(error) or str(error).partition("\n")[0]
         if isinstance(error, ModuleNotFoundError) and error.name == module:
             reason = (
-                f"there is no module {module} in {Path.cwd()}, where the command is given, nor"
-                " among the installed packages"
+                f"there is no module {module} in {Path.cwd()}, the working directory, nor among"
+                " the installed packages"
             )
             if given.endswith(f"={module}"):
-                reason += f"; for one in FILE.py, FILE.{module}"
+                reason += f"; for a name defined in FILE.py, write FILE.{module}"
         raise ValueError(f"{given} cannot be imported: {reason}") from error
 
 
@@ -79,4 +79,6 @@ def function_of(place: str, part: Any) -> Any:
     try:
         return make()
     except TypeError as error:
-        raise ValueError(f"{place}._target_={part._target_} cannot be made: {error}") from error
+        raise ValueError(
+            f"{place}._target_={part._target_} cannot be instantiated: {error}"
+        ) from error

@@ -109,11 +109,11 @@ def tell_unread(cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str,
         if other:
             advice = f"; give {other}={value}" if key.endswith("lr") else ""
             counts = f"{other}={OmegaConf.select(cfg, other)}"
-            log.warning("%s goes before %s=%s%s", counts, key, value, advice)
+            log.warning("%s takes precedence over %s=%s%s", counts, key, value, advice)
         else:
             group = "rate" if key.endswith("lr") else "period"
             group = group if group in choices else "strategy"
-            log.warning("nothing reads %s=%s beside %s=%s", key, value, group, choices.get(group))
+            log.warning("%s=%s has no effect with %s=%s", key, value, group, choices.get(group))
     for key in sorted(given):
         _tell_alone(cfg, key)
 
@@ -127,7 +127,7 @@ def _tell_alone(cfg: DictConfig, key: str) -> None:
     other, values = rules[name]
     if (now := OmegaConf.select(cfg, f"{group}.{other}")) not in values:
         log.warning(
-            "nothing reads %s=%s beside %s.%s=%s; it counts with %s", key,
+            "%s=%s has no effect with %s.%s=%s; it applies only to %s", key,
             OmegaConf.select(cfg, key), group, other, now, " and ".join(values),
         )  # fmt: skip
 

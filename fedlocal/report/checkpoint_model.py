@@ -65,8 +65,8 @@ def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
     cfg = _configuration(folder)
     if cfg.dataset.get("_target_") != TABLE and not (folder / PREPARATION).exists():
         raise FileNotFoundError(
-            f"there is no {folder / PREPARATION}; runs of tables have one, by which new rows are"
-            " prepared"
+            f"there is no {folder / PREPARATION}; only runs on tabular data have this file, which"
+            " describes how to preprocess new rows"
         )
     if not has_checkpoint(folder / CHECKPOINT):
         raise ValueError(

@@ -13,18 +13,44 @@ from fedlocal.utils.escaping import is_number, visible
 
 # Option, key of the clock, parser, help.
 CLOCK: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
-    ("--latency", "latency_seconds", seconds, "each way: 50ms; us, ms or s"),
+    (
+        "--latency",
+        "latency_seconds",
+        seconds,
+        "one-way latency, for example 50ms; the units are us, ms and s",
+    ),
     (
         "--bandwidth",
         "bandwidth_bytes",
         bytes_per_second,
-        "of a client's link, each way: 100Mbit is 100 million bits a second, 12.5MB the same in"
-        " bytes; bit, kbit, Mbit, Gbit or B, kB, MB, GB, all decimal",
+        "bandwidth of a client's link in each direction: 100Mbit is 100 million bits per second,"
+        " and 12.5MB is the same in bytes; the units are bit, kbit, Mbit, Gbit, B, kB, MB and GB,"
+        " all decimal",
     ),
-    ("--seconds-per-step", "seconds_per_step", seconds, "mean of a local step: 10ms; us, ms or s"),
-    ("--seconds-per-example", "seconds_per_example", seconds, "added for each of a step: 50us"),
-    ("--region-latency", "region_latency_seconds", seconds, "between regions and global server"),
-    ("--region-bandwidth", "region_bandwidth_bytes", bytes_per_second, "of a region's link"),
+    (
+        "--seconds-per-step",
+        "seconds_per_step",
+        seconds,
+        "mean duration of a local step, for example 10ms; the units are us, ms and s",
+    ),
+    (
+        "--seconds-per-example",
+        "seconds_per_example",
+        seconds,
+        "time added to a local step for each example in its batch, for example 50us",
+    ),
+    (
+        "--region-latency",
+        "region_latency_seconds",
+        seconds,
+        "latency between a region and the global server",
+    ),
+    (
+        "--region-bandwidth",
+        "region_bandwidth_bytes",
+        bytes_per_second,
+        "bandwidth of a region's link to the global server",
+    ),
 )
 WIDTHS = {"column": 3.3, "page": 7.0}
 
@@ -55,7 +81,9 @@ def main(arguments: list[str] | None = None) -> None:
         runs = select(runs, options.only)
         into = _place(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
-            raise ValueError("--by chooses for --best; give both, as --best lr --by " + options.by)
+            raise ValueError(
+                "--by names the metric for --best; give both, as --best lr --by " + options.by
+            )
         if options.against is not None and not options.compare:
             raise ValueError(
                 "--against names the baseline of --compare; give both, as --compare strategy"
@@ -107,95 +135,128 @@ def _inches(width: str) -> float:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fedlocal-report",
-        description="Draw and tabulate the runs in or below the given folders. Runs that differ"
-        " in seed and fold alone are averaged; unfinished runs are marked and kept apart.",
+        description="Plot and tabulate the runs in or below the given folders. Runs that"
+        " differ only in seed and fold are averaged; unfinished runs are marked and shown"
+        " separately.",
     )
     parser.add_argument("folders", nargs="+", type=Path, metavar="DIR")
     parser.add_argument(
         "--out",
         type=Path,
-        help="where the files go (DIR; for several, a new folder in reports/; with another clock"
-        " DIR-replayed)",
+        help="output folder (default: DIR; a new folder in reports/ if several folders"
+        " are given; DIR-replayed if a clock option is given)",
     )
     parser.add_argument(
         "--only", action="append", default=[], metavar="KEY=VALUE",
-        help="take the runs with this setting, dataset=digits; may be given several times",
+        help="include only the runs with this setting, for example dataset=digits; may"
+            " be given several times",
     )  # fmt: skip
     parser.add_argument(
-        "--html", action="store_true", help="write report.html too, one interactive file"
+        "--html", action="store_true", help="also write report.html, a single interactive file"
     )
     parser.add_argument(
-        "--heat", metavar="KEY,KEY", help="rows and columns of the heat map (K,H if both vary)"
+        "--heat",
+        metavar="KEY,KEY",
+        help="settings for the rows and columns of the heat map (default: K,H if both vary)",
     )
     parser.add_argument(
-        "--metric", help="of the heat map, at the end of a run (test_accuracy, or train_loss)"
+        "--metric",
+        help="metric whose final value the heat map shows (default: test_accuracy, or train_loss)",
     )
     parser.add_argument(
         "--target",
         type=float,
         metavar="ACCURACY",
-        help="test accuracy to which time is measured, 0.9 (the best that half of the settings"
-        " reach)",
+        help="target test accuracy for time-to-accuracy, for example 0.9 (default: the"
+        " best accuracy that half of the settings reach)",
     )
     parser.add_argument(
         "--compare", type=_keys, default=[], metavar="KEY",
-        help="write comparison.csv: differences between the values of a setting, as strategy,"
-        " with intervals and p, within each combination of the others",
+        help="write comparison.csv with the differences between the values of this"
+            " setting (for example strategy), with confidence intervals and p-values, for each"
+            " combination of the other settings",
     )  # fmt: skip
     parser.add_argument(
         "--against", metavar="VALUE",
-        help="compare every value of --compare with this baseline, as fedavg (the best one)",
+        help="compare every value of --compare with this baseline, for example fedavg"
+            " (default: the best value)",
     )  # fmt: skip
     parser.add_argument(
         "--best", type=_keys, default=[], metavar="KEY",
-        help="take each method at its best value of a setting, as lr",
+        help="show each method at its best value of this hyperparameter, for example"
+            " lr",
     )  # fmt: skip
-    parser.add_argument("--by", metavar="METRIC", help="that chooses it (validation_accuracy)")
+    parser.add_argument(
+        "--by",
+        metavar="METRIC",
+        help="metric by which --best selects (default: validation_accuracy)",
+    )
     parser.add_argument(
         "--label", action="append", default=[], metavar="NAME=TEXT",
         help="print a value, a setting or a metric as this text; may be given several times",
     )  # fmt: skip
     figure = parser.add_argument_group(
-        "a figure for a paper", "Colours stand for methods, dashes and panels for other settings."
+        "figure for a paper",
+        "Colors distinguish methods; line styles and panels distinguish the other settings.",
     )
     figure.add_argument(
         "--figure",
         type=Path,
         metavar="FILE",
-        help="write it here; .svg, .pdf or .png; a name without a folder goes to --out",
+        help="write the figure to this .svg, .pdf or .png file; a name without a"
+        " folder goes to --out",
     )
     figure.add_argument(
-        "--y", default="train_loss", metavar="METRIC", help="or roc, calibration (%(default)s)"
+        "--y",
+        default="train_loss",
+        metavar="METRIC",
+        help="metric on the y axis, or roc or calibration (default: %(default)s)",
     )
-    figure.add_argument("--x", default="local_steps", metavar="AXIS", help="(%(default)s)")
     figure.add_argument(
-        "--panel", type=_keys, default=[], metavar="KEY,KEY", help="with a panel for each value"
+        "--x",
+        default="local_steps",
+        metavar="AXIS",
+        help="quantity on the x axis (default: %(default)s)",
     )
-    figure.add_argument("--width", default="page", help="column, page or inches (%(default)s)")
+    figure.add_argument(
+        "--panel",
+        type=_keys,
+        default=[],
+        metavar="KEY,KEY",
+        help="draw one panel for each value of these settings",
+    )
+    figure.add_argument(
+        "--width",
+        default="page",
+        help="width of the figure: column, page or a number of inches (default: %(default)s)",
+    )
     table = parser.add_argument_group(
-        "a table for a paper", "The settings that vary, and metrics at the end of the runs."
+        "table for a paper",
+        "The table shows the settings that vary and the final metrics of the runs.",
     )
     table.add_argument(
         "--table",
         type=Path,
         metavar="FILE",
-        help="write it here; .tex or .md; a name without a folder goes to --out",
+        help="write the table to this .tex or .md file; a name without a folder goes to --out",
     )
     table.add_argument(
         "--columns",
         type=_keys,
         default=[],
         metavar="METRIC,METRIC",
-        help="rounds, steps, bytes and seconds are the costs of --target (accuracies and costs)",
+        help="metrics to show; rounds, steps, bytes and seconds are the costs of"
+        " reaching --target (default: accuracies and costs)",
     )
     table.add_argument(
         "--across", type=_keys, default=[], metavar="KEY,KEY",
-        help="settings with a column for each value, or client",
+        help="settings that get one column for each value, or the word client for one"
+            " column per client",
     )  # fmt: skip
     clock = parser.add_argument_group(
         "another clock",
-        "Seconds as they would have been; the rest of each run's clock stays as it was. Several"
-        " values between commas go to the clients in turn.",
+        "Recompute the simulated seconds with these clock settings; the other settings of each"
+        " run's clock are unchanged. Comma-separated values are assigned to the clients in turn.",
     )
     for option, _, _, about in CLOCK:
         clock.add_argument(option, metavar="VALUE", help=about)
@@ -213,7 +274,8 @@ def _place(out: Path | None, folders: list[Path], runs: list[FinishedRun], clock
     into = out or here.with_name(f"{here.name}-replayed")
     if into.resolve() in {run.folder for run in runs}:
         raise ValueError(
-            f"--out {into} is a run's folder, which keeps the seconds of its own clock"
+            f"--out {into} is a run's folder, which keeps the simulated times of its own clock;"
+            " choose another folder"
         )
     return into
 

@@ -99,8 +99,8 @@ def _why_none(rows: list[Settings], contest: Contest) -> str:
     if len({values_of(row, contest.contenders) for row in rows}) < 2 or not conditions:
         return f"--compare: no two finished runs differ in {contenders}; resume the others"
     return (
-        f"--compare: no two runs differ in {contenders} and agree in {', '.join(conditions)}; name"
-        " a key that belongs to the contenders as well, as --compare"
+        f"--compare: no two runs differ in {contenders} and agree in {', '.join(conditions)}; also"
+        " name the keys that belong to the compared methods, as --compare"
         f" {contest.contenders[0]},{conditions[0]}"
     )
 
@@ -114,7 +114,7 @@ def _baseline(against: str, block: list[int], rows: list[Settings], contest: Con
         condition = " ".join(f"{key}={rows[block[0]][key]}" for key in contest.conditions)
         where, advice = (f" at {condition}", "; --only takes some runs") if condition else ("", "")
         raise ValueError(
-            f"--against must name one contender{where}: {', '.join(names.values())}; got"
+            f"--against must name one compared method{where}: {', '.join(names.values())}; got"
             f" {against}{advice}"
         )
     return found[0]

@@ -59,7 +59,8 @@ def data_notes(runs: list[FinishedRun]) -> list[str]:
             sets = ", ".join(f"{value or 'none'} ({count})" for value, count in found.items())
             first = next(filter(None, found))
             return [
-                f"runs on different data do not compare: {sets}; --only {key}={first} takes some"
+                f"runs on different data cannot be compared: {sets}; select one dataset with"
+                f" --only {key}={first}"
             ]
     return []
 

@@ -85,10 +85,12 @@ def without_caps(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]
         return runs, []
     if keys := [key for run in stopped for key in _following_length(run)]:
         return runs, [
-            f"runs that stopped at their goal under different caps are kept apart, since {keys[0]}"
-            " follows from the cap"
+            "runs that stopped at their goal under different limits on their length are kept"
+            f" apart, since {keys[0]} depends on that limit"
         ]
-    note = "runs that stopped at their goal are compared, although their caps on the length differ"
+    note = (
+        "runs that stopped at their goal are compared, although the limits on their length differ"
+    )
     every = dict.fromkeys(resolved_value(run, EVERY) for run in runs)
     if len(every) > 1:
         note += f"; they checked the goal every {' or '.join(every)} rounds ({EVERY})"

@@ -51,9 +51,9 @@ def main(arguments: list[str] | None = None) -> None:
     """Print a line for each run; exits with 2 if there is none."""
     parser = argparse.ArgumentParser(
         prog="fedlocal-runs",
-        description="List the runs in or below the given folders, the newest first: when each"
-        " began, its name, last result, state, rounds, folder, and what was given on its command"
-        " line. An interrupted one goes on with fedlocal resume=FOLDER.",
+        description="List the runs in or below the given folders, newest first, with their"
+        " start time, name, last result, state, rounds, folder and command-line overrides."
+        " Resume an interrupted run with fedlocal resume=FOLDER.",
     )
     parser.add_argument(
         "folders", nargs="*", type=Path, metavar="DIR", help="(outputs and multirun)"

@@ -75,7 +75,7 @@ def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
     if is_unfinished(run):
         return "the run is unfinished"
     if reason is None or not (run.folder / "ledger.npz").exists():
-        return "the folder keeps no ledger, it is of an older fedlocal"
+        return "the folder has no ledger, because an older fedlocal wrote it"
     if reason:
         return reason
     try:
@@ -87,7 +87,7 @@ def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
     if again.shape != kept.shape or not np.allclose(again, kept, rtol=TOLERANCE, atol=0):
         return "the ledger and the clock of the folder do not give the seconds of its metrics.csv"
     if "seconds_per_example" in changes and load_ledger(run.folder / "ledger.npz").examples is None:
-        return "the ledger has no numbers of examples, it is of an older fedlocal"
+        return "the ledger has no example counts, because an older fedlocal wrote it"
     return ""
 
 

@@ -44,7 +44,7 @@ class FinishedRun(NamedTuple):
 
     Attributes:
         folder: Path of the run's folder.
-        label: Path below the folder that all runs have in common.
+        label: Path of the run relative to the common parent folder of all runs that were read.
         history: Rows of metrics.csv; None where a cell is empty.
         summary: Contents of summary.json.
     """
@@ -61,12 +61,12 @@ class FinishedRun(NamedTuple):
 
     @property
     def repeat(self) -> Repeat:
-        """Seed and fold, by which runs of two settings are paired."""
+        """Seed and fold of the run, which pair the runs of two settings in a comparison."""
         return Repeat(self.seed, self.summary.get("cross_validation", {}).get("fold", -1))
 
     @property
     def diverged(self) -> bool:
-        """Return whether the guard ended the run, or its last train loss is not finite."""
+        """Whether the divergence guard ended the run, or the last training loss is not finite."""
         losses = [row["train_loss"] for row in self.history if row.get("train_loss") is not None]
         return bool(self.summary.get("divergence")) or not all(map(isfinite, losses[-1:]))
 
@@ -126,19 +126,19 @@ def unfinished_notes(folders: list[Path]) -> list[str]:
     begun = {path.parent for folder in folders for path in folder.rglob("origin.json")}
     left = sorted((one for one in begun if not (one / "summary.json").exists()), key=_natural_key)
     more = f" and {len(left) - 1} more" * (len(left) > 1)
-    return [f"not finished, and left out: {left[0]}{more}; resume= goes on"] if left else []
+    return [f"not finished, and left out: {left[0]}{more}; continue with resume="] if left else []
 
 
 def read_rows(folder: Path) -> list[dict[str, Any]]:
-    """Read the rows of a run's metrics.csv; None stands where a cell is empty.
+    """Read the rows of a run's metrics.csv. An empty cell is returned as None.
 
     Args:
         folder: The run folder that contains `metrics.csv`.
 
     Raises:
-        FileNotFoundError: There is none.
-        ValueError: A cell that is no number, a row without a place, or a finished run whose file
-            has changed.
+        FileNotFoundError: The folder has no `metrics.csv`.
+        ValueError: A cell is not a number, a row lacks its round, step or byte counts, or the file
+            has changed since the run finished.
     """
     path = folder / "metrics.csv"
     check_unchanged(path)

@@ -39,26 +39,28 @@ ROWS = 10_000
 def predict(
     folder: str | Path, rows: "str | Path | DataFrame", client: int | str | None = None
 ) -> "DataFrame":
-    """Apply the model of a run of tables to new rows.
+    """Apply the model that a run trained on tabular data to new rows.
 
-    They are filled, encoded and scaled as the training examples were, with the same codes for
-    missing values and the same units. An unfinished run answers with its last checkpoint.
+    The rows get the same preprocessing as the training examples: imputation, encoding and scaling,
+    with the same missing-value codes and units. For an unfinished run, the model of its last
+    checkpoint is used.
 
     Args:
-        folder: Of the run.
-        rows: A file, or a frame, with the columns of the table in any order; the target is not
-            needed. Also one row as {column: value}, or a list of such rows.
-        client: Whose model, 0 to K - 1 or a client's name, where clients have models of their own.
-            None is the shared one, if there is one beside them.
+        folder: The run folder.
+        rows: A file or a DataFrame with the columns of the training table, in any order; the target
+            column is not needed. One row as `{column: value}`, or a list of such rows, also works.
+        client: The client whose personalized model is used, as a number from 0 to K - 1 or as a
+            name. None uses the global model, if the run has one.
 
     Returns:
-        The predicted target of each row, by name; for classes also `probability of CLASS` for each.
-        A row of a file without any value has no answer, and the index leaves its number out.
+        A DataFrame with the predicted target of each row, with classes given by name. For
+        classification it also has a column `probability of CLASS` for each class. An empty row of a
+        file gets no prediction, and its row number is missing from the index.
 
     Raises:
-        FileNotFoundError: There is no such file, or the run was of other data.
-        ValueError: No run or checkpoint, no such client, a missing column or another unit, or a
-            model without finite answers.
+        FileNotFoundError: The file does not exist, or the run did not use tabular data.
+        ValueError: The folder has no run or checkpoint, the client does not exist, a column is
+            missing or has a different unit, or the model's outputs are not finite.
     """
     folder = Path(folder).expanduser()
     if (folder / "summary.json").exists() or not (folder / "origin.json").exists():
@@ -92,7 +94,7 @@ def _predict(
     with torch.no_grad():
         outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
     if not np.isfinite(outputs).all():
-        raise ValueError(f"{folder}: the model's answers are not finite; did the run diverge?")
+        raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
     return preparation.answers(outputs, sheet.frame.index if sheet.places is None else sheet.places)
 
 
@@ -134,7 +136,8 @@ def _preparation(folder: Path) -> Preparation:
     path = folder / PREPARATION
     if not path.exists():
         raise FileNotFoundError(
-            f"there is no {path}; runs of tables have one, by which new rows are prepared"
+            f"there is no {path}; only runs on tabular data have this file, which describes how to"
+            " preprocess new rows"
         )
     check_unchanged(path)
     return read_preparation(path)
@@ -170,8 +173,8 @@ def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:
     number = (each | names).get(csv_cell(client)) if isinstance(client, str) else client
     if number is client and each.get(str(client), client) != client:
         raise ValueError(
-            f"{folder}: the name {client} is that of another client than the number {client}; give"
-            f" a name as text, client={str(client)!r}"
+            f"{folder}: client={client} is ambiguous: the client with this name is not client"
+            f" number {client}; give a name as text, client={str(client)!r}"
         )
     if isinstance(number, int | np.integer) and 0 <= number < count:
         return int(number)
@@ -200,13 +203,14 @@ def _take_own(
         return
     if not personal.exists():
         raise ValueError(
-            f"{folder}: the clients' own models are on their machines, and not in this folder"
+            f"{folder}: the personalized models are on the clients' machines, and not in this"
+            " folder"
         )
     check_unchanged(personal)
     parts: dict[str, Any] = load_file(personal)
     if client is None:
         last = len(next(iter(parts.values()))) - 1
         raise ValueError(
-            f"{folder}: each client has a model of its own; give client=0 to {last}, got None"
+            f"{folder}: each client has a personalized model; give client=0 to {last}, got None"
         )
     model.load_state_dict({name: part[client] for name, part in parts.items()}, strict=False)

@@ -76,10 +76,12 @@ def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> 
         ]
     if edges:
         edges[3:] = [f"and {len(edges) - 3} more"] * (len(edges) > 3)
-        tuned.notes.append(f"the best value is at an end of those tried for {'; '.join(edges)}")
+        tuned.notes.append(
+            f"the best value is at the edge of the searched range for {'; '.join(edges)}"
+        )
     if is_of_test(by):
         tuned.notes.append(
-            f"--by {by} chooses on test examples, so that their results are too good"
+            f"--by {by} selects on test examples, so the test results are optimistically biased"
         )
     return tuned
 
@@ -105,7 +107,10 @@ def _metric(groups: list[Group], by: str | None) -> str:
         )
     if lacking or not direction(by, groups):
         usable = ", ".join(key for key in metrics if direction(key, groups))
-        raise ValueError(f"--by must be a metric of all runs with a better end, {usable}; got {by}")
+        raise ValueError(
+            "--by must be a metric that all runs have and for which higher or lower is better,"
+            f" {usable}; got {by}"
+        )
     return by
 
 

@@ -37,13 +37,13 @@ QUIET = {
 
 @dataclass
 class MlflowTracker:
-    """Tracker that sends parameters, metrics, the summary's other values, and files to MLflow.
+    """Tracker that sends parameters, metrics, the run summary and artifacts to MLflow.
 
     Attributes:
-        experiment: Name of the experiment, which is created if there is none.
-        uri: Address of a server or a store; None is MLFLOW_TRACKING_URI, and without it mlflow.db
-            in the folder where the command was given.
-        name: Name of the run; None takes the job's overrides but for those of tracking.
+        experiment: Name of the experiment, which is created if it does not exist.
+        uri: Address of a tracking server or store. None uses `MLFLOW_TRACKING_URI` or, if that
+            variable is not set, `mlflow.db` in the working directory.
+        name: Name of the run. None uses the job's overrides, except the `tracking` overrides.
         artifacts: Whether to send the summary, the partition and the final model.
     """
 
@@ -63,14 +63,14 @@ class MlflowTracker:
         plugins = {entry.name for entry in entry_points(group="mlflow.tracking_store")}
         if scheme not in STORES | plugins:
             raise ValueError(
-                f"tracking.uri={self.uri} names no store of MLflow; it begins with one of"
-                f" {', '.join(sorted(STORES - {''}))}, or is a folder"
+                f"tracking.uri={self.uri} names no store of MLflow; it must begin with one of"
+                f" {', '.join(sorted(STORES - {''}))}, or be a folder"
             )
 
     def start(
         self, folder: Path, config: dict[str, Any], name: str, group: str | None, resumed: int
     ) -> None:
-        """Open a run, or the one that the folder's earlier process opened, and complete it.
+        """Open a new run, or reopen the run that is resumed, and send any missing rounds.
 
         Raises:
             RuntimeError: MLflow is not installed.
@@ -88,7 +88,7 @@ class MlflowTracker:
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
-        """Send one round, unless MLflow has it; undefined quantities are left out."""
+        """Send one round's metrics, unless MLflow already has them. None values are skipped."""
         from mlflow.entities import Metric
 
         if (step := row["round"]) <= self._sent:
@@ -108,7 +108,7 @@ class MlflowTracker:
         return any(one.step == step for one in self._client.get_metric_history(self._id, key))
 
     def finish(self, summary: dict[str, Any] | None) -> None:
-        """Send summary and files and closes the run, as failed if it broke off."""
+        """Send the summary and files, then close the run (as failed if `summary` is None)."""
         if summary is not None:
             self._send(summary)
         self._client.set_terminated(self._id, "FAILED" if summary is None else "FINISHED")

@@ -16,7 +16,7 @@ FOLDER = "tensorboard"
 class TensorBoardTracker:
     """Tracker that writes metrics by round, and the configuration, to `tensorboard/`.
 
-    TensorBoard keeps single precision; metrics.csv has all digits.
+    TensorBoard stores values in single precision; `metrics.csv` has the full precision.
     """
 
     title: ClassVar[str] = "TensorBoard"
@@ -25,7 +25,7 @@ class TensorBoardTracker:
     def start(
         self, folder: Path, config: dict[str, Any], name: str, group: str | None, resumed: int
     ) -> None:
-        """Open an event file, which hides the rounds from its first one on in earlier files.
+        """Open a new event file. On resume, its rounds replace the same rounds in earlier files.
 
         Raises:
             RuntimeError: TensorBoard is not installed.
@@ -45,7 +45,7 @@ class TensorBoardTracker:
             self._write(row)
 
     def log(self, row: dict[str, Any]) -> None:
-        """Write one round; undefined quantities are left out."""
+        """Write one round's metrics. None values are skipped."""
         self._write(row)
         # A crash must not lose more rounds than metrics.csv does.
         self._writer.flush()
@@ -56,7 +56,7 @@ class TensorBoardTracker:
                 self._writer.add_scalar(key, value, row["round"])
 
     def finish(self, summary: dict[str, Any] | None) -> None:
-        """Close the file."""
+        """Close the event file."""
         self._writer.close()
 
 

@@ -11,12 +11,12 @@ FILE = "tracking.json"
 
 
 class Tracker(Protocol):
-    """Records a run while it goes on. A method that a subclass leaves out does nothing."""
+    """Interface of an experiment tracker. Methods that a subclass does not define do nothing."""
 
     def start(
         self, folder: Path, config: dict[str, Any], name: str, group: str | None, resumed: int
     ) -> None:
-        """Open or continues the record.
+        """Start logging a new run, or continue the log of a resumed run.
 
         Args:
             folder: Path of the run's folder.
@@ -27,19 +27,27 @@ class Tracker(Protocol):
         """
 
     def log(self, row: dict[str, Any]) -> None:
-        """Record one finished round, in which undefined quantities are None."""
+        """Log the metrics of one finished round.
+
+        Args:
+            row: The round's row of `metrics.csv`, by column name. Undefined metrics are None.
+        """
 
     def finish(self, summary: dict[str, Any] | None) -> None:
-        """Close the record once all files of the run are written; None if the run broke off."""
+        """Close the log, after all files of the run have been written.
+
+        Args:
+            summary: Contents of `summary.json`, or None if the run failed or was interrupted.
+        """
 
 
 class Service(Tracker, Protocol):
-    """Records a run at a destination of conf/tracking.
+    """A tracker that can be selected with `tracking=`, such as W&B or MLflow.
 
-    It may raise: `TrackerGroup` keeps its errors from the run.
+    Its methods may raise exceptions: `TrackerGroup` catches them, so the run continues.
 
     Attributes:
-        title: Name in warnings.
+        title: Name of the service in warnings.
     """
 
     title: ClassVar[str]
@@ -47,7 +55,7 @@ class Service(Tracker, Protocol):
 
 @dataclass
 class NoTracker(Service):
-    """Records nothing, so that metrics.csv is the only record."""
+    """Tracker that logs nothing, so the metrics are written only to `metrics.csv`."""
 
     title: ClassVar[str] = "no tracker"
 

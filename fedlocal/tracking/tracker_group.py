@@ -10,7 +10,13 @@ from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
 
 
 class TrackerGroup(Tracker):
-    """Passes a run to several services, and switches off one that fails with one warning."""
+    """Tracker that forwards every call to several services.
+
+    A service that raises an exception is disabled for the rest of the run, with one warning.
+
+    Args:
+        services: The trackers that receive the calls.
+    """
 
     def __init__(self, services: Iterable[Service]) -> None:
         self._services = list(services)
@@ -18,7 +24,7 @@ class TrackerGroup(Tracker):
     def start(
         self, folder: Path, config: dict[str, Any], name: str, group: str | None, resumed: int
     ) -> None:
-        """Start all services; a run that is not resumed gets new ids."""
+        """Start all services. A run that is not resumed gets a new run id at each service."""
         if not resumed:
             delete_run_ids(folder)
         self._each(lambda one: one.start(folder, config, name, group, resumed))
@@ -48,10 +54,11 @@ def _reason(error: Exception) -> str:
 
 
 class Tracking(Callback):
-    """Passes a run in a folder to its trackers.
+    """Callback that sends the metrics and the summary of a run to its trackers.
 
     Attributes:
-        summary: Summary of the finished run, to be set before its end; None where it broke off.
+        summary: Summary of the finished run, which the caller sets before `on_end`. It stays None
+            if the run failed or was interrupted.
     """
 
     def __init__(
@@ -62,7 +69,15 @@ class Tracking(Callback):
         name: str,
         sweep: str | None,
     ) -> None:
-        """See `Tracker.start`."""
+        """Store the trackers and the description of the run.
+
+        Args:
+            services: The trackers that receive the run.
+            folder: Path of the run's folder.
+            config: Resolved configuration of the run.
+            name: Name of the run.
+            sweep: Name of the run's sweep, if any.
+        """
         self._trackers = TrackerGroup(services)
         self._about = folder, config, name, sweep
         self.summary: dict[str, Any] | None = None

@@ -21,15 +21,15 @@ FILES = {"partition": "partition.npz", "model": "model.safetensors"}
 class WandbTracker:
     """Tracker that sends config, metrics, summary and files to W&B.
 
-    It fails at once without a key, and after ten seconds without a network.
+    The tracker fails immediately without an API key, and after ten seconds without a network.
 
     Attributes:
-        project: Name of the project; None is WANDB_PROJECT, and without it "fedlocal".
-        mode: "online", "offline" (kept in the run's folder until `wandb sync`) or "disabled". In
-            place of "online" counts WANDB_MODE, if that is set.
-        entity: User or team; None is the key's default.
-        name: Name of the run; None takes the job's overrides but for those of tracking.
-        tags: Labels of the run; one that W&B does not accept is left out with a warning.
+        project: Name of the project. None uses `WANDB_PROJECT`, or "fedlocal" if that is not set.
+        mode: "online", "offline" (kept in the run's folder until `wandb sync`) or "disabled".
+            If `WANDB_MODE` is set, it replaces "online".
+        entity: User or team. None uses the default entity of the API key.
+        name: Name of the run. None uses the job's overrides, except the `tracking` overrides.
+        tags: Tags of the run. A tag that W&B does not accept is skipped with a warning.
         artifacts: Whether to send the partition and the final model.
     """
 
@@ -59,7 +59,7 @@ class WandbTracker:
     def start(
         self, folder: Path, config: dict[str, Any], name: str, group: str | None, resumed: int
     ) -> None:
-        """Open a run, or the one that the folder's earlier process opened, and complete it.
+        """Open a new run, or reopen the run that is resumed, and send any missing rounds.
 
         Raises:
             RuntimeError: There is no API key.
@@ -104,14 +104,14 @@ class WandbTracker:
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
-        """Send one round, unless W&B has it; undefined quantities are left out."""
+        """Send one round's metrics, unless W&B already has them. None values are skipped."""
         if row["round"] in self._sent:
             return
         defined = {key: value for key, value in row.items() if value is not None}
         self._run.log(defined, step=row["round"])
 
     def finish(self, summary: dict[str, Any] | None) -> None:
-        """Send summary and files and closes the run, as failed if it broke off."""
+        """Send the summary and files, then close the run (as failed if `summary` is None)."""
         if summary is not None:
             self._run.summary.update({k: v for k, v in summary.items() if k != "config"})
             if self.artifacts:

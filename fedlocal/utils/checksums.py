@@ -54,8 +54,8 @@ def check_unchanged(path: Path) -> None:
     }
     if not path.is_file() or known.get(path.name, "") != _digest(path):
         raise FileRefused(
-            f"{path} is not as its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore it, or"
-            f" remove {CHECKSUMS} to use it all the same"
+            f"{path} has changed since its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore"
+            f" it, or remove {CHECKSUMS} to use it anyway"
         )
 
 

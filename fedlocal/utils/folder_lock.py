@@ -39,7 +39,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
     path = folder / FILE
     file = _locked(path)
     if file is None:
-        log.warning("%s has no lock on this system: start no other run in it", folder)
+        log.warning("%s cannot be locked on this system: start no other run in it", folder)
         yield
         return
     try:

@@ -42,7 +42,10 @@ def defer_signals(signals: Sequence[signal.Signals] = SIGNALS) -> Iterator[list[
         held.append(number)
         if sum(each in signals for each in held) > 1:
             raise KeyboardInterrupt
-        print("fedlocal: the round is finished first; once more ends at once", file=sys.stderr)
+        print(
+            "fedlocal: stopping after this round; interrupt again to stop immediately",
+            file=sys.stderr,
+        )
 
     if threading.current_thread() is not threading.main_thread():
         yield held

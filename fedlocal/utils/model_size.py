@@ -51,7 +51,7 @@ def _check(nbytes: int, copies: int, available: int) -> None:
     from rich.filesize import decimal
 
     if copies * nbytes > available:
-        more = f", a run needs room for {copies} copies of them" if copies > 1 else ""
+        more = f", a run needs memory for {copies} copies of them" if copies > 1 else ""
         raise MemoryError(
             f"the model's parameters take at least {decimal(nbytes)}{more}, and"
             f" {decimal(available)} are available"

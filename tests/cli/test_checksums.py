@@ -20,7 +20,7 @@ def test_a_changed_digit_is_refused(folder):
     path = folder / "metrics.csv"
     text = path.read_text()
     path.write_text(text[:-2] + ("1" if text[-2] != "1" else "2") + "\n")
-    with pytest.raises(ValueError, match=r"metrics\.csv is not as its run wrote it"):
+    with pytest.raises(ValueError, match=r"metrics\.csv has changed since its run wrote it"):
         read_runs([folder])
     (folder / "SHA256SUMS").unlink()
     assert len(read_runs([folder])) == 1
@@ -30,7 +30,7 @@ def test_a_changed_summary_is_refused(folder):
     path = folder / "summary.json"
     summary = json.loads(path.read_text())
     path.write_text(json.dumps(summary | {"train_loss": 0.0}))
-    with pytest.raises(ValueError, match=r"summary\.json is not as its run wrote it"):
+    with pytest.raises(ValueError, match=r"summary\.json has changed since its run wrote it"):
         read_runs([folder])
 
 

@@ -169,7 +169,7 @@ def test_a_killed_run_resumes(start, cli, summary, here, name):
     process.kill()
     process.communicate()
     assert not (here / "killed/summary.json").exists()
-    assert "goes on after round" in cli("resume=killed").out
+    assert "resuming after round" in cli("resume=killed").out
     summary(*given)
     first, second = (here / f"{run}/adapter/adapter_model.safetensors" for run in ("killed", "run"))
     assert first.read_bytes() == second.read_bytes()

@@ -123,5 +123,5 @@ def test_a_restart_by_torchrun_takes_the_folder_of_its_command(cli, here, tmp_pa
         return cli(*QUICK, *more)
 
     assert start(0).code == 0 and "(finished before)" in start(1).out
-    assert "the run begins anew; with hydra.run.dir=DIR" in start(1, "seed=1").err
+    assert "the run starts from scratch; set hydra.run.dir=DIR" in start(1, "seed=1").err
     assert len([*here.rglob("summary.json")]) == 2

@@ -87,7 +87,7 @@ def test_an_experiment_may_name_the_folder(cli, here, hospitals, chosen, found):
     (here / "mine/experiment/study.yaml").write_text(f"# @package _global_\n{text}")
     outcome = cli("--config-dir=mine", "experiment=study", *QUICK, "hydra.run.dir=run")
     assert partitions(here, "run") == [(found, 2)]
-    assert ("not those of the files in h_0" in outcome.out) is (found != "natural")
+    assert ("not use the clients of the files in h_0" in outcome.out) is (found != "natural")
 
 
 TABLE_1 = """\

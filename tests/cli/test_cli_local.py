@@ -67,9 +67,9 @@ def test_a_signal_ends_all_after_their_rounds_and_they_go_on(cli, shell, here):
     outcome = shell(*sweep, *act(here, "stop"), TWO, "hydra.sweep.dir=cut")
     assert outcome.code == 128 + signal.SIGTERM
     first, last = outcome.err.splitlines()
-    assert first == "fedlocal: the round is finished first; once more ends at once"
+    assert first == "fedlocal: stopping after this round; interrupt again to stop immediately"
     assert re.search(
-        r"interrupted with \d of 4 processes finished; fedlocal resume=cut goes on", last
+        r"interrupted with \d of 4 processes finished; resume with fedlocal resume=cut", last
     )
     assert (here / "cut/1/checkpoint").exists() and not (here / "cut/3").exists()
     for name in ("cut", "whole"):

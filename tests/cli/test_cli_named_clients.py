@@ -13,7 +13,7 @@ from fedlocal.config.compose import about, compose
 
 SIZES = [90, 60, 30, 20]
 NPZ = "dataset=npz dataset.path=sites.npz model=logistic rounds=1 H=1"
-MIXED = "the clients are not those of sites.npz; partition=natural takes them, with K=4"
+MIXED = "does not use the clients of sites.npz; to use them, set partition=natural and K=4"
 OWN = """
 import numpy as np
 from fedlocal.data import Dataset

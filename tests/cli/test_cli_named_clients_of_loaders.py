@@ -129,7 +129,7 @@ def test_named_clients_decide_and_other_settings_warn(loader, here, caplog):
     scheme, sizes = split_of(line)
     assert (scheme, sizes[:3], len(sizes)) == ("natural", [COUNT] * 3, 4)
     assert sizes[3] >= 2 * COUNT and "K=" not in caplog.text
-    mixed = "partition=natural takes them, with K=4"
+    mixed = "to use them, set partition=natural and K=4"
     for given, scheme, count, warning in [
         ("partition=iid", "iid", 4, mixed),
         ("partition=dirichlet partition.alpha=9 K=5", "dirichlet", 5, mixed),

@@ -97,7 +97,7 @@ def test_a_killed_run_goes_on_to_the_same_bits(cli, here, dying, settings):
     assert load_checkpoint(here / "cut/checkpoint", torch.device("cpu")).progress.state[0] == 3
     dying(-1)
     outcome = cli("resume=cut")
-    assert (outcome.code, outcome.err) == (0, "") and "goes on after round 3\n" in outcome.out
+    assert (outcome.code, outcome.err) == (0, "") and "resuming after round 3\n" in outcome.out
     assert results(here / "cut") == results(here / "whole")
 
 
@@ -191,7 +191,7 @@ def test_a_signal_after_the_last_round_only_ends_a_sweep(cli, here, monkeypatch,
         return
     outcome = cli("-m", *QUICK, "seed=0,1", "hydra.sweep.dir=sweep")
     assert outcome.code == 130
-    last = "fedlocal: interrupted after its last round; fedlocal resume=sweep goes on"
+    last = "fedlocal: interrupted after its last round; resume with fedlocal resume=sweep"
     assert outcome.err.splitlines()[-1] == last
     assert (here / "sweep/0/summary.json").exists() and not (here / "sweep/1").exists()
 
@@ -210,7 +210,10 @@ def test_a_longer_run_keeps_the_schedule_of_its_first_rounds(cli, here):
     run = *QUICK, "strategy=post_local_sgd"
     assert cli(*run, "checkpoint.keep=true", "hydra.run.dir=run").code == 0
     longer = cli("resume=run", "rounds=12")
-    assert longer.code == 0 and "run keeps strategy.switch_round=5, as it began" in longer.out
+    assert (
+        longer.code == 0
+        and "run keeps strategy.switch_round=5, as it did at its start" in longer.out
+    )
     assert cli(*run, "rounds=12", "strategy.switch_round=5", "hydra.run.dir=whole").code == 0
     assert results(here / "run")[1:] == results(here / "whole")[1:]
 
@@ -222,15 +225,15 @@ def test_a_longer_run_keeps_the_noise_that_its_epsilon_needed(cli, here):
     assert cli(*run, *keep).code == 0
     noise = json.loads((here / "run/summary.json").read_text())["privacy"]["noise"]
     longer = cli("resume=run", "rounds=4")
-    assert longer.code == 0 and "run keeps privacy.rounds=2, as it began" in longer.out
+    assert longer.code == 0 and "run keeps privacy.rounds=2, as it did at its start" in longer.out
     account = json.loads((here / "run/summary.json").read_text())["privacy"]
     assert account["noise"] == noise and account["epsilon"] > 4
 
 
 REFUSED = [
-    (("resume=run", "lr=0.2"), "lr=0.2 would make another run of it (it has lr=0.1); besides"),
-    (("resume=run", "-m"), "-m would make another run of it; besides resume= only rounds"),
-    (("resume=run", "rounds=20"), "finished after 8 rounds, and no checkpoint to go on from"),
+    (("resume=run", "lr=0.2"), "lr=0.2 would change the resumed run (it has lr=0.1); besides"),
+    (("resume=run", "-m"), "-m would change the resumed run; besides resume= only rounds"),
+    (("resume=run", "rounds=20"), "finished after 8 rounds, and no checkpoint to resume from"),
     (("resume=nowhere",), "there is no run and no sweep of fedlocal in this folder"),
     (
         (*QUICK, "K=3", "hydra.run.dir=run"),
@@ -261,9 +264,11 @@ def test_other_code_is_refused_unless_it_is_welcome(cli, here, dying):
     old = origin.code | {"strategies/local_sgd.py": "0"}
     save_origin(here / "run", origin._replace(code=old, versions=origin.versions | {"torch": "1"}))
     outcome = cli("resume=run")
-    assert outcome.code == 2 and "checkpoint.strict=false goes on all the same" in outcome.err
+    assert outcome.code == 2 and "checkpoint.strict=false to resume it anyway" in outcome.err
     assert "other code: code of strategies/local_sgd.py; torch 1 -> " in outcome.err
-    with pytest.warns(UserWarning, match=r"goes on with other code: code of strategies/local_sgd"):
+    with pytest.warns(
+        UserWarning, match=r"resumed with changed code: code of strategies/local_sgd"
+    ):
         assert cli("resume=run", "checkpoint.strict=false").code == 0
     assert len(read_rows(here / "run")) == 8
 
@@ -398,9 +403,11 @@ def test_a_signal_ends_the_round_and_leaves_a_checkpoint(cli, here, monkeypatch,
     # One line that says what is trained.
     assert (outcome.code, len(outcome.out.splitlines())) == (128 + number, 1)
     first, last = outcome.err.splitlines()
-    assert first == "fedlocal: the round is finished first; once more ends at once"
+    assert first == "fedlocal: stopping after this round; interrupt again to stop immediately"
     folder = (here / "cut short").resolve()
-    assert last == f"fedlocal: interrupted after round 5 of 8; fedlocal 'resume={folder}' goes on"
+    assert (
+        last == f"fedlocal: interrupted after round 5 of 8; resume with fedlocal 'resume={folder}'"
+    )
     assert cli("resume=cut short").code == 0
     assert cli(*without, "hydra.run.dir=whole").code == 0
     assert results(here / "cut short") == results(here / "whole")
@@ -420,11 +427,11 @@ def test_a_signal_to_a_process_leaves_a_checkpoint(start, cli, here, number):
     # One line that says what is trained.
     assert (process.returncode, len(out.splitlines())) == (128 + number, 1)
     first, last = err.splitlines()
-    assert first == "fedlocal: the round is finished first; once more ends at once"
+    assert first == "fedlocal: stopping after this round; interrupt again to stop immediately"
     done = len(read_rows(here / "cut"))
     folder = (here / "cut").resolve()
     assert last == (
-        f"fedlocal: interrupted after round {done} of 4000; fedlocal resume={folder} goes on"
+        f"fedlocal: interrupted after round {done} of 4000; resume with fedlocal resume={folder}"
     )
     assert cli("resume=cut", f"rounds={done + 3}").code == 0
     assert cli(*many, f"rounds={done + 3}", "hydra.run.dir=whole").code == 0
@@ -472,7 +479,7 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
 
 def test_a_sweep_is_not_made_another_one(cli, here):
     assert cli("-m", *QUICK, "rounds=1,2", "hydra.sweep.dir=sweep").code == 0
-    assert "seed=2 would make another run of it; besides" in cli("resume=sweep", "seed=2").err
+    assert "seed=2 would change the resumed run; besides" in cli("resume=sweep", "seed=2").err
     assert cli("resume=sweep").out.count("(finished before)") == 2
     longer = cli("resume=sweep", "rounds=3")
     assert longer.code == 2 and "finished after 1 round, and no checkpoint" in longer.err

@@ -33,7 +33,7 @@ def test_a_run_and_its_answers_for_new_rows(summary, cli, here):
     assert answers["probability of ill"].between(0, 1).all()
     pd.testing.assert_frame_equal(answers, fedlocal.predict(here / "run", here / "patients.csv"))
     again = cli("resume=run")
-    assert again.code == 0 and "as it began" not in again.out + again.err
+    assert again.code == 0 and "as it did at its start" not in again.out + again.err
 
 
 def test_clients_with_models_of_their_own(summary, here):
@@ -160,7 +160,7 @@ def test_each_client_answers_by_the_model_that_was_tested(summary, here, method)
         with pytest.raises(ValueError, match=message):
             fedlocal.predict(here / "run", table, client=nobody)
     if method in ("local_only", "ifca", "fedproto"):
-        with pytest.raises(ValueError, match="each client has a model of its own; give client=0"):
+        with pytest.raises(ValueError, match="each client has a personalized model; give client=0"):
             fedlocal.predict(here / "run", table)
     else:
         assert len(fedlocal.predict(here / "run", table)) == 240
@@ -174,7 +174,7 @@ def test_public_knowledge_in_place_of_the_rows(summary, cli, here):
     given = ("dataset=csv", "dataset.path=t.csv", "K=2", "partition=iid", "strategy=fedavg")
     private = ("privacy=client", "privacy.delta=0.1", "rounds=1")
     out = cli(*given, *private, "hydra.run.dir=first").out
-    assert "first/public.json names the columns: fill in what is publicly known" in out
+    assert "first/public.json lists the columns: fill in what is publicly known" in out
     assert json.loads((here / "first/summary.json").read_text())["privacy"]["epsilon"] == np.inf
     text = (here / "first/public.json").read_text().replace('"age": []', '"age": [0, 100]')
     text = text.replace('"dose": []', '"dose": ["1 mg", "2 mg"]').replace("[]", "[false, true]")
@@ -204,8 +204,8 @@ def test_public_knowledge_in_place_of_the_rows(summary, cli, here):
     table.assign(ill=table.age > 60).to_csv(here / "other.csv", index=False)
     further = "dataset.path=other.csv", "model.initial_weights=whole/model.safetensors", "rounds=1"
     fitted = cli(*given, *further)
-    assert "dataset.preparation=whole/preparation.json gives the same" in fitted.out + fitted.err
+    assert "dataset.preparation=whole/preparation.json to use the same" in fitted.out + fitted.err
     alike = cli(*known, *further)
-    assert alike.code == 0 and "scaled and encoded" not in alike.out + alike.err
+    assert alike.code == 0 and "different preprocessing" not in alike.out + alike.err
     (here / "public.json").write_text(text.replace("100", "120"))
     assert "a file that they name has changed" in cli("resume=part", "rounds=6").err

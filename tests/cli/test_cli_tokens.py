@@ -64,7 +64,7 @@ def test_own_tokens_with_positions_that_do_not_count(cli, here):
     (here / "own_tokens.py").write_text(OWN)
     own = ("dataset=own", "dataset._target_=own_tokens.make", "model=gpt")
     ended = cli(*own, *SMALL, "rounds=20", "lr=0.3")
-    assert ended.code == 0 and "windows of tokens have none" in ended.out
+    assert ended.code == 0 and "token windows have no class" in ended.out
     assert pd.read_csv(here / "run/metrics.csv").test_accuracy.iloc[-1] == 1
 
 
@@ -104,4 +104,4 @@ def test_a_report_shows_tokens_and_names_unequal_ones(cli, here, capsys):
 @pytest.mark.parametrize("strategy", ["async_diloco", "decoupled_diloco"])
 def test_a_warm_up_beyond_the_end_is_named_also_where_the_clock_decides(cli, caplog, strategy):
     ended = cli(*TOKENS, f"strategy={strategy}", "steps=10", "rate=warmup_cosine")
-    assert "is not over at the end of the run, after 10" in ended.out + ended.err + caplog.text
+    assert "is longer than the run, which has 10" in ended.out + ended.err + caplog.text

@@ -66,7 +66,7 @@ ALIASES = "a0: &a0 [1]\n" + "".join(
         (f"name: {nested(MAX_DEPTH)}".encode(), "nested more than 100 levels"),
         (f"name: {nested(100_000)}".encode(), "nested more than 100 levels"),
         (b"name: &a [*a]", "nested more than 100 levels"),
-        (ALIASES.encode(), "aliases stand for more than 10,000,000 values"),
+        (ALIASES.encode(), "aliases expand to more than 10,000,000 values"),
         (b"name: [", "line 1"),
     ],
     ids=["cp1252", "limit", "deep", "cycle", "aliases", "syntax"],

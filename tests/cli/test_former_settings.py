@@ -37,7 +37,7 @@ def test_it_goes_on_as_it_began(cli, here, given, setting, lacked):
     assert cli(*former, *SHORT).code == 0 and cli(*former, *LONG).code == 0
     begun_before(here / "run", setting.partition("=")[0], lacked)
     outcome = cli("resume=run", "rounds=4")
-    assert outcome.code == 0 and f"run keeps {setting}, as it began" in outcome.out
+    assert outcome.code == 0 and f"run keeps {setting}, as it did at its start" in outcome.out
     ends = [read_rows(here / run)[-1] | {"wall_seconds": 0} for run in ("run", "whole")]
     assert ends[0] == ends[1]
 

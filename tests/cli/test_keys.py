@@ -37,11 +37,11 @@ EXACT = {
     "partition.seed=abc": "partition.seed must be a whole number, got 'abc'",
     "partition.seed=-1": "partition.seed must be a whole number >= 0 or null (None), got -1",
     "partition=redundant partition@partition.base=iid partition.base.seed=3": (
-        "partition.base.seed=3 would do nothing: a base is split by the seed of what is built on"
-        " it; give partition.seed=3"
+        "partition.base.seed=3 would do nothing: a base partition uses the seed of the partition"
+        " that wraps it; set partition.seed=3"
     ),
     "period=constant strategy.period=3": (
-        "strategy.period=3 would do nothing, as the group period goes before it; leave one of the"
+        "strategy.period=3 would do nothing, because period= takes precedence; leave one of the"
         " two out"
     ),
 }
@@ -102,7 +102,7 @@ def test_a_key_that_only_the_name_of_the_folder_reads(cli, here):
     [
         ("+note=baseline", "nothing reads the key note"),
         ("+alpha=1", "nothing reads the key alpha (did you mean partition.alpha?)"),
-        ("steps=9", "rounds=2 goes before steps=9"),
+        ("steps=9", "rounds=2 takes precedence over steps=9"),
         ("uplink=topk strategy=ef_sign_sgd uplink.error_feedback=false", "does nothing"),
     ],
 )

@@ -113,8 +113,8 @@ def test_what_cannot_be_found(mine, group):
     given = f"{group}=own {group}._target_="
     start = f"{group}._target_="
     assert refused(f"{given}nowhere.Net") == (
-        f"{start}nowhere.Net cannot be imported: there is no module nowhere in {Path.cwd()}, where"
-        " the command is given, nor among the installed packages"
+        f"{start}nowhere.Net cannot be imported: there is no module nowhere in {Path.cwd()}, the"
+        " working directory, nor among the installed packages"
     )
     line = refused(f"{given}{name}.splt")
     assert line.startswith(f"{start}{name}.splt: {name} ({Path.cwd() / name}.py) has no splt")

@@ -211,7 +211,9 @@ def test_a_private_run_stores_neither(table, cli, here):
     (here / "public.json").write_text(json.dumps(public))
     private = "privacy=example", "privacy.noise=1", "dataset.preparation=public.json"
     outcome = cli(*TABLE, *QUICK, *private, "hydra.run.dir=run")
-    assert outcome.code == 0 and "no coefficients.csv beside privacy=" in outcome.out, outcome.err
+    assert outcome.code == 0 and "coefficients.csv is not written with privacy=" in outcome.out, (
+        outcome.err
+    )
     stored = {path.name for path in (here / "run").iterdir()}
     assert not stored & {"coefficients.csv", "predictions.npz", "checkpoint"}
     assert "data_sha256" not in (here / "run/summary.json").read_text()

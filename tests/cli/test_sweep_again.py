@@ -73,7 +73,7 @@ def test_a_key_that_is_not_read_makes_one_run(cli, here):
     outcome = cli(*SWEEP, "steps=4", "strategy=minibatch_sgd,local_sgd", "H=2,4", "seed=0,1")
     assert sorted(runs(here)) == [0, 1, 4, 5, 6, 7]
     assert outcome.out.count("strategy=minibatch_sgd does not read H") == 1
-    assert outcome.out.count("nothing reads H") <= 1
+    assert outcome.out.count(" has no effect with ") <= 1
     assert [line.split()[0] for line in outcome.out.splitlines() if "  Mini-batch" in line] == [
         "2",
         "4",

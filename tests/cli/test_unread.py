@@ -56,22 +56,26 @@ def test_what_is_not_read_changes_nothing_and_all_else_does(line):
 
 
 LINES = {
-    "strategy=diloco lr=0.3": "strategy.lr=0.001 goes before lr=0.3; give strategy.lr=0.3",
-    "strategy=sign_sgd lr=0.3": "strategy.lr=0.01 goes before lr=0.3; give strategy.lr=0.3",
-    "rate=cosine rate.lr=0.5 lr=0.3": "rate.lr=0.5 goes before lr=0.3; give rate.lr=0.3",
-    "rate=stich rate.shift=99 rate.strong_convexity=1 lr=3": "nothing reads lr=3 beside rate=stich",
-    "strategy=minibatch_sgd H=5": "nothing reads H=5 beside strategy=minibatch_sgd",
-    "strategy=fedavg strategy.epochs=1 rounds=5 H=5": "strategy.epochs=1 goes before H=5",
-    "period=epochs rounds=5 H=5": "nothing reads H=5 beside period=epochs",
-    "rounds=5 steps=50": "rounds=5 goes before steps=50",
+    "strategy=diloco lr=0.3": (
+        "strategy.lr=0.001 takes precedence over lr=0.3; give strategy.lr=0.3"
+    ),
+    "strategy=sign_sgd lr=0.3": (
+        "strategy.lr=0.01 takes precedence over lr=0.3; give strategy.lr=0.3"
+    ),
+    "rate=cosine rate.lr=0.5 lr=0.3": "rate.lr=0.5 takes precedence over lr=0.3; give rate.lr=0.3",
+    "rate=stich rate.shift=99 rate.strong_convexity=1 lr=3": "lr=3 has no effect with rate=stich",
+    "strategy=minibatch_sgd H=5": "H=5 has no effect with strategy=minibatch_sgd",
+    "strategy=fedavg strategy.epochs=1 rounds=5 H=5": "strategy.epochs=1 takes precedence over H=5",
+    "period=epochs rounds=5 H=5": "H=5 has no effect with period=epochs",
+    "rounds=5 steps=50": "rounds=5 takes precedence over steps=50",
     "strategy=fedavg strategy.epochs=1 strategy.period=5": (
-        "strategy.epochs=1 goes before strategy.period=5"
+        "strategy.epochs=1 takes precedence over strategy.period=5"
     ),
     "rate=cosine rate.lr=0.5 strategy.lr=0.3": (
-        "rate.lr=0.5 goes before strategy.lr=0.3; give rate.lr=0.3"
+        "rate.lr=0.5 takes precedence over strategy.lr=0.3; give rate.lr=0.3"
     ),
     "partition=quantity partition.sigma=2": (
-        "nothing reads partition.sigma=2 beside partition.law=dirichlet; it counts with lognormal"
+        "partition.sigma=2 has no effect with partition.law=dirichlet; it applies only to lognormal"
     ),
     # Nothing to say.
     "strategy=diloco strategy.lr=0.3 H=5": "",
@@ -118,7 +122,7 @@ def test_a_setting_that_counts_with_another_one_does_nothing_without(key, caplog
         pytest.importorskip("dp_accounting")
     line = f"{' '.join(QUICK)} clock.spread=1 {ALONE[key]} {key}="
     cfgs = [compose(line + value).cfg for value in ("0.3", "0.6")]
-    assert f"nothing reads {key}=0.3 beside " in caplog.text
+    assert f"{key}=0.3 has no effect with " in caplog.text
     one, other = (leaves(held(final(build(cfg).simulation))) for cfg in cfgs)
     assert all(a.equal(b) for a, b in zip(one, other, strict=True))
 

@@ -34,7 +34,7 @@ def test_a_number_that_names_another_client_is_refused(stopped, here):  # noqa: 
     new.assign(hospital=new.hospital.factorize()[0] + 1).to_csv(ROWS, index=False)
     stopped(*PATIENTS, "strategy=ditto", "hydra.run.dir=run")
     Path(ROWS).unlink()
-    with pytest.raises(ValueError, match="the name 1 is that of another client"):
+    with pytest.raises(ValueError, match="the client with this name is not client number 1"):
         fedlocal.predict("run", new, 1)
     assert fedlocal.predict("run", new, "1").equals(fedlocal.predict("run", new, 0))
 

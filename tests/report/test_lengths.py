@@ -158,7 +158,7 @@ def test_caps_that_set_a_schedule_stay_apart(tmp_path, capsys):
         capped(tmp_path, method, cap, cap // 5, rate={"rounds": cap})
     with pytest.raises(SystemExit):
         pairs(tmp_path, "strategy")
-    assert "rate.rounds follows from the cap" in capsys.readouterr().err
+    assert "rate.rounds depends on that limit" in capsys.readouterr().err
 
 
 def test_a_sweep_over_caps_keeps_them(tmp_path):

@@ -105,7 +105,7 @@ def test_examples_may_cost_time(tmp_path, capsys):
     run = run_folder(tmp_path / "0")
     more = ("--seconds-per-example", "1ms", "--out", tmp_path / "out")
     # As an earlier version wrote it.
-    assert "the ledger has no numbers of examples" in refused(capsys, run, *more)
+    assert "the ledger has no example counts" in refused(capsys, run, *more)
     ledger = load_ledger(run / "ledger.npz")
     save_ledger(replace(ledger, examples=np.full(4, 32), batch_size=32), run / "ledger.npz")
     report([str(argument) for argument in (run, *more)])
@@ -121,7 +121,7 @@ def test_seconds_without_those_of_copies_are_said(tmp_path, capsys):
     ledger = load_ledger(tmp_path / "since/ledger.npz")
     save_ledger(replace(ledger, examples=np.full(4, 32)), tmp_path / "since/ledger.npz")
     report([str(tmp_path), "--out", str(tmp_path / "out")])
-    assert "copies of examples take longer, as before fedlocal 0.4: in before\n" in (
+    assert "duplicated examples, as before fedlocal 0.4, in these runs: before\n" in (
         capsys.readouterr().err
     )
 
@@ -152,7 +152,7 @@ def test_by_default_the_files_go_beside_the_folder(tmp_path):
 def test_a_run_s_own_folder_is_no_place_for_other_seconds(tmp_path, capsys):
     run = run_folder(tmp_path / "0")
     err = refused(capsys, run, "--latency", "1ms", "--out", run)
-    assert "is a run's folder, which keeps the seconds of its own clock" in err
+    assert "is a run's folder, which keeps the simulated times of its own clock" in err
 
 
 def test_runs_whose_course_the_clock_decided_lose_their_seconds_and_are_named(tmp_path, capsys):
@@ -160,7 +160,7 @@ def test_runs_whose_course_the_clock_decided_lose_their_seconds_and_are_named(tm
     run_folder(tmp_path / "b", "K=3", clock_decided="a deadline decided who answered with what")
     report([str(tmp_path), "--latency", "1s", "--out", str(tmp_path / "out")])
     err = capsys.readouterr().err
-    assert "without seconds, since they cannot be timed again: a deadline decided" in err
+    assert "no simulated seconds, since they cannot be timed again: a deadline decided" in err
     assert "(in b)" in err and "a clock with latency_seconds=1, not of the runs' own" in err
     timed = seconds_in(tmp_path / "out")
     assert float(timed["a"]) > 6 and timed["b"] == ""
@@ -179,7 +179,7 @@ def test_if_no_run_can_be_timed_again_nothing_is_written(tmp_path, capsys):
 def test_a_run_without_a_ledger_is_not_timed(tmp_path, capsys):
     run = run_folder(tmp_path / "a")
     (run / "ledger.npz").unlink()
-    assert "keeps no ledger" in refused(capsys, run, "--latency", "1s")
+    assert "has no ledger" in refused(capsys, run, "--latency", "1s")
 
 
 def test_a_clock_that_does_not_give_the_run_s_own_seconds_is_not_trusted(tmp_path, capsys):

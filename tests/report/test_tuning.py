@@ -22,9 +22,9 @@ def test_the_test_set_has_no_say(tmp_path, capsys):
         tried(tmp_path, "a", lr, validation, test)
         tried(tmp_path, "b", lr, 1 - validation, test - 0.1)
     assert table(tmp_path)[1:] == [["a", "0.2", "0.5"], ["b", "0.3", "**0.8**"]]
-    assert "at an end of those tried for strategy=b: lr=0.3\n" in capsys.readouterr().err
+    assert "at the edge of the searched range for strategy=b: lr=0.3\n" in capsys.readouterr().err
     assert table(tmp_path, "--by", "test_accuracy")[1] == ["a", "0.1", "**0.99**"]
-    assert "chooses on test examples" in capsys.readouterr().err
+    assert "selects on test examples" in capsys.readouterr().err
 
 
 def test_each_setting_chooses_by_the_seeds_that_all_values_have(tmp_path):

@@ -10,14 +10,18 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the command; exit with code 1 if a check fails, and with 2 for an unknown device."""
     parser = argparse.ArgumentParser(
         prog="fedlocal-check",
-        description="Run every method and option on a device and compare the results with those of"
-        " a plain loop over the clients on the CPU. Then check whether two runs give equal bits,"
-        " and time three models against plain PyTorch. The report is printed as Markdown; nothing"
-        " is downloaded or sent. The full check takes several minutes. The exit code is 1 if a"
-        " check fails, and 2 if the device does not exist.",
+        description="Run every method and option on a device and compare the results with"
+        " those of a plain loop over the clients on the CPU. Then check whether two runs are"
+        " bit-identical, and time three models against plain PyTorch. The report is printed"
+        " as Markdown; nothing is downloaded or sent. The full check takes several minutes."
+        " The exit code is 1 if a check fails, and 2 if the device does not exist.",
     )
     parser.add_argument("--device", default="auto", help="auto (default), cpu, cuda, cuda:1 or mps")
-    parser.add_argument("--quick", action="store_true", help="ten cases and one model, in a minute")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="check only ten cases and time only one model, which takes about a minute",
+    )
     options = parser.parse_args(arguments)
     # After the arguments: torch takes seconds to import.
     from fedlocal.cli.check.report import print_report

@@ -69,8 +69,9 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> bool:
     print(
         f"\n### Results\n\n`runtime=vmapped` on {device} against `runtime=loop` on the CPU, in"
         f" {dtype} without TF32: {count['passed']} passed, {count['failed']} failed,"
-        f" {count['skipped']} skipped. The relative tolerance is {tolerance(dtype):.1e}. The"
-        f" largest difference of a passed case is {largest:.1e} times its tolerance."
+        f" {count['skipped']} skipped. A case passes if the relative difference between its two"
+        f" results is at most {tolerance(dtype):.1e}. Among the passed cases, the largest ratio of"
+        f" the difference to the allowed difference is {largest:.1e} (a ratio above 1 fails)."
     )
     notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
     if has_graphs(device):
@@ -124,7 +125,10 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
         " faster."
     )
     if device.type == "cpu":
-        print("Peak memory is the growth of the process, which misses memory that it reuses.")
+        print(
+            "Peak memory is measured as the growth of the process's memory, so it does not count"
+            " memory that the process reuses."
+        )
     _print_table(("model", "ms per client and step", "ratio", "peak MB", "execution"), rows)
     return passed
 
