@@ -1,4 +1,4 @@
-"""Local SGD and its whole family, simulated and compared: K clients, H local steps."""
+"""Simulate and compare local SGD and related methods, with K clients and H local steps."""
 
 import sys
 from importlib import import_module

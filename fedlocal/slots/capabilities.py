@@ -6,14 +6,17 @@ inherit from one may use its member names for any other purpose.
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from fedlocal.slots.component import Component
-from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.guarantees import Round
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.trees import Tree
+
+if TYPE_CHECKING:
+    from fedlocal.slots.compress.base import Compressor
 
 
 class KeepsLocalModel(ABC):
@@ -26,7 +29,7 @@ class KeepsLocalModel(ABC):
     delay: int
 
     @abstractmethod
-    def remember(self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor) -> Tree:
+    def remember(self, x: Tensor, held: Tensor, uplink: "Compressor", noise: Tensor) -> Tree:
         """Return a client's memory after a round; it is called in place of `Mixing.end`.
 
         Args:

@@ -34,6 +34,8 @@ def said_by(action):
 def test_a_former_module_has_the_present_names(former):
     present = import_module(MODULES[former])
     names = [name for name in vars(present) if name[0] != "_" and f"{former}.{name}" not in NAMES]
+    # Importing a former submodule binds its forwarding module to the former package.
+    names = [name for name in names if f"{former}.{name}" not in sys.modules]
     module, said = said_by(lambda: import_module(former))
     if former == "fedlocal.simulate":
         names = fedlocal.__all__

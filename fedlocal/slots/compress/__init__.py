@@ -1,7 +1,5 @@
 """Compressors of uploads and broadcasts."""
 
-from typing import TYPE_CHECKING
-
 from fedlocal.slots.compress.base import Compressor, Field, Identity, OptionalField
 from fedlocal.slots.compress.bins import BinMeans
 from fedlocal.slots.compress.casts import Cast
@@ -9,6 +7,7 @@ from fedlocal.slots.compress.chunks import DCT, ChunkedTopK
 from fedlocal.slots.compress.error_reset import ErrorReset
 from fedlocal.slots.compress.event_trigger import Triggered
 from fedlocal.slots.compress.lowrank import PowerSGD
+from fedlocal.slots.compress.masked import Fragments, Mask, Masked, RandomMask
 from fedlocal.slots.compress.quantise import QSGD, Natural, ScaledSign, TernGrad
 from fedlocal.slots.compress.sparse import RandomK, TopK
 from fedlocal.slots.compress.wrappers import (
@@ -23,10 +22,6 @@ from fedlocal.slots.compress.wrappers import (
     has_error_feedback,
     link,
 )
-from fedlocal.utils.lazy_imports import lazy
-
-if TYPE_CHECKING:
-    from fedlocal.slots.compress.masked import Fragments, Mask, Masked, RandomMask
 
 __all__ = [
     "DCT",
@@ -61,8 +56,3 @@ __all__ = [
     "has_error_feedback",
     "link",
 ]
-
-# `masked` imports `fedlocal.slots.capabilities`, which imports this package, so it is loaded late.
-HOMES: dict[str, str] = dict.fromkeys(("Fragments", "Mask", "Masked", "RandomMask"), "masked")
-
-__getattr__, __dir__ = lazy(__name__, HOMES)
