@@ -63,7 +63,8 @@ def with_schedules(
     note = (
         f"run {runs[first].label} began with {lengths[first]} and keeps {settings} from that"
         f" length, so its schedule is not that of a fresh run; the setting {SCHEDULED_FOR} keeps"
-        " such runs apart. Repeat them in a new folder to compare them"
+        " such runs apart. Repeat them in a new folder, or add"
+        f" {SCHEDULED_FOR} to --compare"
     )
     marked = [with_setting(run, SCHEDULED_FOR, one) for run, one in zip(runs, lengths, strict=True)]
     return marked, [*dict.fromkeys(SCHEDULED_FOR if k in kept else k for k in compared)], [note]

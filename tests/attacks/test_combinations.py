@@ -44,7 +44,7 @@ def test_every_attack_meets_every_rule(name):
             try:
                 sim = simulation(attack, strategy=strategy, participation=1.0, rounds=2)
             except ValueError as refusal:
-                assert re.match(r"Bulyan can stand 0 .* and the attack has 1", str(refusal))
+                assert re.match(r"Bulyan tolerates 0 .* and the attack has 1", str(refusal))
                 refused.add(rule)
                 continue
             assert bool(final(sim).server.anchor.isfinite().all()), (attack, rule)

@@ -82,7 +82,8 @@ def test_a_run_that_began_with_all_clients_goes_on_so(cli, here):  # noqa: F811
     stored = origin.config["attack"]["_target_"] = "fedlocal.config.nothing.nothing"
     save_origin(here / "run", origin._replace(overrides=overrides, versions=versions))
     outcome = cli("resume=run", "rounds=3")
-    assert outcome.code == 0 and f"keeps attack._target_={stored}, as it began" in outcome.out
+    assert outcome.code == 0
+    assert f"keeps attack._target_={stored}, as it did at its start" in outcome.out
     assert cli(*RUN, "rounds=3", "hydra.run.dir=whole").code == 0
     ends = [json.loads((here / name / "summary.json").read_text()) for name in ("run", "whole")]
     assert ends[0]["train_loss"] == ends[1]["train_loss"] and ends[0]["client_accuracy_n"] == 5

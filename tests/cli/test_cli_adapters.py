@@ -103,10 +103,16 @@ def test_what_cannot_be_loaded_by_its_name_is_stored_whole(summary, here):
 @pytest.mark.parametrize(
     ("given", "line"),
     [
-        ("dataset.context=17", "reads 16 tokens, and examples have 17; give dataset.context=16"),
+        (
+            "dataset.context=17",
+            "reads 16 tokens at most, and examples have 17; give dataset.context=16",
+        ),
         ("dataset.vocabulary=51", "knows 50 tokens, and the data have up to token 50"),
         ("model.lora.r=0", "model.lora.r must be"),
-        ("model.lora.targets=[c_attn,q_proj]", "has q_proj, and the model does not; give"),
+        (
+            "model.lora.targets=[c_attn,q_proj]",
+            "has q_proj, and the model does not have such a layer; give",
+        ),
         ("+model.lora.rank=2", "model.lora has the keys r, alpha, targets, dropout"),
         ("model.name=.", "cannot read . as a model of Transformers"),
     ],
@@ -126,7 +132,7 @@ def test_refusals(cli, given, line):
 def test_a_model_that_is_not_causal_is_refused(cli, here, capsys, kind, why):
     save(kind, here / "other", num_hidden_layers=1, **WIDTHS)
     capsys.readouterr()
-    assert f"other is no causal language model: {why}" in cli(*RUN, "model.name=other").refused
+    assert f"other is not a causal language model: {why}" in cli(*RUN, "model.name=other").refused
 
 
 def test_a_method_of_adapters_needs_some(cli):
@@ -155,7 +161,7 @@ def test_a_hub_out_of_reach_is_one_line(shell, here):
         closed.bind(("127.0.0.1", 0))
         hub = {"HF_ENDPOINT": f"http://127.0.0.1:{closed.getsockname()[1]}", "NO_PROXY": "*"}
         outcome = shell(*RUN, "model.name=some/model", HF_HOME=str(here), no_proxy="*", **hub)
-    assert "or a name on Hugging Face if it is in reach" in outcome.refused
+    assert "or a name on Hugging Face if the Hub is reachable" in outcome.refused
 
 
 @pytest.mark.integration

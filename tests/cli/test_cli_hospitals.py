@@ -97,7 +97,7 @@ of them to test          20         8        12
 groups by patient        40        20        20
 outcome = ill      40 (40%)  10 (25%)  30 (50%)
 chol missing             4%       10%        0%
-ill counts as positive; dataset.positive=well takes the other
+ill counts as positive; dataset.positive=well selects the other class
 """
 
 

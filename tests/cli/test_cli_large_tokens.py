@@ -255,7 +255,7 @@ def test_full_batches_share_the_indices_of_their_clients():
 def test_a_full_batch_that_cannot_fit_is_refused_before_it_is_read(cli, monkeypatch):
     monkeypatch.setattr(full_batch_check, "free_memory", lambda: 10**7)
     assert (
-        "batch_size=0 takes all 24,000 windows of a client as one batch, whose scores need at least"
+        "batch_size=0 takes all 24,000 windows of a client as one batch, whose logits need at least"
         " 0.0307 GB, and 0.01 GB are free; give a batch_size such as 32, a larger accumulate"
     ) in cli(*RUN.split(), "batch_size=0").refused
     assert simulation("batch_size=0 accumulate=4").batch_size is None

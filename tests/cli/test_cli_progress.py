@@ -68,7 +68,7 @@ def test_a_log_says_that_the_first_round_is_under_way(monkeypatch, capsys):
     log = progress_display("K=4", Console(file=StringIO(), force_terminal=False))
     log.on_start(SimpleNamespace(round=0, rounds=7, row={}))
     log._shown._waiting.join()
-    assert capsys.readouterr().out == "K=4  the first round is under way\n"
+    assert capsys.readouterr().out == "K=4  a round is in progress\n"
 
 
 def test_a_program_that_is_piped_sees_nothing():

@@ -137,7 +137,7 @@ def test_frames_as_users_have_them(summary, here, capsys):
     with pytest.raises(ValueError, match="several columns age"):
         fedlocal.predict(here / "named", pd.concat([table, table], axis=1))
     fedlocal.predict(here / "named", table.assign(city="Ulm"))
-    assert "no input stands for the city Ulm" in capsys.readouterr().out
+    assert "the column city has the unknown categories Ulm" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("method", ["local_only", "ifca", "fedproto", "ditto", "d_psgd", "fedavg"])

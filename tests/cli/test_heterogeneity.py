@@ -33,7 +33,7 @@ CASES = [
     ("deadline=partial deadline.seconds=soon", "deadline.seconds must be a number"),
     ("strategy=vrl_sgd deadline=partial", "same number of local steps", "Use deadline=none"),
     ("strategy=d_psgd deadline=drop", "every client takes part in every round", "deadline=none"),
-    ("strategy=scaffold deadline=late", "valid for the round's own anchor only", "late=drop"),
+    ("strategy=scaffold deadline=late", "global model of the same round", "late=drop"),
     ("strategy=async_local_sgd deadline=partial", "this strategy is asynchronous"),
     ("strategy=anytime_minibatch strategy.seconds=0", "seconds must be positive, got 0"),
     ("diagnostics=[stalenes]", "no diagnostic stalenes (did you mean staleness?)", "drift_norm"),

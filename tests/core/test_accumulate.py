@@ -131,11 +131,11 @@ class Centred(nn.Module):
 @pytest.mark.parametrize(
     ("layers", "settings", "message"),
     [
-        ([nn.BatchNorm1d(5)], {}, "each part would change 1.running_mean; use GroupNorm"),
+        ([nn.BatchNorm1d(5)], {}, "each micro-batch would change 1.running_mean; use GroupNorm"),
         ([nn.BatchNorm1d(5, track_running_stats=False)], {}, "depends on the other examples"),
         ([Centred()], {}, "mixes examples in train mode"),
-        ([], {"loss": nn.CrossEntropyLoss(reduction="sum")}, "the loss is no mean"),
-        ([nn.Dropout()], {"loss": lambda o, y: F.cross_entropy(o, y).sqrt()}, "is no mean"),
+        ([], {"loss": nn.CrossEntropyLoss(reduction="sum")}, "the loss is not a mean"),
+        ([nn.Dropout()], {"loss": lambda o, y: F.cross_entropy(o, y).sqrt()}, "is not a mean"),
         ([], {"loss": CrossEntropy(WEIGHTS.tolist(), 0.1)}, "label_smoothing gives a loss"),
         ([], {"loss": MOON()}, "reads more than outputs and targets"),
         ([], {"privacy": ExamplePrivacy(clip=1.0, noise=1.0)}, "would save no memory"),

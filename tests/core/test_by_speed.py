@@ -42,5 +42,5 @@ def test_a_client_keeps_its_steps_when_the_fastest_fails():
 
 
 def test_it_is_not_applied_twice():
-    with pytest.raises(ValueError, match="within a second BySpeed"):
+    with pytest.raises(ValueError, match="nested in a second BySpeed"):
         BySpeed(BySpeed(4))

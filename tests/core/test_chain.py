@@ -183,11 +183,11 @@ def test_what_cannot_be_combined_is_refused_by_name():
     with pytest.raises(ValueError, match="both learn from the rounds"):
         Chain(mime().correction, mime().correction)
     with pytest.raises(
-        ValueError, match=r"Proximal\(mu=0.1\) and Proximal\(mu=1\) are of one kind"
+        ValueError, match=r"Proximal\(mu=0.1\) and Proximal\(mu=1\) are of the same kind"
     ):
         Chain(Proximal(0.1), ControlVariates(), Proximal(1))
     for other in (fedasam(), fedlesam(), fedspeed()):
-        with pytest.raises(ValueError, match="are of one kind; give a single SharpnessAware"):
+        with pytest.raises(ValueError, match="are of the same kind; give a single SharpnessAware"):
             Chain(SharpnessAware(0.05), other.correction)
     with pytest.raises(ValueError, match=r"let FullGradientVariates be the first of the chain"):
         Chain(Proximal(0.1), FullGradientVariates())

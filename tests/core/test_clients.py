@@ -296,7 +296,7 @@ def test_wrong_clients_are_refused(pairs, text):
     [
         (torch.zeros(3, 1), [[[0, 3]]], r"client 0 holds indices outside 0\.\.2"),
         (torch.zeros(3, 1), [[[0]], [[-1]]], r"client 1 holds indices outside 0\.\.2"),
-        (torch.zeros(3, 1), [[[0]], [[], [1]]], "client 1 holds no example of its own; take fewer"),
+        (torch.zeros(3, 1), [[[0]], [[], [1]]], "client 1 holds no example of its own; use fewer"),
         (torch.zeros(2, 1), [[[0]]], "the pool has 2 inputs and 3 targets"),
         (torch.full((3, 1), torch.nan), [[[0]]], "x of the pool has 3 values that are NaN or inf"),
         (torch.zeros(3, 1), [], "0 clients; one for each is needed, and at least one client"),

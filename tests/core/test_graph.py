@@ -383,10 +383,10 @@ def test_a_small_torus_is_a_ring(nodes):
             {"nonnegative": True},
             r"no weight may be negative, got -0\.5",
         ),
-        ([[1.5, -0.5], [-0.5, 1.5]], {}, "does not bring models together, its spectral gap is -1"),
-        ([[0.0, 1.0], [1.0, 0.0]], {}, "does not bring models together, its spectral gap is 0"),
-        (np.kron(np.eye(2), np.full((2, 2), 0.5)), {}, "node 2 never hears of node 0"),
-        ([[1 - 1e-12, 1e-12], [1e-12, 1 - 1e-12]], {}, "node 1 never hears of node 0"),
+        ([[1.5, -0.5], [-0.5, 1.5]], {}, "does not converge to consensus, its spectral gap is -1"),
+        ([[0.0, 1.0], [1.0, 0.0]], {}, "does not converge to consensus, its spectral gap is 0"),
+        (np.kron(np.eye(2), np.full((2, 2), 0.5)), {}, "node 2 is not reachable from node 0"),
+        ([[1 - 1e-12, 1e-12], [1e-12, 1 - 1e-12]], {}, "node 1 is not reachable from node 0"),
     ],
 )
 def test_matrices_that_would_not_average_are_refused(given, options, reason):
@@ -396,7 +396,7 @@ def test_matrices_that_would_not_average_are_refused(given, options, reason):
 
 def test_one_way_is_not_enough():
     # Node 1 hears of node 0, but not the other way round.
-    with pytest.raises(ValueError, match="node 0 never hears of node 1"):
+    with pytest.raises(ValueError, match="node 0 is not reachable from node 1"):
         check_graph(as_graph([[1.0, 0.0], [0.5, 0.5]]), 2, columns=False)
 
 

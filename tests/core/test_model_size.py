@@ -42,6 +42,6 @@ def test_tied_replaced_and_lazy_parameters_count_once_at_most(four_megabytes):
 def test_only_trained_parameters_need_copies(four_megabytes):
     model = nn.Sequential(nn.Linear(500, 500), nn.Linear(500, 2))
     arguments = model, [(torch.randn(2, 500), torch.arange(2))], fedavg(0.1, 1), 1
-    with pytest.raises(MemoryError, match=r"1\.0 MB, a run needs room for 6 copies .* 4\.0 MB"):
+    with pytest.raises(MemoryError, match=r"1\.0 MB, a run needs memory for 6 copies .* 4\.0 MB"):
         fedlocal.simulate(*arguments)
     assert len(fedlocal.simulate(*arguments, frozen=["0"], progress=False).params) == 1002

@@ -82,7 +82,7 @@ def test_a_matrix_that_is_tied_to_an_embedding_is_one():
 
 
 def test_mistakes_are_refused():
-    with pytest.raises(ValueError, match=r"inner= replaces AdamW, and strategies.fedavg steps"):
+    with pytest.raises(ValueError, match=r"inner= replaces AdamW, but .* strategies.fedavg is"):
         chosen("strategy=fedavg")
     with pytest.raises(ValueError, match="exclude has 'head', which matches no shared parameter"):
         Muon(LR, exclude=["head"]).bind(ParamSpec.of(deep()[0]))

@@ -306,7 +306,7 @@ def test_from_the_configuration():
         ("augment=crop_flip", "an example is [64] of torch.float32; use augment=none"),
         ("augment=crop_flip augment.padding=1.5", "augment.padding must be a whole number"),
         ("augment=crop_flip augment.flip=2", "augment.flip must be true or false, got 2"),
-        ("augment=crop_flip dataset.flat=false augment.padding=8", "padding=8 may leave nothing"),
+        ("augment=crop_flip dataset.flat=false augment.padding=8", "padding=8 may crop away all"),
     ],
 )
 def test_refusals_in_one_line(given, message):

@@ -149,7 +149,7 @@ def test_a_warm_up_that_outlasts_the_run_is_named(caplog):
     strategy_of(checked("rate=warmup", "rate.steps=80"))
     assert not caplog.text
     strategy_of(checked("rate=warmup", "rate.steps=81"))
-    assert "rate.steps=81 is not over at the end of the run, after 80 local steps" in caplog.text
+    assert "rate.steps=81 is longer than the run, which has 80 local steps" in caplog.text
 
 
 def test_without_the_groups_numbers_stay_numbers():

@@ -277,7 +277,7 @@ def test_clients_that_a_partition_does_not_take_are_told(written, caplog):
     path = written("size,hospital,label\n" + rows)
     line = f"dataset=csv dataset.path={path} dataset.client=hospital"
     build(compose(f"{line} partition=iid K=2").cfg)
-    assert "not those of dataset.client=hospital; partition=natural takes them" in caplog.text
+    assert "clients of dataset.client=hospital; to use them, set partition=natural" in caplog.text
     with pytest.raises(ConfigError, match="K=2 gives each id a client"):
         build(compose(f"{line} K=3").cfg)
 

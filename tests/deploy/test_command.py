@@ -68,7 +68,7 @@ def test_describe_a_table_and_join_all(capsys, tmp_path):
         with pytest.raises(SystemExit):
             main(["describe", str(tmp_path / f"{name}.csv"), "--target", "ill", "--drop", "size"])
         shown = capsys.readouterr()
-        assert "look at them before you send it: ill (0, 1), sex (f, m)" in shown.err
+        assert "review them before you send it: ill (0, 1), sex (f, m)" in shown.err
         (tmp_path / f"{name}.json").write_text(shown.out)
     with pytest.raises(SystemExit):
         main(["describe", str(tmp_path / "east.json"), str(tmp_path / "west.json")])

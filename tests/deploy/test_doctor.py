@@ -223,7 +223,7 @@ def test_data_and_state(deployment, superlink_like, tmp_path):
         assert found == {}
         (tmp_path / "d.csv").write_text("a,b,y\n1,m,cat\n")
         set_node(node, data=str(tmp_path / "d.csv"))
-        assert "'m', no number; `fedlocal-deploy describe`" in failures(node)["data"]
+        assert "'m', which is not a number; `fedlocal-deploy describe`" in failures(node)["data"]
         (tmp_path / "d.csv").write_text("a,y\n1,cat\n")
         (tmp_path / "names").write_text("dog\nemu\n")
         set_node(node, data=str(tmp_path / "d.csv"), classes=str(tmp_path / "names"))

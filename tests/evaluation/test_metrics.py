@@ -186,7 +186,7 @@ def test_what_is_no_metric_is_refused(metrics, reason):
 @pytest.mark.parametrize(
     "metric, given, reason",
     [
-        (TopK(4), evaluated(SCORES, CLASSES), "k=4 of 4 classes is always 1; take fewer"),
+        (TopK(4), evaluated(SCORES, CLASSES), "k=4 of 4 classes is always 1; use a smaller k"),
         (AUROC(), evaluated(SCORES, CLASSES % 3), "needs examples of every class, and class 3 has"),
         (MacroF1(), evaluated(NUMBERS, WANTED, nn.MSELoss()), "take mse, mae or r2"),
         (MSE(), evaluated(SCORES, CLASSES), r"outputs are \[200, 4\] and targets \[200\]"),

@@ -60,7 +60,7 @@ def test_a_reading_that_one_job_was_given_is_not_that_of_the_others(ends, cli): 
     config = first.config | {"dataset": first.config["dataset"] | {"reading": 1}}
     save_origin(Path("sweep/0"), first._replace(overrides=given, config=config))
     outcome = cli("-m", *short, "seed=1", "hydra.sweep.dir=sweep")
-    assert "has dataset.reading=2, as fedlocal 0.4.0 read the data" in outcome.out
+    assert "uses dataset.reading=2, which is how fedlocal 0.4.0 read the data" in outcome.out
     assert reading_of("sweep/1") == 2
 
 

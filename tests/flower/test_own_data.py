@@ -214,7 +214,9 @@ def test_a_cell_that_cannot_be_used_stays_on_its_machine(tmp_path, caplog, capsy
         )
     assert "Meier" not in str(refusal.value)
     assert "t.csv, line 14, column age cannot be used" in caplog.text
-    assert "Meier" not in caplog.text and "'Meier', no number" in capsys.readouterr().out
+    assert (
+        "Meier" not in caplog.text and "'Meier', which is not a number" in capsys.readouterr().out
+    )
 
 
 def test_public_knowledge_reaches_machines_that_have_no_file(tmp_path):

@@ -48,7 +48,7 @@ def test_each_client_gets_its_own_adapter(tmp_path, caplog, strategy, given, war
         back = PeftModel.from_pretrained(adapted().unload(), tmp_path / f"clients/{client}")
         assert (back(X) - expected).abs().max() < 1e-6
     assert (outputs[0] - outputs[1]).abs().max() > 0.01
-    assert ("has no client's trained model; their personal ones are in" in caplog.text) == warns
+    assert ("has no client's trained model; the personalized models are in" in caplog.text) == warns
     simulate(adapted(), strategies.fedavg(0.02, 1), 1).save_pretrained(tmp_path)
     assert not (tmp_path / "clients").exists()
 

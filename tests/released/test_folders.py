@@ -56,10 +56,10 @@ def expected(here: Path, strategy: str):  # noqa: F811
 
 def test_an_interrupted_run_goes_on(stored, cli):  # noqa: F811
     outcome = cli("resume=interrupted")
-    assert outcome.code == 0 and "was begun with fedlocal 0." in outcome.err
+    assert outcome.code == 0 and "was started with fedlocal 0." in outcome.err
     assert end_of(stored / "interrupted") == expected(stored, "scaffold")
     # It is one of today's from here on.
-    assert "was begun" not in cli("resume=interrupted").err
+    assert "was started" not in cli("resume=interrupted").err
 
 
 @pytest.mark.parametrize("run", UNFINISHED, ids=lambda path: f"{path.parts[-4]}-{path.name}")
@@ -119,7 +119,7 @@ def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):  # noqa: F811
     reading = load_origin(stored / "data" / data).config["dataset"]["reading"]
     outcome = cli(f"resume=data/{data}", "rounds=4")
     assert outcome.code == 0
-    assert ("keeps dataset.reading=1, as it began" in outcome.out) is (reading == 1)
+    assert ("keeps dataset.reading=1, as it did at its start" in outcome.out) is (reading == 1)
     assert end_of(stored / "data" / data) == expected(stored, data)
     # Also when it is one of today's.
     assert cli(f"resume=data/{data}", "rounds=5").code == 0

@@ -47,7 +47,7 @@ def test_jobs_that_begin_in_a_resumed_sweep_are_split_like_the_first(ends, cli):
 def test_a_sweep_gains_a_setting_and_resumes_its_run(ends, cli, added):  # noqa: F811
     sweep = "-m", *RUN, added, "hydra.sweep.dir=sweep"
     done = cli(*sweep)
-    assert done.code == 0 and "other runs stay" not in done.out + done.err, done
+    assert done.code == 0 and "other runs remain" not in done.out + done.err, done
     assert end_of(Path("sweep/0"), KEYS) == ends[0]
     assert len([*Path("sweep").glob("*/summary.json")]) == 2
     assert cli(*sweep).out.count("(finished before)") == 2

@@ -117,6 +117,6 @@ def test_a_run_that_torchrun_starts_again_goes_on(tmp_path):
     given = *JOB, "rounds=5", "+callbacks.once._target_=dies.Once"
     run = torchrun("--max-restarts", "1", "-m", "fedlocal", *given, cwd=tmp_path)
     output, _ = run.communicate()
-    assert run.returncode == 0 and "goes on after round 2" in output, output
+    assert run.returncode == 0 and "resuming after round 2" in output, output
     (folder,) = tmp_path.glob("outputs/*/*")
     assert len(read_rows(folder)) == 5

@@ -125,7 +125,7 @@ def test_personal_parameters_are_not_left_unclipped():
 
 
 def test_the_numbers_of_targets_are_not_private():
-    with pytest.raises(ValueError, match="reads the number of targets in a batch besides"):
+    with pytest.raises(ValueError, match="reads the number of targets in a batch in addition to"):
         ours(*problem((0, 0, 0)), adamw(), privacy=ExamplePrivacy(clip=1.0, noise=1.0))
 
 

@@ -85,7 +85,7 @@ def test_a_global_model_that_never_moved_is_named(caplog):
         (lambda: halos(region_buffer=0), "region_buffer must be a whole number >= 1"),
         (lambda: halos(momentum=0.9), "region_momentum and outer_momentum"),
         (lambda: replace(halos(), timing=Timing.BARRIER), "acts on arrivals"),
-        (lambda: replace(halos(), period=Grace(2, 0.1)), "needs one time for all clients"),
+        (lambda: replace(halos(), period=Grace(2, 0.1)), "needs one clock for all clients"),
     ],
 )
 def test_refusals(make, said):

@@ -124,9 +124,11 @@ class WithControl(NoCorrection):
 
 def test_what_needs_one_server_or_one_time_is_refused():
     strategy = hierarchical_fedavg(0.05, 2)
-    with pytest.raises(ValueError, match=r"deadline.seconds=1.0 needs one time for all clients"):
+    with pytest.raises(ValueError, match=r"deadline.seconds=1.0 needs one clock for all clients"):
         simulate(PROBLEM, strategy, 1, deadline=Deadline(1.0))
-    with pytest.raises(ValueError, match="needs one server that hears all clients"):
+    with pytest.raises(
+        ValueError, match="needs one server that receives the updates of all clients"
+    ):
         simulate(PROBLEM, replace(strategy, correction=WithControl()), 1)
     with pytest.raises(ValueError, match=r"clock.region_bandwidth_bytes positive, got 0.05 and 0"):
         RegionClock(region_bandwidth_bytes=0)

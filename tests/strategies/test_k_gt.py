@@ -51,5 +51,5 @@ def test_refusals():
         replace(k_gt(), uplink=QSGD(4))
     with pytest.raises(ValueError, match="all clients share one model"):
         simulate(PROBLEM, replace(k_gt(), mixing=WeightedMean()), 1)
-    with pytest.raises(ValueError, match="your app sends one to all"):
+    with pytest.raises(ValueError, match="your app sends the same one to all clients"):
         check_method(k_gt())

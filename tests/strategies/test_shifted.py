@@ -145,7 +145,7 @@ def test_biased_compressors_are_refused(make, biased):
         (lambda: end(replace(local_sgd(), downlink=ShiftedBroadcast(RANDOM))), "strategy=ef21_bc"),
         (lambda: end(replace(marina(), correction=NoCorrection())), "leave correction= out"),
         (lambda: end(strategy_of("marina", "correction=sharpness_aware")), "leave correction= out"),
-        (lambda: check_method(ef21()), "the same step sizes at both ends"),
+        (lambda: check_method(ef21()), "the same learning rates on the server and the clients"),
     ],
 )
 def test_what_cannot_be_right_is_refused(make, said):

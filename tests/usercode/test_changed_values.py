@@ -316,7 +316,7 @@ def test_a_value_that_a_model_reads():
 def test_a_module_as_loss_that_changes_is_refused():
     loss = nn.CrossEntropyLoss(torch.ones(3).double())
     for change in (lambda: loss.weight[0].mul_(2), lambda: setattr(loss, "label_smoothing", 0.1)):
-        with pytest.raises(RuntimeError, match="the loss has changed during the run, which"):
+        with pytest.raises(RuntimeError, match="the loss has changed during the run, but"):
             ended("loop", (loss, change))
 
 

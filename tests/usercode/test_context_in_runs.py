@@ -122,8 +122,9 @@ def test_a_proximal_term_of_the_parameters_is_fedprox():
 def test_what_cannot_work_is_refused():
     with pytest.raises(
         ValueError,
-        match="loss=drawn_back reads what its client knows in local steps, and correction="
-        "VarianceReducedFrozenMomentum exchanges gradients before them; use another strategy",
+        match="loss=drawn_back reads client context that exists only during local steps, and"
+        " correction=VarianceReducedFrozenMomentum exchanges gradients before them; use another"
+        " strategy",
     ):
         run(strategy=mime(0.1, 3))
     with pytest.raises(ValueError, match="loss=drawn_back reads more of its client than one ex"):

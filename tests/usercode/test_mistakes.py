@@ -167,8 +167,8 @@ MISTAKES = {
         python=python(y=ONE_HOT.long(), loss=nn.CrossEntropyLoss()),
     ),
     "data: one-hot labels in a file": Mistake(
-        "dataset one_hot: y is int64 [40, 3]; classes are indices [n], of one-hot rows"
-        " y.argmax(1), and numbers to predict are floating",
+        "dataset one_hot: y is int64 [40, 3]; classes are indices [n] (for one-hot rows use"
+        " y.argmax(1)), and regression targets are floats",
         command=data("one_hot"),
     ),
     "data: float labels": Mistake(
@@ -232,7 +232,7 @@ MISTAKES = {
         command=data("missing_values"),
     ),
     "data: bytes": Mistake(
-        "client 0: x is uint8; for pictures pass x / 255, or Clients(...,"
+        "client 0: x is uint8; for images pass x / 255, or Clients(...,"
         " pixels=Pixels(mean, std)), and x.long() for token indices",
         python=python(x=X.mul(9).byte()),
     ),
@@ -273,8 +273,9 @@ MISTAKES = {
         command=data("nothing"),
     ),
     "model: no file": Mistake(
-        f"model._target_=Net cannot be imported: there is no module Net in {Path.cwd()}, where the"
-        " command is given, nor among the installed packages; for one in FILE.py, FILE.Net",
+        f"model._target_=Net cannot be imported: there is no module Net in {Path.cwd()}, the"
+        " working directory, nor among the installed packages; for a name defined in FILE.py,"
+        " write FILE.Net",
         command=command("model=own model._target_=Net"),
     ),
     "partition: the client of each example": Mistake(
@@ -306,7 +307,7 @@ MISTAKES = {
         command=data("names"),
     ),
     "data: bytes in a file": Mistake(
-        "dataset pictures: x_train is uint8; for pictures give x / 255, or Dataset(...,"
+        "dataset pictures: x_train is uint8; for images give x / 255, or Dataset(...,"
         " pixels=Pixels(mean, std))",
         command=data("pictures"),
     ),
@@ -489,7 +490,7 @@ MISTAKES = {
     ),
     "model: without the two arguments": Mistake(
         f"model._target_={FILE}.WithoutArguments is called with (input_shape, num_outputs),"
-        " and says: too many positional arguments",
+        " which fails: too many positional arguments",
         command=own("model", "WithoutArguments"),
     ),
     "model: a name that the file lacks": Mistake(
@@ -498,7 +499,7 @@ MISTAKES = {
     ),
     "model: a file that is not there": Mistake(
         "model._target_=yours.Net cannot be imported: there is no module yours in"
-        f" {Path.cwd()}, where the command is given, nor among the installed packages",
+        f" {Path.cwd()}, the working directory, nor among the installed packages",
         command=command("model=own model._target_=yours.Net"),
     ),
     "model: buffers": Mistake(
@@ -552,7 +553,8 @@ MISTAKES = {
     ),
     "loss: of one tensor": Mistake(
         f"loss._target_={FILE}.one_tensor must be a function (output, target) -> mean over"
-        " the batch, or a class of such; called with two it says: too many positional"
+        " the batch, or a class of such functions; calling it with two arguments fails: too"
+        " many positional"
         " arguments",
         command=own("loss", "one_tensor"),
     ),
@@ -706,7 +708,7 @@ MISTAKES = {
     ),
     "partition: one argument": Mistake(
         f"partition._target_={FILE}.one_argument is called with (labels, num_clients,"
-        " seed=...), and says: too many positional arguments",
+        " seed=...), which fails: too many positional arguments",
         command=own("partition", "one_argument"),
     ),
     "partition: more clients than examples": Mistake(
@@ -993,8 +995,8 @@ MISTAKES = {
         python=python(test=(X, ONE_HOT.long())),
     ),
     "data: a list of pairs of arrays as a test set": Mistake(
-        "test is a list whose first pair has inputs [40, 4], and a list has one example in each"
-        " pair; pass all examples as one pair: test=(x, y)",
+        "test is a list whose first pair has inputs [40, 4], but each pair in a list is read as"
+        " one example; pass all examples as one pair: test=(x, y)",
         python=python(test=[(X, Y)]),
     ),
     "data: a masked array": Mistake(

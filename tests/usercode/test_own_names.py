@@ -145,9 +145,12 @@ def test_helpers_and_fields_of_a_mixing(runtime, kind, factor, caplog):
     assert caplog.messages == [
         f"mixing={kind.__name__}: {line}"
         for line in (
-            "combines is its own helper; a run would call combines(clients)",
-            "reads_losses is its own field; a run reads a plain class attribute",
-            "suits_clients is its own field; a run reads a plain class attribute",
+            "combines is treated as a helper of this class, not as an override; an override needs"
+            " the signature combines(clients)",
+            "reads_losses is treated as a field of this class, not as a flag; to set the flag,"
+            " use a plain class attribute",
+            "suits_clients is treated as a field of this class, not as a flag; to set the flag,"
+            " use a plain class attribute",
         )
     ]
 

@@ -241,7 +241,7 @@ def test_who_is_stopped_before_the_shared_steps_sends_nothing():
         (
             {"personal": ["head"], "personal_steps": STEPS},
             "client 0 takes 5 local steps in round 1, and personal_steps=5 leaves none to the"
-            " shared parameters; take a longer period or fewer personal steps",
+            " shared parameters; use a longer period or fewer personal steps",
         ),
         (
             {"personal_steps": 2},

@@ -103,7 +103,7 @@ class Log(Callback):
         self._name = text if len(text) <= LONGEST else f"{text[: LONGEST - 1]}…"
         self._began = self._last = 0.0
         # The first round begins with a trial of the model and a trace, which may take long.
-        self._waiting = Timer(QUIET, self._print, ["the first round is under way"])
+        self._waiting = Timer(QUIET, self._print, ["a round is in progress"])
         self._waiting.daemon = True
 
     def on_start(self, run: Snapshot) -> None:
