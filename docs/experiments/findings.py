@@ -124,15 +124,15 @@ EXPERIMENTS = {
                 "speed_up", _speed(1, 1), _speed(16, 4), 0.2,
             ),
             Finding(
-                "16 clients: H=4 is faster than H=1.",
+                "With 16 clients, H=4 is faster than H=1.",
                 "speed_up", _speed(16, 1), _speed(16, 4),
             ),
             Finding(
-                "16 clients: H=4 is more than 1.5 times as fast as H=64.",
+                "With 16 clients, H=4 is more than 1.5 times as fast as H=64.",
                 "speed_up", _speed(16, 64), _speed(16, 4), 1 / 1.5,
             ),
             Finding(
-                "One client: H=64 is not slower than H=4.",
+                "With one client, H=64 is not slower than H=4.",
                 "speed_up", _speed(1, 4), _speed(1, 64),
             ),
         ),
@@ -150,12 +150,14 @@ EXPERIMENTS = {
         ("sim_seconds_to_target", "local_steps"),
         (
             Finding(
-                "Equally fast clients, H=16: without waiting it takes at most 1.3 times as long.",
+                "With equally fast clients and H=16, asynchronous Local SGD takes at most 1.3"
+                " times as long as Local SGD.",
                 "sim_seconds_to_target",
                 _spread("async_local_sgd", 0), _spread("local_sgd", 0), 1.3,
             ),
             Finding(
-                "H=16 and a spread of 1: it takes less than half of the time.",
+                "With a spread of 1 and H=16, asynchronous Local SGD takes less than half as"
+                " long as Local SGD.",
                 "sim_seconds_to_target",
                 _spread("async_local_sgd", 1), _spread("local_sgd", 1), 0.5,
             ),
@@ -169,16 +171,16 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy"),
         (
             Finding(
-                "Non-identical data, H=20: the loss of VRL-SGD is below half of Local SGD's.",
+                "On non-IID data with H=20, VRL-SGD has less than half the loss of Local SGD.",
                 "train_loss", _vrl("vrl_sgd", 20), _vrl("local_sgd", 20), 0.5,
             ),
             Finding(
-                "Non-identical data: VRL-SGD with H=20 is within 1.5 times of synchronous SGD"
-                " (H=1).",
+                "On non-IID data, VRL-SGD with H=20 has at most 1.5 times the loss of"
+                " synchronous SGD (H=1).",
                 "train_loss", _vrl("vrl_sgd", 20), _vrl("local_sgd", 1), 1.5,
             ),
             Finding(
-                "Identical data, H=20: Local SGD is within 1.2 times of VRL-SGD.",
+                "On IID data with H=20, Local SGD has at most 1.2 times the loss of VRL-SGD.",
                 "train_loss", _vrl("local_sgd", 20, "iid"), _vrl("vrl_sgd", 20, "iid"), 1.2,
             ),
         ),
@@ -190,17 +192,17 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy"),
         (
             Finding(
-                "Non-identical data: the loss of VRL-SGD is below 0.8 of Local SGD's.",
+                "On non-IID data, VRL-SGD has less than 0.8 times the loss of Local SGD.",
                 "train_loss",
                 _on("vrl_sgd", "label_blocks"), _on("local_sgd", "label_blocks"), 0.8,
             ),
             Finding(
-                "Non-identical data: VRL-SGD is within 1.2 times of synchronous SGD.",
+                "On non-IID data, VRL-SGD has at most 1.2 times the loss of synchronous SGD.",
                 "train_loss",
                 _on("vrl_sgd", "label_blocks"), _on("minibatch_sgd", "label_blocks"), 1.2,
             ),
             Finding(
-                "Identical data: Local SGD is within 1.2 times of synchronous SGD.",
+                "On IID data, Local SGD has at most 1.2 times the loss of synchronous SGD.",
                 "train_loss", _on("local_sgd", "iid"), _on("minibatch_sgd", "iid"), 1.2,
             ),
         ),
@@ -214,16 +216,17 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy"),
         (
             Finding(
-                "Blocks of characters, H=5: VRL-SGD ends with a lower loss than Local SGD.",
+                "With `label_blocks` and H=5, VRL-SGD ends with a lower loss than Local SGD.",
                 "train_loss", _vrl("vrl_sgd", 5), _vrl("local_sgd", 5),
             ),
             Finding(
-                "Blocks of characters: VRL-SGD with H=5 is within 1.02 times of synchronous SGD"
-                " (H=1).",
+                "With `label_blocks`, VRL-SGD with H=5 has at most 1.02 times the loss of"
+                " synchronous SGD (H=1).",
                 "train_loss", _vrl("vrl_sgd", 5), _vrl("local_sgd", 1), 1.02,
             ),
             Finding(
-                "Speakers, H=5: Local SGD is within 1.02 times of synchronous SGD.",
+                "With `natural`, Local SGD with H=5 has at most 1.02 times the loss of"
+                " synchronous SGD.",
                 "train_loss",
                 _vrl("local_sgd", 5, "natural"), _vrl("local_sgd", 1, "natural"), 1.02,
             ),
@@ -239,22 +242,24 @@ EXPERIMENTS = {
         ("test_accuracy", "uplink_bytes", "downlink_bytes"),
         (
             Finding(
-                "Identical data: compressed in both directions, the accuracy is within 1 % of that"
+                "On IID data, the accuracy with double compression is within 1 % of the accuracy"
                 " without compression.",
                 "test_accuracy", _on("local_sgd", "iid"), _on("double_compression", "iid"), 1.01,
             ),
             Finding(
-                "The same on Dirichlet(0.1) data.",
+                "On Dirichlet(0.1) data, the accuracy with double compression is within 1 % of"
+                " the accuracy without compression.",
                 "test_accuracy",
                 _on("local_sgd", "dirichlet"), _on("double_compression", "dirichlet"), 1.01,
             ),
             Finding(
-                "Identical data: the mean accuracy is 0.95 after less than a tenth of the megabytes"
-                " of Local SGD.",
+                "On IID data, double compression reaches a mean accuracy of 0.95 with less than"
+                " a tenth of the megabytes of Local SGD.",
                 "way", _on("double_compression", "iid"), _on("local_sgd", "iid"), 0.1,
             ),
             Finding(
-                "The same on Dirichlet(0.1) data.",
+                "On Dirichlet(0.1) data, double compression reaches a mean accuracy of 0.95 with"
+                " less than a tenth of the megabytes of Local SGD.",
                 "way", _on("double_compression", "dirichlet"), _on("local_sgd", "dirichlet"), 0.1,
             ),
         ),
@@ -266,15 +271,17 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy"),
         (
             Finding(
-                "Identical data: without error feedback the loss is more than twice as high.",
+                "On IID data without momentum, disabling error feedback more than doubles the"
+                " loss.",
                 "train_loss", _feedback(True, 0), _feedback(False, 0), 0.5,
             ),
             Finding(
-                "The same with momentum.",
+                "On IID data with momentum, disabling error feedback more than doubles the loss.",
                 "train_loss", _feedback(True, 0.9), _feedback(False, 0.9), 0.5,
             ),
             Finding(
-                "The same on Dirichlet(0.1) data, without momentum.",
+                "On Dirichlet(0.1) data without momentum, disabling error feedback more than"
+                " doubles the loss.",
                 "train_loss",
                 _feedback(True, 0, "dirichlet"), _feedback(False, 0, "dirichlet"), 0.5,
             ),
@@ -287,25 +294,28 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy", "sim_seconds"),
         (
             Finding(
-                "Identical data: CoCoD-SGD reaches a mean train loss of 0.1 in less than 0.7 of the"
-                " time of Local SGD.",
+                "On IID data, CoCoD-SGD reaches a mean training loss of 0.1 in less than 0.7 of"
+                " the time of Local SGD.",
                 "way", _on("cocod_sgd", "iid"), _on("local_sgd", "iid"), 0.7,
             ),
             Finding(
-                "The same with Overlap-Local-SGD.",
+                "On IID data, Overlap-Local-SGD reaches a mean training loss of 0.1 in less than"
+                " 0.7 of the time of Local SGD.",
                 "way", _on("overlap_local_sgd", "iid"), _on("local_sgd", "iid"), 0.7,
             ),
             Finding(
-                "Identical data: after the same steps the loss of CoCoD-SGD is within 1.2 times of"
-                " Local SGD's.",
+                "On IID data, CoCoD-SGD has at most 1.2 times the loss of Local SGD after the"
+                " same number of steps.",
                 "train_loss", _on("cocod_sgd", "iid"), _on("local_sgd", "iid"), 1.2,
             ),
             Finding(
-                "The same with Overlap-Local-SGD.",
+                "On IID data, Overlap-Local-SGD has at most 1.2 times the loss of Local SGD"
+                " after the same number of steps.",
                 "train_loss", _on("overlap_local_sgd", "iid"), _on("local_sgd", "iid"), 1.2,
             ),
             Finding(
-                "Dirichlet(0.1) data: Overlap-Local-SGD ends with a lower loss than CoCoD-SGD.",
+                "On Dirichlet(0.1) data, Overlap-Local-SGD ends with a lower loss than"
+                " CoCoD-SGD.",
                 "train_loss",
                 _on("overlap_local_sgd", "dirichlet"), _on("cocod_sgd", "dirichlet"),
             ),
@@ -318,23 +328,25 @@ EXPERIMENTS = {
         ("sim_seconds_to_target", "sim_seconds", "train_loss"),
         (
             Finding(
-                "Local SGD takes more than 1.2 times as long with exponential steps as with equal"
-                " ones.",
+                "Local SGD takes more than 1.2 times as long with exponential step times as with"
+                " nearly constant step times.",
                 "sim_seconds_to_target",
                 _random("local_sgd", 0.99), _random("local_sgd", 0), 1 / 1.2,
             ),
             Finding(
-                "CoCoD-SGD takes less than 1.1 times as long with exponential steps as with equal"
-                " ones.",
+                "CoCoD-SGD takes less than 1.1 times as long with exponential step times as with"
+                " nearly constant step times.",
                 "sim_seconds_to_target",
                 _random("cocod_sgd", 0), _random("cocod_sgd", 0.99), 1.1,
             ),
             Finding(
-                "Exponential steps: CoCoD-SGD takes less than 0.7 of the time of Local SGD.",
+                "With exponential step times, CoCoD-SGD takes less than 0.7 times as long as"
+                " Local SGD.",
                 "sim_seconds_to_target", _random("cocod_sgd", 0), _random("local_sgd", 0), 0.7,
             ),
             Finding(
-                "The same with Overlap-Local-SGD.",
+                "With exponential step times, Overlap-Local-SGD takes less than 0.7 times as"
+                " long as Local SGD.",
                 "sim_seconds_to_target",
                 _random("overlap_local_sgd", 0), _random("local_sgd", 0), 0.7,
             ),
@@ -346,19 +358,21 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy", "sim_seconds", "gradient_diversity"),
         (
             Finding(
-                "Copies of half of the data reduce the loss to less than half.",
+                "Copying half of the data reduces the loss by more than half.",
                 "train_loss", _copies(0.5, "none"), _copies(0, "none"), 0.5,
             ),
             Finding(
-                "They raise the gradient diversity.",
+                "Copying half of the data raises the gradient diversity.",
                 "gradient_diversity", _copies(0, "none"), _copies(0.5, "none"),
             ),
             Finding(
-                "Without copies, a lost client costs accuracy: by a factor of more than 1.05.",
+                "Without copies, a failed client reduces the accuracy by a factor of more than"
+                " 1.05.",
                 "test_accuracy", _copies(0, "dead"), _copies(0, "none"), 1 / 1.05,
             ),
             Finding(
-                "With an eighth of the data copied, it costs less than 2 % of the accuracy.",
+                "With an eighth of the data copied, a failed client reduces the accuracy by less"
+                " than 2 %.",
                 "test_accuracy", _copies(0.125, "none"), _copies(0.125, "dead"), 1.02,
             ),
         ),
@@ -369,7 +383,7 @@ EXPERIMENTS = {
         ("spectral_gap", "train_loss", "test_accuracy", "consensus_distance"),
         (
             Finding(
-                "On a ring, the loss with H=20 is more than twice that with H=1.",
+                "On a ring, the loss with H=20 is more than twice the loss with H=1.",
                 "train_loss", _graph("ring", 1), _graph("ring", 20), 0.5,
             ),
             Finding(
@@ -389,17 +403,18 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy", "sim_seconds", "sim_seconds_to_target"),
         (
             Finding(
-                "Identical data: H=5 reaches a train loss of 0.3 in less than half of the time of"
+                "On IID data, H=5 reaches a training loss of 0.3 in less than half the time of"
                 " H=1.",
                 "sim_seconds_to_target", _period(5, "iid"), _period(1, "iid"), 0.5,
             ),
             Finding(
-                "The same on Dirichlet(0.1) data.",
+                "On Dirichlet(0.1) data, H=5 reaches a training loss of 0.3 in less than half"
+                " the time of H=1.",
                 "sim_seconds_to_target", _period(5, "dirichlet"), _period(1, "dirichlet"), 0.5,
             ),
             Finding(
-                "Dirichlet(0.1) data: after equally many steps H=20 ends at more than twice the"
-                " loss of H=1.",
+                "On Dirichlet(0.1) data, H=20 has more than twice the loss of H=1 after the same"
+                " number of steps.",
                 "train_loss", _period(1, "dirichlet"), _period(20, "dirichlet"), 0.5,
             ),
         ),
@@ -410,15 +425,15 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy", "consensus_distance"),
         (
             Finding(
-                "Identical data: alpha = 0.2 ends with a lower loss than 0.1.",
+                "On IID data, alpha = 0.2 ends with a lower loss than alpha = 0.1.",
                 "train_loss", _coupled(0.2, "iid"), _coupled(0.1, "iid"),
             ),
             Finding(
-                "Identical data: alpha = 0.2 ends with a lower loss than 0.22.",
+                "On IID data, alpha = 0.2 ends with a lower loss than alpha = 0.22.",
                 "train_loss", _coupled(0.2, "iid"), _coupled(0.22, "iid"),
             ),
             Finding(
-                "Dirichlet(0.1) data: alpha = 0.2 ends with a lower loss than 0.1.",
+                "On Dirichlet(0.1) data, alpha = 0.2 ends with a lower loss than alpha = 0.1.",
                 "train_loss", _coupled(0.2, "dirichlet"), _coupled(0.1, "dirichlet"),
             ),
         ),
@@ -429,24 +444,28 @@ EXPERIMENTS = {
         ("train_loss", "test_accuracy", "sim_seconds_to_target", "sim_seconds", "local_steps"),
         (
             Finding(
-                "A period of 10 reaches a train loss of 0.3 in less than 0.7 of the time of 1.",
+                "A constant period of 10 reaches a training loss of 0.3 in less than 0.7 of the"
+                " time of a period of 1.",
                 "sim_seconds_to_target", _at("local_sgd", H=10), _at("local_sgd", H=1), 0.7,
             ),
             Finding(
-                "It ends at more than 1.1 times the loss.",
+                "A constant period of 10 ends with more than 1.1 times the loss of a period of"
+                " 1.",
                 "train_loss", _at("local_sgd", H=1), _at("local_sgd", H=10), 1 / 1.1,
             ),
             Finding(
-                "AdaComm from a period of 10 follows the lowest of the constant periods: its"
-                " largest ratio to it is below 0.9 of that of a constant 10.",
+                "With an initial period of 10, AdaComm's largest loss ratio is below 0.9 times"
+                " the largest loss ratio of a constant period of 10.",
                 "excess", _at("adacomm", H=10), _at("local_sgd", H=10), 0.9,
             ),
             Finding(
-                "It ends within 1.1 times of the loss with a period of 1.",
+                "With an initial period of 10, AdaComm ends with at most 1.1 times the loss of a"
+                " constant period of 1.",
                 "train_loss", _at("adacomm", H=10), _at("local_sgd", H=1), 1.1,
             ),
             Finding(
-                "AdaComm from a period of 50 follows it as closely as from 10, within 5 %.",
+                "AdaComm's largest loss ratio is at most 5 % higher with an initial period of 50"
+                " than with an initial period of 10.",
                 "excess", _at("adacomm", H=50), _at("adacomm", H=10), 1.05,
             ),
         ),
@@ -459,16 +478,18 @@ EXPERIMENTS = {
         ("test_accuracy", "train_loss", "uplink_bytes"),
         (
             Finding(
-                "CHOCO-SGD has a mean accuracy of 0.95 after less than a tenth of the megabytes of"
-                " uncompressed gossip.",
+                "CHOCO-SGD reaches a mean accuracy of 0.95 with less than a tenth of the"
+                " megabytes of uncompressed gossip.",
                 "way", _at("choco_sgd"), _at("d_pasgd"), 0.1,
             ),
             Finding(
-                "The same with SPARQ-SGD.",
+                "SPARQ-SGD reaches a mean accuracy of 0.95 with less than a tenth of the"
+                " megabytes of uncompressed gossip.",
                 "way", _at("sparq_sgd"), _at("d_pasgd"), 0.1,
             ),
             Finding(
-                "The accuracy of CHOCO-SGD ends within 1 % of that of uncompressed gossip.",
+                "The final accuracy of CHOCO-SGD is within 1 % of the accuracy of uncompressed"
+                " gossip.",
                 "test_accuracy", _at("d_pasgd"), _at("choco_sgd"), 1.01,
             ),
         ),
@@ -480,30 +501,33 @@ EXPERIMENTS = {
         ("test_accuracy", "train_loss"),
         (
             Finding(
-                "32 clients: the loss of Local SGD with H=16 is more than twice that with H=1.",
+                "With 32 clients, the loss of Local SGD is more than twice as high with H=16 as"
+                " with H=1.",
                 "train_loss", _at("local_sgd", K=32, H=1), _at("local_sgd", K=32, H=16), 0.5,
             ),
             Finding(
-                "H=16: the loss of Local SGD with 32 clients is more than twice that with 4.",
+                "With H=16, the loss of Local SGD is more than twice as high with 32 clients as"
+                " with 4.",
                 "train_loss", _at("local_sgd", K=4, H=16), _at("local_sgd", K=32, H=16), 0.5,
             ),
             Finding(
-                "32 clients, H=16: slow momentum ends with less than half of the loss of Local"
-                " SGD.",
+                "With 32 clients and H=16, slow momentum ends with less than half the loss of"
+                " Local SGD.",
                 "train_loss", _at("slowmo", K=32, H=16), _at("local_sgd", K=32, H=16), 0.5,
             ),
             Finding(
-                "The same with post-local SGD.",
+                "With 32 clients and H=16, post-local SGD ends with less than half the loss of"
+                " Local SGD.",
                 "train_loss", _at("post_local_sgd", K=32, H=16), _at("local_sgd", K=32, H=16), 0.5,
             ),
             Finding(
-                "32 clients: Local SGD is less accurate with H=16 than with H=1, by a factor of"
-                " more than 1.01.",
+                "With 32 clients, Local SGD is less accurate with H=16 than with H=1, by a"
+                " factor of more than 1.01.",
                 "test_accuracy",
                 _at("local_sgd", K=32, H=16), _at("local_sgd", K=32, H=1), 1 / 1.01,
             ),
             Finding(
-                "32 clients, H=16: slow momentum is more accurate than Local SGD.",
+                "With 32 clients and H=16, slow momentum is more accurate than Local SGD.",
                 "test_accuracy", _at("local_sgd", K=32, H=16), _at("slowmo", K=32, H=16),
             ),
         ),
@@ -518,30 +542,31 @@ EXPERIMENTS = {
         ("local_steps", "rounds_to_target", "train_loss"),
         (
             Finding(
-                "Identical data: 4 clients take less than a third of the steps of one.",
+                "On IID data, 4 clients need less than a third of the steps of one client.",
                 "local_steps", _many(4), _many(1), 1 / 3,
             ),
             Finding(
-                "Identical data: 16 clients take less than an eighth of the steps of one.",
+                "On IID data, 16 clients need less than an eighth of the steps of one client.",
                 "local_steps", _many(16), _many(1), 1 / 8,
             ),
             Finding(
-                "Identical data and a step size of 0.04 for all: 16 clients take more than half of"
-                " the steps of one.",
+                "On IID data with the learning rate fixed at 0.04, 16 clients need more than"
+                " half of the steps of one client.",
                 "local_steps", _many(1, lr="0.04"), _many(16, lr="0.04"), 2,
             ),
             Finding(
-                "Identical data and a step size of 0.32 for all: 16 clients are there after less"
-                " than a twentieth of the steps at which the runs of one end.",
+                "On IID data with the learning rate fixed at 0.32, 16 clients reach the target"
+                " in less than a twentieth of the steps after which the runs of one client end.",
                 "local_steps", _many(16, lr="0.32"), _many(1, lr="0.32"), 1 / 20,
             ),
             Finding(
-                "Non-identical data: 16 clients with VRL-SGD take less than an eighth of the steps"
-                " of one.",
+                "On non-IID data with VRL-SGD, 16 clients need less than an eighth of the steps"
+                " of one client.",
                 "local_steps", _apart(16, "vrl_sgd"), _apart(1, "vrl_sgd"), 1 / 8,
             ),
             Finding(
-                "The same with Local SGD.",
+                "On non-IID data with Local SGD, 16 clients need less than an eighth of the"
+                " steps of one client.",
                 "local_steps", _apart(16, "local_sgd"), _apart(1, "local_sgd"), 1 / 8,
             ),
         ),
@@ -555,7 +580,7 @@ EXPERIMENTS = {
         ("test_accuracy", "bytes_to_target", "sim_seconds_to_target"),
         tuple(
             Finding(
-                f"Dirichlet(0.1) data: `{name}` is more accurate than `local_sgd`.",
+                f"On Dirichlet(0.1) data, `{name}` is more accurate than `local_sgd`.",
                 "test_accuracy", _ranked("local_sgd", 0.1), _ranked(name, 0.1),
             )
             for name in ("feddyn", "vrl_sgd", "scaffold")
@@ -570,7 +595,7 @@ EXPERIMENTS = {
         ("test_accuracy",),
         tuple(
             Finding(
-                f"Dirichlet(0.1) data: `{name}` is more accurate than `local_sgd`.",
+                f"On Dirichlet(0.1) data, `{name}` is more accurate than `local_sgd`.",
                 "test_accuracy", _ranked("local_sgd", 0.1), _ranked(name, 0.1),
             )
             for name in ("feddyn", "vrl_sgd", "scaffold")
@@ -586,40 +611,46 @@ EXPERIMENTS = {
         ("test_accuracy",),
         (
             Finding(
-                "Identical data, no attack: the median is within 3 % of the mean.",
+                "On IID data without an attack, the accuracy of the median is within 3 % of the"
+                " accuracy of the mean.",
                 "test_accuracy",
                 _rule("none", "none", "iid"), _rule("median", "none", "iid"), 1.03,
             ),
             Finding(
-                "Identical data, `gaussian`: the median is more accurate than the mean.",
+                "On IID data under the `gaussian` attack, the median is more accurate than the"
+                " mean.",
                 "test_accuracy",
                 _rule("none", "gaussian", "iid"), _rule("median", "gaussian", "iid"),
             ),
             Finding(
-                "Non-identical data, no attack: the median loses more than a tenth of the mean's"
-                " accuracy.",
+                "On non-IID data without an attack, the median loses more than a tenth of the"
+                " mean's accuracy.",
                 "test_accuracy", _rule("median", "none"), _rule("none", "none"), 0.9,
             ),
             Finding(
-                "The same: Krum loses more than half of it.",
+                "On non-IID data without an attack, Krum loses more than half of the mean's"
+                " accuracy.",
                 "test_accuracy", _rule("krum", "none"), _rule("none", "none"), 0.5,
             ),
             Finding(
-                "Non-identical data, `mimic`: the mean is within 3 % of that without an attack.",
+                "On non-IID data, the accuracy of the mean under the `mimic` attack is within 3"
+                " % of its accuracy without an attack.",
                 "test_accuracy", _rule("none", "none"), _rule("none", "mimic"), 1.03,
             ),
             Finding(
-                "The same: the median is less accurate than without an attack.",
+                "On non-IID data, the median is less accurate under the `mimic` attack than"
+                " without an attack.",
                 "test_accuracy", _rule("median", "mimic"), _rule("median", "none"),
             ),
             Finding(
-                "The same: with buckets the median is more than 1.2 times as accurate.",
+                "On non-IID data under the `mimic` attack, bucketing makes the median more than"
+                " 1.2 times as accurate.",
                 "test_accuracy",
                 _rule("median", "mimic"), _rule("median", "mimic", before="[bucketing]"), 1 / 1.2,
             ),
             Finding(
-                "Non-identical data, `sign_flip`: the geometric median is more accurate than the"
-                " mean.",
+                "On non-IID data under the `sign_flip` attack, the geometric median is more"
+                " accurate than the mean.",
                 "test_accuracy",
                 _rule("none", "sign_flip"), _rule("geometric_median", "sign_flip"),
             ),
@@ -637,30 +668,32 @@ EXPERIMENTS = {
         ),
         (
             Finding(
-                "Two classes a client: training alone is more accurate than FedAvg.",
+                "With two classes per client, local-only training is more accurate than FedAvg.",
                 "client_accuracy_mean",
                 _own("fedavg", "classes_per_client"), _own("local_only", "classes_per_client"),
             ),
             Finding(
-                "Dirichlet(1): FedAvg is more than 1.1 times as accurate as training alone.",
+                "On Dirichlet(1) data, FedAvg is more than 1.1 times as accurate as local-only"
+                " training.",
                 "client_accuracy_mean",
                 _own("local_only", "dirichlet(1)"), _own("fedavg", "dirichlet(1)"), 1 / 1.1,
             ),
             *(
                 Finding(
-                    f"Dirichlet(0.1): `{name}` is more accurate than `fedavg`.",
+                    f"On Dirichlet(0.1) data, `{name}` is more accurate than `fedavg`.",
                     "client_accuracy_mean",
                     _own("fedavg", "dirichlet(0.1)"), _own(name, "dirichlet(0.1)"),
                 )
                 for name in ("fine_tuned", "ditto", "apfl", "pfedme", "per_fedavg", "moon")
             ),
             Finding(
-                "Dirichlet(0.1): `ditto` is more accurate than `fine_tuned`.",
+                "On Dirichlet(0.1) data, `ditto` is more accurate than `fine_tuned`.",
                 "client_accuracy_mean",
                 _own("fine_tuned", "dirichlet(0.1)"), _own("ditto", "dirichlet(0.1)"),
             ),
             Finding(
-                "Dirichlet(0.1): `ditto` serves the worst tenth better than `fedavg`.",
+                "On Dirichlet(0.1) data, `ditto` is more accurate than `fedavg` for the worst"
+                " tenth of the clients.",
                 "client_accuracy_worst10",
                 _own("fedavg", "dirichlet(0.1)"), _own("ditto", "dirichlet(0.1)"),
             ),
@@ -682,16 +715,16 @@ EXPERIMENTS = {
         ("test_loss", "uplink_bytes", "downlink_bytes", "sim_seconds"),
         (
             Finding(
-                "H=10: the loss of DiLoCo is within 2 % of that of AdamW.",
+                "With H=10, the loss of DiLoCo is within 2 % of the loss of AdamW.",
                 "test_loss", _at("diloco", H=10), _at("adamw", H=10), 1.02,
             ),
             Finding(
-                "The same with H=100.",
+                "With H=100, the loss of DiLoCo is within 2 % of the loss of AdamW.",
                 "test_loss", _at("diloco", H=100), _at("adamw", H=100), 1.02,
             ),
             *(
                 Finding(
-                    f"H=50: the loss of {label} is within 2 % of that of DiLoCo.",
+                    f"With H=50, the loss of {label} is within 2 % of the loss of DiLoCo.",
                     "test_loss", _at(name, H=50), _at("diloco", H=50), 1.02,
                 )
                 for name, label in (
@@ -715,7 +748,7 @@ EXPERIMENTS = {
         ("distance_to_minimum", "train_loss", "uplink_bytes"),
         tuple(
             Finding(
-                f"{label} ends a million times nearer to the minimum than FedAvg.",
+                f"{label} ends at least a million times closer to the minimum than FedAvg.",
                 "distance_to_minimum", settings, _at("fedavg"), 1e-6,
             )
             for label, settings in (
@@ -734,15 +767,18 @@ EXPERIMENTS = {
         ("test_accuracy", "train_loss"),
         (
             Finding(
-                "140 clients: the accuracy with an epsilon of 4 is within 5 % of that with 64.",
+                "With 140 clients, the accuracy at an epsilon of 4 is within 5 % of the accuracy"
+                " at an epsilon of 64.",
                 "test_accuracy", _private(140, 64), _private(140, 4), 1.05,
             ),
             Finding(
-                "An epsilon of 1: 140 clients are more than 1.5 times as accurate as 35.",
+                "At an epsilon of 1, the model is more than 1.5 times as accurate with 140"
+                " clients as with 35.",
                 "test_accuracy", _private(35, 1), _private(140, 1), 1 / 1.5,
             ),
             Finding(
-                "35 clients lose more than a tenth of the accuracy with an epsilon of 2.",
+                "With 35 clients, the accuracy at an epsilon of 2 is more than a tenth below the"
+                " accuracy at an epsilon of 64.",
                 "test_accuracy", _private(35, 2), _private(35, 64), 0.9,
             ),
         ),
