@@ -110,7 +110,7 @@ class OtherModel:
         return self._done.output
 
     def features(self, layer: str | None = None) -> Tensor:
-        """Return the output of a layer, [B, ...]; by default what the last one takes."""
+        """Return the output of `layer`, [B, ...]; for None, the input of the last layer."""
         return self._done.features(layer)
 
 

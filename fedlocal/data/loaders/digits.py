@@ -23,7 +23,7 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
         flat: True gives [n, 64] for `mlp` and `logistic`; False [n, 1, 8, 8] for `cnn`.
 
     Returns:
-        float32 inputs, value / 16 standardized by the mean and standard deviation of all pixels.
+        A `Dataset` with float32 inputs: value / 16, standardized over all pixels.
 
     Raises:
         ValueError: test_fraction out of [0, 1).

@@ -48,7 +48,7 @@ def synthetic(
         test_fraction: Share of each client's examples, rounded up, in the test set.
 
     Returns:
-        float32 inputs, clients one after another, `client_ids` 0..num_clients-1.
+        A `Dataset` with float32 inputs sorted by client, and `client_ids` 0..num_clients-1.
 
     Raises:
         ValueError: num_clients < 1, a negative alpha or beta, or test_fraction out of [0, 1).

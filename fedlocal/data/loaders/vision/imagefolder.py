@@ -54,7 +54,7 @@ def imagefolder(
             docs/formats.md.
 
     Returns:
-        float32 inputs [n, 3, size, size].
+        A `Dataset` with float32 inputs [n, 3, size, size].
 
     Raises:
         FileNotFoundError: No folder at `path`, no class folder in it, or a class without images.

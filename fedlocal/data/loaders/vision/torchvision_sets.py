@@ -35,7 +35,7 @@ def mnist(root: str | Path, download: bool = False) -> Dataset:
         download: Fetch them with torchvision if they are not there.
 
     Returns:
-        float32 inputs, standardized.
+        A `Dataset` with standardized float32 inputs.
 
     Raises:
         FileNotFoundError: A file is missing and download is false.
@@ -161,7 +161,7 @@ def cifar10(root: str | Path, download: bool = False) -> Dataset:
         download: Fetch it with torchvision if it is not there.
 
     Returns:
-        float32 inputs, standardized.
+        A `Dataset` with standardized float32 inputs.
 
     Raises:
         FileNotFoundError: The files are missing, or fail torchvision's checksums.
@@ -193,7 +193,7 @@ def svhn(root: str | Path, download: bool = False) -> Dataset:
         download: Fetch them with torchvision if they are not there.
 
     Returns:
-        float32 inputs, standardized. The digit 0, which the files call 10, has label 0.
+        A `Dataset` with standardized float32 inputs. The digit 0, which the files call 10, has label 0.
 
     Raises:
         FileNotFoundError: The files are missing, or fail torchvision's checksums.
