@@ -57,7 +57,7 @@ class ForwardPass(NamedTuple):
     layers: dict[str, Layer]
 
     def features(self, layer: str | None = None) -> Tensor:
-        """Return the output of a layer, [B, ...]; by default what the last layer takes.
+        """Return the output of `layer`, [B, ...]; for None, the input of the last layer.
 
         Raises:
             ValueError: The model has no such layer, or its output is no tensor or was overwritten.

@@ -193,7 +193,7 @@ def svhn(root: str | Path, download: bool = False) -> Dataset:
         download: Fetch them with torchvision if they are not there.
 
     Returns:
-        A `Dataset` with standardized float32 inputs. The digit 0, which the files call 10, has label 0.
+        A `Dataset` with standardized float32 inputs. The digit 0 (10 in the files) has label 0.
 
     Raises:
         FileNotFoundError: The files are missing, or fail torchvision's checksums.
