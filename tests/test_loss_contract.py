@@ -23,7 +23,7 @@ OTHERS = [pair for pair in product(NAMES, LOSSES) if pair not in ONE_EACH]
 def test_strategies_and_losses(strategy, loss):
     method, given = strategy_of(strategy), {"rounds": 2, "loss": LOSSES[loss]()}
     if method.correction.needs_gradient_exchange:
-        with pytest.raises(ValueError, match=f"loss={LOSSES[loss].__name__} reads what its client"):
+        with pytest.raises(ValueError, match=f"loss={LOSSES[loss].__name__} reads client context"):
             simulation(method, **given)
         return
     ends = [final(simulation(method, runtime, **given)) for runtime in (None, Vmapped())]

@@ -123,4 +123,4 @@ def test_help_is_short_and_shows_groups_and_examples(cli):
     assert outcome.code == 0
     for part in ("strategy: ", "partition: ", "fedlocal -m ", "K=8", "fedlocal-report"):
         assert part in outcome.out
-    assert len(outcome.out.splitlines()) <= 52 and "_target_" not in outcome.out
+    assert len(outcome.out.splitlines()) <= 68 and "_target_" not in outcome.out

@@ -189,7 +189,7 @@ def test_links_are_chosen_as_before():
         ("strategy=post_local_sgd period=step", "its period is part of the method"),
         ("strategy=adacomm period=epochs", "its period is part of the method. Leave period= out"),
         ("strategy=one_shot period=epochs", "ends after 1 round by definition"),
-        ("strategy=fedavg strategy.epochs=2 period=switch", "has Epochs.* before period=SwitchP"),
+        ("strategy=fedavg strategy.epochs=2 period=switch", "has Epochs.* over period=SwitchP"),
         ("strategy=vrl_sgd strategy.warmup=true period=epochs", "period of strategies.vrl_sgd"),
         ("strategy=local_sgd strategy.average_shift=5 period=epochs", "same number of local steps"),
         ("strategy=slowmo rate=cosine lr=0", "rate: lr must be positive, got 0"),

@@ -348,7 +348,7 @@ def test_more_machines_than_clients(tmp_path, machines, caplog):
     overrides = f"{COMMON} runtime=flower runtime.patience_seconds=6".replace("K=3", "K=2")
     with pytest.raises(Exception, match="refused by node 10000000002"):
         run(tmp_path, overrides, machines[0])
-    assert "the partition id 2, and K=2 has the clients 0 to 1; each machine is a" in caplog.text
+    assert "the partition id 2, but K=2 has the clients 0 to 1; each machine is a" in caplog.text
 
 
 REFUSED = {
