@@ -1,4 +1,4 @@
-"""What a loss may read in a local step, in addition to the output and the target.
+"""The context that a loss may read in a local step, besides the output and the target.
 
 A loss that asks for it (`context_argument.py`) receives a `LossContext` in local steps, and None in
 evaluations, which have no client.
@@ -115,7 +115,7 @@ class OtherModel:
 
 
 class LossContext:
-    """What a loss can read about its client during a local step.
+    """Client state that a loss can read during a local step.
 
     Models other than the one in training process the batch without gradients.
     """

@@ -29,7 +29,7 @@ from fedlocal.vectors.rng import Purpose, generator
 
 @dataclass(frozen=True)
 class Evaluate:
-    """How often to evaluate, and on how many examples and clients.
+    """Evaluation settings: the interval, and the numbers of examples and clients.
 
     Attributes:
         every: Rounds between two evaluations; the last round is always evaluated.
