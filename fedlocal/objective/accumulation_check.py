@@ -31,7 +31,7 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
         rows: Examples of a trial, [B].
     """
     given = f"accumulate={objective.accumulate}"
-    if reason := _why_not(objective, x, own, rows):
+    if reason := why_not_accumulated(objective, x, own, rows):
         raise ValueError(
             f"{given} cannot reproduce the full-batch step with gradient accumulation: {reason}"
         )
@@ -44,7 +44,8 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
         )
 
 
-def _why_not(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
+def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
+    """Return why micro-batches give another gradient than the batch of `rows`; "" if none."""
     if own.buffers != ():
         return (
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"

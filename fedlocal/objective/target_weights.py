@@ -16,6 +16,13 @@ _FUNCTIONS = (cross_entropy, F.cross_entropy, F.nll_loss)
 _CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
 
 
+def has_known_weights(loss: Any) -> bool:
+    """Return whether a loss is a cross-entropy for which `target_weights` needs no assumption."""
+    if type(loss) in _CLASSES:
+        return not has_forward_hook(loss)
+    return any(loss is function for function in _FUNCTIONS)
+
+
 def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
     """Return whether examples have several classes each, and the loss is their plain mean."""
     if targets.dim() < 2 or targets.is_floating_point():

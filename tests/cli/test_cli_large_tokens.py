@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.api import full_batch_check
+from fedlocal.api import large_batches
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.text import tokens as tokens_module
@@ -40,6 +40,14 @@ WITH_FLWR_DATASETS = [
 ]
 OWN = """
 import torch
+from fedlocal import DataAttack
+
+class Reversed(DataAttack):
+    def poison(self, x, y, rows):
+        return x[rows].flip(1), y[rows].flip(0)
+
+def bigram():
+    return torch.nn.Sequential(torch.nn.Embedding(20, 20), torch.nn.Dropout(0.2))
 
 def loss(output, target):
     assert type(target) is torch.Tensor
@@ -97,6 +105,7 @@ def simulation(more=""):
         "loss=own loss._target_=own_loss.with_counts",
         "loss=own loss._target_=own_loss.loss privacy=example privacy.delta=1e-9",
         "attack=label_flip runtime.program=recorded",
+        "attack=own attack._target_=own_loss.Reversed",
         "attack=label_flip attack.source=3 attack.target=5 dataset.validation_fraction=0.001",
         "attack=label_flip loss=own loss._target_=own_loss.with_counts",
         "loss=cross_entropy loss.class_weights=balanced loss.ignore_index=3",
@@ -252,22 +261,69 @@ def test_full_batches_share_the_indices_of_their_clients():
         assert np.shares_memory(batches, held) and np.shares_memory(whole, held)
 
 
-def test_a_full_batch_that_cannot_fit_is_refused_before_it_is_read(cli, monkeypatch):
-    monkeypatch.setattr(full_batch_check, "free_memory", lambda: 10**7)
+@pytest.fixture
+def small_micro_batches(here, monkeypatch):
+    """Clients of 1,200 windows, and micro-batches of 50; returns the sizes of computed batches."""
+    write(here / "train.bin", 4000)
+    (here / "own_loss.py").write_text(OWN)
+    monkeypatch.setattr(large_batches, "_TOKENS", 50 * 8)
+    sizes, value = [], objective.Objective._value
+
+    def counted(self, point, buffers, inputs, *others):
+        sizes.append(len(inputs))
+        return value(self, point, buffers, inputs, *others)
+
+    monkeypatch.setattr(objective.Objective, "_value", counted)
+    return sizes
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        "batch_size=0",
+        "batch_size=0 partition=quantity K=2 loss=cross_entropy loss.class_weights=balanced",
+        "strategy=mime runtime=loop loss=cross_entropy loss.ignore_index=3",
+        "strategy=fedlin accumulate=2 loss=own loss._target_=own_loss.loss",
+    ],
+)
+def test_micro_batches_give_the_model_of_whole_batches(
+    cli, here, monkeypatch, small_micro_batches, more
+):
+    settings = *RUN.split(), "dtype=float64", "rounds=1", *more.split()
+    assert cli(*settings, "hydra.run.dir=split").code == 0
+    assert max(small_micro_batches) <= 50
+    monkeypatch.setattr(large_batches, "_TOKENS", 1 << 30)
+    assert cli(*settings, "hydra.run.dir=whole").code == 0 and max(small_micro_batches) >= 600
+    split, whole = (read_rows(here / name)[-1] for name in ("split", "whole"))
+    assert split["test_loss"] == pytest.approx(whole["test_loss"], rel=1e-12)
+
+
+def test_micro_batches_with_dropout_have_the_same_masks_in_every_runtime(
+    cli, here, small_micro_batches
+):
+    settings = [word for word in RUN.split() if not word.startswith("model.")]
+    settings += "strategy=mime model=own model._target_=own_loss.bigram dtype=float64".split()
+    for runtime in ("vmapped", "loop"):
+        assert cli(*settings, f"runtime={runtime}", f"hydra.run.dir={runtime}").code == 0
+    first, second = (read_rows(here / name)[-1]["test_loss"] for name in ("vmapped", "loop"))
+    assert first == pytest.approx(second, rel=1e-12) and max(small_micro_batches) == 50
+
+
+def test_a_custom_loss_gets_whole_batches_and_a_warning(cli, small_micro_batches):
+    ended = cli(*RUN.split(), "batch_size=0", "rounds=1", "loss=own", "loss._target_=own_loss.loss")
+    assert ended.code == 0 and max(small_micro_batches) == 1200
+    assert "batch_size=0 takes all 1,200 windows" in ended.err and "accumulate=2" in ended.err
+
+
+def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
+    cli, monkeypatch, small_micro_batches
+):
+    monkeypatch.setattr(large_batches, "free_memory", lambda: 10**6)
+    monkeypatch.setattr(large_batches, "why_not_accumulated", lambda *_: "outputs are mixed")
     assert (
-        "batch_size=0 takes all 24,000 windows of a client as one batch, whose logits need at least"
-        " 0.0307 GB, and 0.01 GB are free; give a batch_size such as 32, a larger accumulate"
-    ) in cli(*RUN.split(), "batch_size=0").refused
-    assert simulation("batch_size=0 accumulate=4").batch_size is None
-
-
-def test_a_full_gradient_is_refused_only_if_it_is_one_batch_that_cannot_fit(cli, monkeypatch):
-    monkeypatch.setattr(full_batch_check, "free_memory", lambda: 10**7)
-    refused = cli(*RUN.split(), "strategy=mime", "runtime=loop").refused
-    assert "a full gradient takes all 24,000 windows" in refused and "runtime=vmapped" in refused
-    for fitting in ("strategy=mime accumulate=4", "diagnostics=[drift_norm]"):
-        simulation(f"runtime=loop {fitting}")
-    simulation("strategy=mime")
+        "a full gradient takes all 1,200 windows of a client as one batch, whose logits need at"
+        " least 0.00154 GB. The batch is not split into micro-batches: outputs are mixed"
+    ) in cli(*RUN.split(), "strategy=mime", "runtime=loop").refused
 
 
 def test_max_tokens_may_be_a_whole_float(cli):

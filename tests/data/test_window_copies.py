@@ -5,7 +5,13 @@ import pytest
 import torch
 
 from fedlocal.data import tokens
-from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of, subset_of, with_copies
+from fedlocal.data.windows.lazy_windows import (
+    LazyWindows,
+    fingerprint_of,
+    subset_of,
+    with_changed,
+    with_copies,
+)
 
 ROWS, LABELS = np.array([7, 0, 7]), torch.arange(10) + 20
 
@@ -32,3 +38,17 @@ def test_copies_are_read_on_demand(targets, labels):
 def test_fingerprints_tell_rows_and_labels_apart(targets):
     each = [(ROWS, None), (ROWS, LABELS), (ROWS, LABELS + 1), (ROWS + 1, LABELS)]
     assert len({fingerprint_of(with_copies(targets, *one)) for one in each}) == len(each)
+
+
+def test_changed_rows_are_stored_and_the_others_are_not_loaded(targets):
+    changed, values = torch.arange(12).view(3, 4) + 30, targets[torch.arange(len(targets))]
+    both, wanted = with_changed(targets, ROWS, changed), torch.cat([values, changed])
+    rows = torch.arange(len(wanted)).flip(0)
+    assert both[rows].equal(wanted[rows]) and both[:, 1:3][rows].equal(wanted[rows, 1:3])
+    assert both.max() == 41 and both._table.loaded is targets._table.loaded is None
+    assert fingerprint_of(both) != fingerprint_of(with_changed(targets, ROWS, changed + 1))
+
+
+def test_changed_rows_of_another_type_are_concatenated(targets):
+    both = with_changed(targets, ROWS, torch.full((3, 4), 0.5))
+    assert both[-3:].eq(0.5).all() and both[:-3].equal(targets.float())

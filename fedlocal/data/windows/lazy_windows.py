@@ -221,6 +221,24 @@ def with_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Ten
     return LazyWindows._of(WindowTable(both, columns, values.device))
 
 
+def with_changed(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
+    """Return `values` followed by `changed`; it is lazy if `values` is lazy and both hold tokens.
+
+    Args:
+        values: Examples, [n, ...].
+        rows: The rows of which `changed` holds modified copies, [m].
+        changed: The copies, [m, ...].
+    """
+    is_alike = changed.dtype == values.dtype and changed.shape == (len(rows), *values.shape[1:])
+    if not is_alike or not isinstance(values, LazyWindows) or not (columns := values._columns()):
+        return torch.cat([values, changed])
+    source, stored = values._table.source, changed.numpy(force=True)
+    both = WithCopies(
+        source.spans, source.context, original=source, copied=rows, stored=stored, first=columns[0]
+    )
+    return LazyWindows._of(WindowTable(both, columns, values.device))
+
+
 def fingerprint_of(values: Tensor | NDArray[Any]) -> str | None:
     """Return a digest of lazy windows that takes no pass over their files; None for other arrays.
 

@@ -1,8 +1,10 @@
-"""Token windows followed by relabeled copies of some of them, which take no memory per token."""
+"""Token windows followed by modified copies of some of them, without loading the originals."""
 
 import hashlib
 from dataclasses import dataclass
 from functools import cached_property
+
+import numpy as np
 
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.utils.arrays import IntArray
@@ -17,11 +19,15 @@ class WithCopies(WindowSource):
         original: The source.
         copied: Its rows that are copied, [m].
         labels: The token that replaces each token in a copy, [vocabulary]; None keeps the tokens.
+        stored: The tokens of the copies from the column `first` on, [m, T]; None derives them.
+        first: The column of the source at which `stored` begins.
     """
 
     original: WindowSource
     copied: Rows
-    labels: IntArray | None
+    labels: IntArray | None = None
+    stored: IntArray | None = None
+    first: int = 0
 
     def __len__(self) -> int:
         return len(self.original) + len(self.copied) if self.chosen is None else len(self.chosen)
@@ -29,10 +35,14 @@ class WithCopies(WindowSource):
     def read(self, rows: IntArray, columns: range) -> IntArray:
         originals, count = self.windows_of(rows).astype("i8"), len(self.original)
         is_copy = originals >= count
-        originals[is_copy] = self.copied[originals[is_copy] - count]
+        copies = originals[is_copy] - count
+        originals[is_copy] = self.copied[copies]
         tokens = self.original.read(originals, columns)
         if self.labels is not None:
             tokens[is_copy] = self.labels[tokens[is_copy]]
+        if self.stored is not None:
+            start = columns.start - self.first
+            tokens[is_copy] = self.stored[copies, start : start + len(columns)]
         return tokens
 
     def extremes(self, columns: range) -> tuple[int, int]:
@@ -42,4 +52,7 @@ class WithCopies(WindowSource):
     def fingerprint(self) -> str:
         labels = None if self.labels is None else self.labels.tolist()
         parts = super().fingerprint, self.original.subset(self.copied).fingerprint, labels
-        return hashlib.sha256(repr((self.original.fingerprint, parts)).encode()).hexdigest()
+        digest = hashlib.sha256(repr((self.original.fingerprint, parts)).encode())
+        if self.stored is not None:
+            digest.update(np.ascontiguousarray(self.stored).data)
+        return digest.hexdigest()

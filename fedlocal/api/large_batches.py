@@ -1,0 +1,74 @@
+"""Split full batches and full gradients of a large token file into micro-batches."""
+
+import logging
+from dataclasses import replace
+
+import torch
+
+from fedlocal.data.windows.lazy_windows import LazyWindows
+from fedlocal.objective.accumulation_check import why_not_accumulated
+from fedlocal.objective.target_weights import has_known_weights
+from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runtime.loop import Loop
+from fedlocal.utils.memory import free_memory
+
+log = logging.getLogger(__name__)
+
+# A micro-batch has at most this many tokens and this many logits.
+_TOKENS, _LOGITS = 1 << 16, 1 << 26
+# A step holds the logits and their gradient, in float32 or a wider type.
+_BYTES_PER_LOGIT = 8
+_TRIAL_WINDOWS = 4
+
+
+def with_large_batches_split(sim: Simulation) -> Simulation:
+    """Return the run with gradient accumulation for batches that grow with its token file.
+
+    Raises:
+        ValueError: Such a batch cannot be split, and its logits do not fit into memory.
+    """
+    objective = sim.objective
+    if not isinstance(objective.y, LazyWindows) or objective.private or objective.trimming:
+        return sim
+    context, vocabulary = objective.y.shape[1], int(objective.y.max()) + 1
+    size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
+    split, windows = replace(objective, micro_batch=size), int(sim.clients.sizes.max())
+    if not split.is_large(windows) or not (cause := _cause_of_full_batches(sim)):
+        return sim
+    if not (reason := _why_not_split(sim)):
+        return replace(sim, objective=split)
+    needed = _BYTES_PER_LOGIT * windows * context * vocabulary
+    message = (
+        f"{cause} takes all {windows:,} windows of a client as one batch, whose logits need at"
+        f" least {needed / 1e9:.3g} GB. The batch is not split into micro-batches: {reason}"
+    )
+    # A custom loss may do without logits.
+    if sim.start.is_cpu and has_known_weights(objective.loss) and needed > free_memory():
+        raise ValueError(f"{message}. Give a smaller dataset.max_tokens")
+    log.warning("%s", message)
+    return sim
+
+
+def _cause_of_full_batches(sim: Simulation) -> str:
+    """Return what takes all windows of a client as one batch; "" if nothing does."""
+    if sim.batch_size is None:
+        return "batch_size=0"
+    strategy, diagnostics = sim.strategy, sim.find(Diagnostics)
+    measured = diagnostics is not None and not OF_GRADIENTS.isdisjoint(diagnostics.names)
+    if not (strategy.reads_all_data or strategy.correction.needs_gradient_exchange or measured):
+        return ""
+    # The conditions under which `full_batch` makes a single part.
+    is_one_part = isinstance(sim.runtime, Loop) or sim.objective.random[0] or not sim.pads
+    return "a full gradient" if is_one_part else ""
+
+
+def _why_not_split(sim: Simulation) -> str:
+    objective = sim.objective
+    if objective.accumulate > 1:
+        return ""
+    # A trial on a few windows cannot show that a custom loss is a mean: it may skip a rare token.
+    if not has_known_weights(objective.loss) or objective.random[1]:
+        return "if the loss is a mean over targets, allow that with accumulate=2"
+    rows = torch.arange(_TRIAL_WINDOWS, device=sim.start.device) % len(objective.y)
+    return why_not_accumulated(objective, sim.start, sim.own, rows)
