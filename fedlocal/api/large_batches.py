@@ -9,6 +9,7 @@ from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.accumulation_check import why_not_accumulated
 from fedlocal.objective.target_weights import has_known_weights
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
+from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime.loop import Loop
 from fedlocal.utils.memory import free_memory
@@ -34,7 +35,9 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
     context, vocabulary = objective.y.shape[1], int(objective.y.max()) + 1
     size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
     split, windows = replace(objective, micro_batch=size), int(sim.clients.sizes.max())
-    if not split.is_large(windows) or not (cause := _cause_of_full_batches(sim)):
+    if not split.is_large(windows):
+        return sim
+    if not (cause := _cause_of_large_batches(sim, split.is_large(EXAMPLES_AT_ONCE))):
         return sim
     if not (reason := _why_not_split(sim)):
         return replace(sim, objective=split)
@@ -50,8 +53,13 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
     return sim
 
 
-def _cause_of_full_batches(sim: Simulation) -> str:
-    """Return what takes all windows of a client as one batch; "" if nothing does."""
+def _cause_of_large_batches(sim: Simulation, has_large_chunks: bool) -> str:
+    """Return what makes large batches; "" if nothing does.
+
+    Args:
+        sim: A run whose largest client has too many windows for one batch.
+        has_large_chunks: Whether even the chunks of a full gradient have too many windows.
+    """
     if sim.batch_size is None:
         return "batch_size=0"
     strategy, diagnostics = sim.strategy, sim.find(Diagnostics)
@@ -59,8 +67,8 @@ def _cause_of_full_batches(sim: Simulation) -> str:
     if not (strategy.reads_all_data or strategy.correction.needs_gradient_exchange or measured):
         return ""
     # The conditions under which `full_batch` makes a single part.
-    is_one_part = isinstance(sim.runtime, Loop) or sim.objective.random[0] or not sim.pads
-    return "a full gradient" if is_one_part else ""
+    is_one_part = isinstance(sim.runtime, Loop) or sim.objective.random[0]
+    return "a full gradient" if has_large_chunks or is_one_part or not sim.pads else ""
 
 
 def _why_not_split(sim: Simulation) -> str:

@@ -46,7 +46,7 @@ class Reversed(DataAttack):
     def poison(self, x, y, rows):
         return x[rows].flip(1), y[rows].flip(0)
 
-def bigram():
+def bigram(input_shape, num_outputs, num_tokens):
     return torch.nn.Sequential(torch.nn.Embedding(20, 20), torch.nn.Dropout(0.2))
 
 def loss(output, target):
@@ -306,13 +306,23 @@ def test_micro_batches_with_dropout_have_the_same_masks_in_every_runtime(
     for runtime in ("vmapped", "loop"):
         assert cli(*settings, f"runtime={runtime}", f"hydra.run.dir={runtime}").code == 0
     first, second = (read_rows(here / name)[-1]["test_loss"] for name in ("vmapped", "loop"))
-    assert first == pytest.approx(second, rel=1e-12) and max(small_micro_batches) == 50
+    assert first == pytest.approx(second, rel=1e-12)
+    # The largest batch is that of the padding check.
+    assert set(small_micro_batches) - {512} <= set(range(51))
+
+
+def test_chunks_of_a_full_gradient_are_split_for_a_large_vocabulary(
+    cli, monkeypatch, small_micro_batches
+):
+    monkeypatch.setattr(large_batches, "_LOGITS", 25 * 8 * 20)
+    assert cli(*RUN.split(), "strategy=mime", "rounds=1", "K=1").code == 0
+    assert max(small_micro_batches) == 25
 
 
 def test_a_custom_loss_gets_whole_batches_and_a_warning(cli, small_micro_batches):
     ended = cli(*RUN.split(), "batch_size=0", "rounds=1", "loss=own", "loss._target_=own_loss.loss")
     assert ended.code == 0 and max(small_micro_batches) == 1200
-    assert "batch_size=0 takes all 1,200 windows" in ended.err and "accumulate=2" in ended.err
+    assert "batch_size=0 takes all 1,200 windows" in ended.out and "accumulate=2" in ended.out
 
 
 def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
