@@ -40,7 +40,10 @@ def rig_of(sim, nodes):
 
 
 # Two nodes and one for each client are below.
-@pytest.mark.parametrize(("name", "nodes"), sample(zip(NAMES, cycle([1, 3, 7]), strict=False), 4))
+# The initial state of PowerSGD is stored column by column, which changes the rounding of products.
+@pytest.mark.parametrize(
+    ("name", "nodes"), [("power_sgd", 2), *sample(zip(NAMES, cycle([1, 3, 7]), strict=False), 4)]
+)
 def test_every_strategy(name, nodes):
     sim = simulation(strategy_of(name), rounds=3)
     rig = rig_of(sim, nodes)
