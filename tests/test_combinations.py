@@ -75,6 +75,11 @@ def assert_runs_or_is_refused(*args) -> None:
     assert rows[-1]["uplink_bytes"] > 0 or args[0].strategy._target_.endswith("local_only")
 
 
+def test_a_mixing_with_a_compressor_for_each_layer_runs():
+    option = next(option for option in OPTIONS if "layer" in option)
+    assert run(settings("beer", option))[-1]["uplink_bytes"] > 0
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_choices(name):

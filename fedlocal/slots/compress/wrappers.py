@@ -130,7 +130,8 @@ class PerLayer(Compressor):
         return bound
 
     def init(self, x: Tensor) -> tuple[Tree, ...]:
-        return tuple(self.compressor.init(part) for part in self._split(x))
+        # Before `bind` there are no layers, as in `layout`.
+        return tuple(map(self.compressor.init, self._split(x))) if self.sizes else ()
 
     def observe(self, state: Tree, steps: Tensor, step_sum: Tensor) -> tuple[Tree, ...]:
         return tuple(self.compressor.observe(each, steps, step_sum) for each in state)
