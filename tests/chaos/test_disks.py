@@ -61,12 +61,19 @@ def test_a_run_on_a_full_disk_goes_on_when_there_is_room(tmp_path, tmp_path_fact
     assert ended.code == 0, ended.err
 
 
+def remove(folder: Path) -> None:
+    """Remove a folder, and leave a sign of it."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.with_name("removed").touch()
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("change", range(10, 800, 40))
+@pytest.mark.parametrize("change", range(10, 660, 33))
 def test_a_folder_removed_during_a_run(tmp_path, tmp_path_factory, change):
     whole, folder = warm(tmp_path_factory.getbasetemp()), tmp_path / "run"
     command = (fedlocal, *SHORT, f"hydra.run.dir={folder}")
-    ended = run(*command, first=partial(at_change, change, partial(shutil.rmtree, folder, True)))
+    ended = run(*command, first=partial(at_change, change, partial(remove, folder)))
+    assert folder.with_name("removed").exists(), f"the run makes fewer than {change} changes"
     if ended.code:
         assert refused(ended) and "it has been removed" in ended.err, ended
         assert run(*command).code == 0

@@ -99,7 +99,8 @@ def show(folder: Path, *options: str) -> None:
         with redirect_stderr(said), redirect_stdout(io.StringIO()):
             main([str(folder / "run"), "--out", str(folder / "out"), *options])
     except SystemExit:
-        raise ValueError(said.getvalue().removesuffix("\n")) from None
+        # Notes on the runs may precede it, each on a line that begins with the command's name.
+        raise ValueError(said.getvalue().rpartition("\nfedlocal-report: ")[2].strip()) from None
 
 
 def evaluate(folder: Path) -> None:

@@ -190,6 +190,8 @@ def test_steps_of_personal_parameters_change_no_method(name):
     What counts or divides by local steps, or sums their sizes, must leave them out.
     """
     strategy, ends = strategy_of(name, "K=3"), []
+    if strategy.draws_pairs:
+        pytest.skip("has no full batches: every step splits the examples at random")
     for first in (0, FIRST):
         result = simulate(
             made(Unheard),
