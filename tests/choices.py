@@ -1,10 +1,16 @@
-"""Fewer items from the same `parametrize` marks. Both stand above all marks of a test."""
+"""Run fewer test items for the same `parametrize` marks.
+
+The decorators must stand above all marks of a test.
+"""
 
 import functools
+import hashlib
 import inspect
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import combinations, product
+from math import ceil
 from typing import Any
 
 import pytest
@@ -41,11 +47,29 @@ def in_one_item(test: Callable[..., None]) -> Callable[..., None]:
 
 
 def sample(values: Iterable[Any], every: int) -> list[Any]:
-    """Return the values, of which all but each `every`-th run with `-m slow` only.
+    """Return the values; one in `every` runs by default, and the others with `-m slow` only.
 
-    For families whose members meet the same code, so that one of them finds a wrong line.
+    For families whose members run the same code, so that any member finds a wrong line. The values
+    with the smallest hashes of their names are chosen, so a new member displaces at most one other.
     """
-    return [value if i % every == 0 else _slow(value) for i, value in enumerate(values)]
+    values = list(values)
+    candidates = [i for i, value in enumerate(values) if not _is_slow(value)]
+    candidates.sort(key=lambda i: hashlib.sha256(_name(values[i]).encode()).digest())
+    chosen = set(candidates[: ceil(len(values) / every)])
+    return [value if i in chosen else _slow(value) for i, value in enumerate(values)]
+
+
+def _name(value: Any) -> str:
+    """Return a name of a test case that is the same in every process."""
+    if isinstance(value, ParameterSet):
+        return value.id if isinstance(value.id, str) else _name(tuple(value.values))
+    if isinstance(value, tuple):
+        return "-".join(map(_name, value))
+    return getattr(value, "__name__", None) or re.sub(r" at 0x\w+", "", str(value))
+
+
+def _is_slow(value: Any) -> bool:
+    return isinstance(value, ParameterSet) and any(mark.name == "slow" for mark in value.marks)
 
 
 def _slow(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""One thread a process, and how often properties are drawn.
+"""Settings of the test suite: its tiers, one thread per process, and the draws of property tests.
 
 The draws are the same in every run, so that a failure belongs to the change that is being tested.
 `uv run pytest --hypothesis-profile search` draws others, ten times as many.
@@ -15,10 +15,12 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Garbage collection takes a sixth of the time otherwise.
 gc.set_threshold(50_000, 20, 20)
 
+import pytest
 import torch
 from hypothesis import settings
 
 from tests.composed_once import compose_once
+from tests.tiers import mark_extended, select_first_tier
 from tests.tried_once import try_once
 
 # absl, which dp-accounting brings, keeps the stderr of its import and closes it when logging is
@@ -37,6 +39,15 @@ settings.load_profile("fixed")
 
 compose_once()
 try_once()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    select_first_tier(config)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    mark_extended(items)
 
 
 def pytest_collection_finish() -> None:

@@ -94,6 +94,7 @@ def test_each_entry_once_in_the_order_of_the_names():
     assert keys == ["stich2019local", "liang2019vrlsgd", "yu2019parallel"]
 
 
+@pytest.mark.smoke
 def test_the_project_itself(capsys):
     main(["fedlocal"])
     (entry,) = bibtexparser.parse_string(capsys.readouterr().out).entries

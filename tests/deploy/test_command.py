@@ -23,6 +23,7 @@ def words(output, program):
     return shlex.split(line)
 
 
+@pytest.mark.smoke
 def test_init_then_doctor_then_renew(capsys, tmp_path):
     folder = tmp_path / "d"
     code, output = called(

@@ -71,6 +71,7 @@ def check(monkeypatch, capsys, here):
     return run
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("device", ["cpu", "gpu"])
 def test_the_report_of_a_working_device(check, gpu, device):
     code, text = check(device, CASES["strategy=scaffold"])

@@ -27,6 +27,7 @@ def listed(capsys, *arguments):
     return [line[18:].split("  ") for line in capsys.readouterr().out.splitlines()]
 
 
+@pytest.mark.smoke
 def test_every_state_newest_first(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     done = {"round": 5, "train_loss": 0.25, "test_accuracy": 0.5, "diverged": False}

@@ -121,6 +121,7 @@ def test_the_picture_has_four_axes_and_the_bands_of_several_seeds(tmp_path, monk
     assert "1 to 2 seeds; bands: ± one standard deviation" in legend.get_title().get_text()
 
 
+@pytest.mark.smoke
 def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch):
     from matplotlib.figure import Figure
 
