@@ -35,6 +35,10 @@ class BinMeans(Compressor):
 
     Reference: the code of Sarfi et al. SparseLoCo. 2025. https://arxiv.org/abs/2508.15706
 
+    Attributes:
+        bits: Bits per scalar, from 2 to 8.
+        sigmas: Total width of the bins, in standard deviations of the vector's entries.
+
     >>> v = torch.tensor([-4.0, -3.0, 0.0, 1.0, 6.0])
     >>> message, _ = BinMeans().encode(v, (), noise=v)
     >>> BinMeans().decode(message, noise=v, size=5)

@@ -68,6 +68,7 @@ class Cast(Compressor):
     Reference of fp4: Douillard et al. Streaming DiLoCo. 2025. https://arxiv.org/abs/2501.18512
 
     Attributes:
+        format: Floating-point format: "bf16", "fp16", "fp8" or "fp4".
         block: Number of scalars that share a scale in fp8 and fp4, whose ranges are too small
             without a scale. The largest magnitude of a block becomes the largest value of the
             format.

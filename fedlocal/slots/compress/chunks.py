@@ -171,6 +171,12 @@ class DCT(Around):
     same meaning as in `ChunkedTopK`.
 
     Reference: Peng et al. DeMo. 2024. https://arxiv.org/abs/2411.19870
+
+    Attributes:
+        compressor: Compressor of the coefficients. Error feedback must wrap the `DCT` instead of
+            this compressor.
+        chunk: Maximum side length of a chunk.
+        shapes: Shapes of the layers; set by `bind`.
     """
 
     chunk: int = 64

@@ -39,7 +39,13 @@ class ResetMessage(NamedTuple):
 
 @dataclass(frozen=True)
 class ErrorReset(Compressor):
-    """Error reset: send C_2(v), and at every `period`-th exchange also C_1 of the error."""
+    """Error reset: send C_2(v), and at every `period`-th exchange also C_1 of the error.
+
+    Attributes:
+        step: C_2, the compressor of every update; must not use error feedback.
+        reset: C_1, the compressor of the accumulated error; must not use error feedback.
+        period: Number of exchanges from one error reset to the next.
+    """
 
     step: Compressor
     reset: Compressor

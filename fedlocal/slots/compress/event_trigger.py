@@ -34,6 +34,12 @@ class Triggered(Compressor):
     it. Threshold 0 sends every nonzero update; infinity sends none.
 
     Reference: Singh et al. SPARQ-SGD. 2019. https://arxiv.org/abs/1910.14280
+
+    Attributes:
+        compressor: C, the compressor of the updates that are sent; must not use error feedback.
+        threshold: Factor of c_t. The bound also contains eta_t, the round's mean learning rate.
+        exponent: Exponent of t, the client's number of local steps so far, in [0, 1); 0 keeps c_t
+            constant.
     """
 
     compressor: Compressor

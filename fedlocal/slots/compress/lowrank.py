@@ -29,7 +29,7 @@ class PowerSGD(Compressor):
     A layer is a matrix [n, m] with n its first dimension; layers of one dimension are sent in
     full. The message is P = orth(M Q) and M^T P, which decode to P P^T M. Q of the next message is
     orth(M^T P), so the iteration continues from message to message. The compressor is biased: use
-    it in `ErrorFeedback`. `bind` sets `shapes`.
+    it in `ErrorFeedback`.
 
     Differences from the paper: there all workers share one Q, average M Q and then M^T P, and so
     compress their mean. Here every client compresses its own vector with its own Q, in one message
@@ -38,6 +38,10 @@ class PowerSGD(Compressor):
     and a lost rank is recovered.
 
     Reference: Vogels, Karimireddy, Jaggi. PowerSGD. 2019. https://arxiv.org/abs/1905.13727
+
+    Attributes:
+        rank: Rank of each layer's approximation; a layer [n, m] uses at most min(n, m).
+        shapes: Shapes of the layers; set by `bind`.
     """
 
     rank: int = 2

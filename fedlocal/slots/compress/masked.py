@@ -60,6 +60,10 @@ class Fragments(Mask):
 
     The vector is cut into `count` x `stripes` pieces, which are dealt to the fragments in turn.
 
+    Attributes:
+        count: Number of fragments.
+        stripes: Number of contiguous pieces in each fragment.
+
     >>> Fragments(2, stripes=2).indices(torch.tensor([1]), 8).tolist()
     [2, 3, 6, 7]
     """
@@ -92,7 +96,11 @@ class Fragments(Mask):
 
 @dataclass(frozen=True)
 class RandomMask(Mask):
-    """A mask of ceil(ratio P) random coordinates, redrawn in each round."""
+    """A mask of ceil(ratio P) random coordinates, redrawn in each round.
+
+    Attributes:
+        ratio: Fraction of the P coordinates that is selected, in (0, 1].
+    """
 
     ratio: float
 
@@ -121,6 +129,10 @@ class Masked(Compressor, SharesNoise):
 
     `Masked` must be the outermost compressor of its link. The wrapped compressor treats the
     selected coordinates as a single layer.
+
+    Attributes:
+        mask: Rule that selects the coordinates of each round.
+        compressor: Compressor of the selected coordinates; must be stateless.
     """
 
     mask: Mask

@@ -37,6 +37,9 @@ class QSGD(Compressor):
 
     Reference: Alistarh et al. QSGD. 2017. https://arxiv.org/abs/1610.02132
 
+    Attributes:
+        levels: s, the number of nonzero quantization levels.
+
     >>> v, noise = torch.tensor([3.0, -4.0]), torch.tensor([0.5, 0.5])
     >>> message, _ = QSGD(levels=2).encode(v, (), noise)
     >>> QSGD(levels=2).decode(message, noise, size=2)

@@ -65,6 +65,9 @@ class Sparse(NamedTuple):
 class TopK(Sparsifier):
     """The k coordinates of largest magnitude. Contractive with delta = k / P.
 
+    Attributes:
+        ratio: Fraction of the P coordinates that is kept, in (0, 1]; k = ceil(ratio P).
+
     >>> v = torch.tensor([0.1, -3.0, 0.5, 2.0])
     >>> message, _ = TopK(0.5).encode(v, (), noise=v)
     >>> TopK(0.5).decode(message, noise=v, size=4)
@@ -103,6 +106,7 @@ class RandomK(Sparsifier):
     """Keep k random coordinates; both ends derive the indices from the noise, so none is sent.
 
     Attributes:
+        ratio: Fraction of the P coordinates that is kept, in (0, 1]; k = ceil(ratio P).
         unbiased: Whether values are scaled by P / k (omega = P / k - 1). Unscaled, the compressor
             is contractive with delta = k / P; error feedback uses that form in either case.
 

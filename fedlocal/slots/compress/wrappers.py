@@ -36,6 +36,9 @@ class ErrorFeedback(Compressor):
     Reference: Karimireddy et al. Error Feedback Fixes SignSGD. 2019.
     https://arxiv.org/abs/1901.09847
 
+    Attributes:
+        compressor: C, the compressor whose error is kept in the residual e.
+
     >>> link = ErrorFeedback(TopK(0.5))
     >>> v = torch.tensor([1.0, 3.0])
     >>> _, state = link.encode(v, link.init(v), noise=v)
@@ -87,6 +90,10 @@ class DecayedFeedback(ErrorFeedback):
     """Error feedback with a decaying residual, a = v + decay e, which then acts as momentum.
 
     Reference: Peng et al. DeMo. 2024. https://arxiv.org/abs/2411.19870
+
+    Attributes:
+        compressor: Compressor that is applied to a.
+        decay: Factor of the residual e at each message, in [0, 1]; 1 is plain error feedback.
     """
 
     decay: float
@@ -107,7 +114,9 @@ class DecayedFeedback(ErrorFeedback):
 class PerLayer(Compressor):
     """A compressor applied to every parameter tensor separately, with its own scale or top-k.
 
-    `bind` sets `sizes`, the number of scalars of each tensor.
+    Attributes:
+        compressor: Compressor that is applied to each tensor.
+        sizes: Number of scalars of each tensor; set by `bind`.
     """
 
     compressor: Compressor
@@ -180,6 +189,10 @@ class QuantisedTopK(Compressor):
     contractive with delta = k / (P (1 + omega_k)).
 
     Reference: Basu et al. Qsparse-local-SGD. 2019. https://arxiv.org/abs/1906.02367
+
+    Attributes:
+        sparsifier: Top-k compressor that selects the coordinates.
+        quantiser: Compressor of the k kept values.
     """
 
     sparsifier: TopK
@@ -301,6 +314,9 @@ class Contractive(Around):
 
     With omega >= 1 an unscaled compressor may make v - C(v) larger than v, as random-k does, which
     sends P / k times a coordinate. Repeatedly sent differences then diverge.
+
+    Attributes:
+        compressor: Compressor to scale; omega is its relative variance.
     """
 
     @property

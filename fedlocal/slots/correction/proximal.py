@@ -17,6 +17,9 @@ class Proximal(Correction):
 
     Reference: Li et al. Federated Optimization in Heterogeneous Networks. 2020.
     https://arxiv.org/abs/1812.06127
+
+    Attributes:
+        mu: Weight of the proximal term; 0 turns the term off.
     """
 
     mu: float

@@ -22,6 +22,9 @@ class SharpnessAware(Correction):
 
     Reference: Foret, Kleiner, Mobahi, Neyshabur. Sharpness-Aware Minimization for Efficiently
     Improving Generalization. 2021. https://arxiv.org/abs/2010.01412
+
+    Attributes:
+        rho: Norm of the perturbation e.
     """
 
     rho: float
@@ -50,6 +53,7 @@ class AdaptivelySharpnessAware(SharpnessAware):
     Reference: Kwon, Kim, Park, Choi. ASAM. 2021. https://arxiv.org/abs/2102.11600
 
     Attributes:
+        rho: Size of the perturbation: the norm of e / T.
         eta: Smallest scale of a weight.
         spec: Names of the layers; set by `bind`.
     """

@@ -18,6 +18,9 @@ class WeightDecay(Correction):
     """Add the gradient of weight_decay / 2 |x|^2 before the later corrections of a chain.
 
     The client optimizer's own weight decay, in contrast, is applied after all corrections.
+
+    Attributes:
+        weight_decay: Coefficient of the L2 penalty; weight_decay x is added to the gradient.
     """
 
     weight_decay: float

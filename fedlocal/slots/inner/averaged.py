@@ -37,6 +37,10 @@ class WeightedIterate(Around):
 
     Reference: Stich. Local SGD Converges Fast and Communicates Little. 2019 (theorem 2.2).
     https://arxiv.org/abs/1805.09767
+
+    Attributes:
+        inner: Client optimizer that takes the local steps.
+        shift: Offset of t in the weights; a larger shift weights the iterates more equally.
     """
 
     shift: float

@@ -24,7 +24,13 @@ class LARS(Buffered):
     https://arxiv.org/abs/1708.03888
 
     Attributes:
+        lr: Learning rate, or a learning-rate schedule.
+        buffers: What happens to the optimizer state between rounds: "keep" leaves the state on the
+            client, "reset" sets it to zero, and "average" sends and averages it with the model.
         trust: Trust coefficient, the paper's eta.
+        momentum: Momentum coefficient.
+        weight_decay: Coefficient of the L2 penalty.
+        eps: Term that is added to the ratio's denominator for numerical stability.
         sizes: Number of scalars of each layer; set by `bind`.
     """
 

@@ -18,6 +18,10 @@ from fedlocal.utils.checks import check_number, check_whole
 class StepRate(Rate):
     """A step schedule: `lr` is multiplied by `drops[t]` from round t (counted from 0) on.
 
+    Attributes:
+        lr: Learning rate before the first drop.
+        drops: Factor for each round in which the learning rate changes; the factors accumulate.
+
     >>> StepRate(0.1, {10: 0.5}).at(round_index=10, first_step=0, steps=2)
     array([0.05, 0.05])
     """
@@ -48,7 +52,12 @@ def step_rate(lr: float, at: Sequence[int], factor: float = 0.1) -> StepRate:
 
 @dataclass(frozen=True)
 class ExponentialRate(Rate):
-    """An exponential schedule: `lr` is multiplied by `factor` after every round."""
+    """An exponential schedule: `lr` is multiplied by `factor` after every round.
+
+    Attributes:
+        lr: Learning rate of the first round.
+        factor: Decay factor per round, in (0, 1].
+    """
 
     lr: float
     factor: float = 0.99
@@ -73,6 +82,13 @@ class CosineRate(Rate):
     steps. Later rounds keep the last learning rate. The first `after` local steps use `lr`, and the
     whole cosine is spread over the remaining rounds. So `WarmupRate(CosineRate(0.1, 50, after=100),
     steps=100)` warms up and then decays, while without `after` the two schedules are multiplied.
+
+    Attributes:
+        lr: Initial learning rate.
+        rounds: Number of rounds until the end of the decay.
+        last: Learning rate that the cosine approaches, between 0 and `lr`.
+        by_round: Whether all steps of a round use the learning rate of the round's first step.
+        after: Number of local steps before the decay begins.
 
     >>> CosineRate(0.1, rounds=2).at(round_index=1, first_step=3, steps=2).round(4)
     array([0.05  , 0.0146])
@@ -112,6 +128,11 @@ class InverseTimeRate(Rate):
     """An inverse-time schedule, eta_t = lr shift / (shift + t) in local step t.
 
     The learning rate starts at `lr` and is halved at t = shift.
+
+    Attributes:
+        lr: Initial learning rate.
+        shift: Number of local steps after which the learning rate is halved.
+        by_round: Whether all steps of a round use the learning rate of the round's first step.
     """
 
     lr: float
@@ -153,6 +174,12 @@ class WarmupRate(Rate):
     """Linear warm-up: another schedule times a factor that grows to 1 in `steps` local steps.
 
     The factor of local step t is first + (1 - first) (t + 1) / steps, and 1 later.
+
+    Attributes:
+        rate: Schedule that is multiplied by the warm-up factor.
+        steps: Length of the warm-up in local steps.
+        first: Value from which the factor grows, in [0, 1].
+        by_round: Whether all steps of a round use the factor of the round's first step.
 
     >>> WarmupRate(StepRate(0.1), steps=4).at(round_index=0, first_step=2, steps=3)
     array([0.075, 0.1  , 0.1  ])

@@ -32,10 +32,22 @@ class Muon(LayeredAdamW):
     https://kellerjordan.github.io/posts/muon/
 
     Attributes:
+        lr: Learning rate, or a learning-rate schedule.
+        buffers: What happens to the optimizer state between rounds: "keep" leaves the state on the
+            client, "reset" sets it to zero, and "average" sends and averages it with the model.
+        betas: AdamW's decay rates of the running means of the gradient and of its square.
+        eps: Term that is added to AdamW's denominator for numerical stability.
+        weight_decay: Decoupled weight decay.
+        momentum: Momentum coefficient of the matrices that Muon updates.
+        nesterov: Whether these matrices use Nesterov momentum.
         adjust_lr: Factor of the step of a matrix [m, n]: "match_rms_adamw" is 0.2 sqrt(max(m, n)),
             with which AdamW's learning rate suits both optimizers; "original" is sqrt(max(1, m /
             n)).
         exclude: Patterns of parameters or modules that are left to AdamW, such as the output layer.
+        decayed: Parameters that weight decay applies to: "all", or "matrices" for tensors of two or
+            more dimensions.
+        spec: Layout of the parameters; set by `bind`.
+        chosen: Whether each tensor is updated by Muon instead of AdamW; set by `bind`.
     """
 
     momentum: float = 0.95

@@ -34,7 +34,16 @@ class MomentumState(NamedTuple):
 
 @dataclass(frozen=True)
 class Momentum(SGD):
-    """SGD with heavy-ball or Nesterov momentum."""
+    """SGD with heavy-ball or Nesterov momentum.
+
+    Attributes:
+        lr: Learning rate, or a learning-rate schedule.
+        buffers: What happens to the optimizer state between rounds: "keep" leaves the state on the
+            client, "reset" sets it to zero, and "average" sends and averages it with the model.
+        weight_decay: Coefficient of the L2 penalty; weight_decay x is added to the gradient.
+        momentum: Momentum coefficient, in [0, 1).
+        nesterov: Whether to use Nesterov momentum instead of heavy-ball momentum.
+    """
 
     momentum: float = 0.9
     nesterov: bool = False

@@ -180,7 +180,11 @@ class ErdosRenyi(Linked):
 
 @dataclass(frozen=True)
 class RandomPairs(Graph):
-    """Random pairs of nodes that average, redrawn each round; an odd node out stays unpaired."""
+    """Random pairs of nodes that average, redrawn each round; an odd node out stays unpaired.
+
+    Attributes:
+        seed: Seed of the random pairing.
+    """
 
     seed: int = 0
 
@@ -211,7 +215,11 @@ class RandomPairs(Graph):
 
 @dataclass(frozen=True)
 class Given(Graph):
-    """User-supplied mixing matrices [T, K, K], which are used in turn and then repeated."""
+    """User-supplied mixing matrices [T, K, K], which are used in turn and then repeated.
+
+    Attributes:
+        entries: The T matrices as nested tuples; `Given.of` builds them from an array.
+    """
 
     entries: tuple[tuple[tuple[float, ...], ...], ...]
 

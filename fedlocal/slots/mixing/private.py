@@ -38,6 +38,7 @@ class PrivateMean(Screening, ReadsClippedSum):
             coordinate.
         expected: Expected number of clients in a round.
         num_clients: Number of clients of the run.
+        weights: Leave at "uniform": the private mean gives every client the same weight.
         restart: Seed of the noise and the first round that uses it, if a different version of
             fedlocal has resumed the run.
     """
@@ -103,8 +104,13 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
 
     Attributes:
         clip: C in the first round.
+        noise: z, the noise multiplier that gives the privacy cost of both releases together.
+        expected: Expected number of clients in a round.
+        num_clients: Number of clients of the run.
         quantile: gamma, the target fraction of updates that are not clipped.
         rate: eta_C, the learning rate of the clipping norm.
+        weights: Leave at "uniform": the private mean gives every client the same weight.
+        restart: Seed and first round of the noise in a resumed run, as in `PrivateMean`.
     """
 
     clip: float = 0.1
@@ -150,7 +156,13 @@ class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
     respond, their noise is too weak, and the round is discarded.
 
     Attributes:
+        clip: C, the maximum norm of a client's update.
+        noise: z, the noise multiplier of the combined noise of `least` clients.
+        expected: Expected number of clients in a round.
+        num_clients: Number of clients of the run.
         least: Number of clients whose combined noise has the standard deviation z C.
+        weights: Leave at "uniform": the private mean gives every client the same weight.
+        restart: Seed and first round of the noise in a resumed run, as in `PrivateMean`.
     """
 
     least: int = 1
@@ -178,7 +190,13 @@ class TreeMean(PrivateMean, ReadsClippedSum):
     Sampling or Shuffling. 2021. https://arxiv.org/abs/2103.00039
 
     Attributes:
+        clip: C, the maximum norm of a client's update.
+        noise: z, the noise multiplier. Each node of the tree has noise of standard deviation z C.
+        expected: Expected number of clients in a round.
+        num_clients: Number of clients of the run.
         epoch: Number of rounds in which each client takes part at most once.
+        weights: Leave at "uniform": the private mean gives every client the same weight.
+        restart: Seed and first round of the noise in a resumed run, as in `PrivateMean`.
     """
 
     epoch: int = 1

@@ -58,6 +58,11 @@ class OuterSGD(OuterOptimiser):
 
     v <- momentum v + d, and the global model moves by -lr v; with `nesterov` it moves by -lr (d +
     momentum v).
+
+    Attributes:
+        lr: Server learning rate.
+        momentum: Server momentum coefficient, in [0, 1).
+        nesterov: Whether to use Nesterov momentum instead of heavy-ball momentum.
     """
 
     lr: float = 1.0
@@ -109,10 +114,13 @@ class SlowState(NamedTuple):
 class SlowMomentum(OuterOptimiser):
     """Slow momentum (SlowMo): u <- beta u + (before - after) / gamma, x <- x - alpha gamma u.
 
-    x is the global model, alpha is `slow_lr`, beta is `slow_momentum`, and gamma is the local
-    learning rate.
+    x is the global model, and gamma is the local learning rate.
 
     Reference: Wang, Tantia, Ballas, Rabbat. SlowMo. 2020. https://arxiv.org/abs/1910.00643
+
+    Attributes:
+        slow_lr: alpha, the server learning rate; the paper uses 1.
+        slow_momentum: beta, the server momentum coefficient, in [0, 1).
     """
 
     slow_lr: float = 1.0

@@ -81,6 +81,9 @@ class BySpeed(Around, ScalesSteps):
 
     Reference: Liu et al. Asynchronous Local-SGD Training for Language Modeling. 2024 (DyLU).
     https://arxiv.org/abs/2401.09135
+
+    Attributes:
+        period: Number of local steps of the fastest client, or a `Period` that gives this number.
     """
 
     @property
@@ -105,6 +108,10 @@ class Grace(Around, GroupsArrivals):
     The grace period begins with the first arrival, and ends after `seconds` or when all clients
     have arrived. The clients then receive the model that includes all of their updates. In
     synchronous rounds all clients start together anyway.
+
+    Attributes:
+        period: Number of local steps per round, or a `Period` that gives this number.
+        seconds: Length of the grace period in simulated seconds.
     """
 
     seconds: float = 0.0
@@ -124,6 +131,7 @@ class Quorum(Around, EndsAtQuorum):
     working, the last of them ends the round.
 
     Attributes:
+        period: Number of local steps per round, or a `Period` that gives this number.
         share: Fraction of the sampled clients that form the quorum, rounded up.
         clients: Number of clients that form the quorum, instead of `share`.
         grace: Simulated seconds for which clients continue after the quorum is reached.

@@ -57,7 +57,11 @@ class Period(Component):
 
 @dataclass(frozen=True)
 class ConstantPeriod(Period):
-    """A constant period of H local steps."""
+    """A constant period of H local steps.
+
+    Attributes:
+        period: H, the number of local steps in every round.
+    """
 
     period: int
 

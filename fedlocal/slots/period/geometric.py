@@ -18,6 +18,10 @@ class GeometricPeriod(Period):
     All clients use the same coin tosses. The tosses are derived from `seed`, so they need not be
     sent.
 
+    Attributes:
+        mean: Expected number of local steps per round, at least 1.
+        seed: Seed of the coin tosses.
+
     >>> GeometricPeriod(1).steps((), 0, np.ones(2))
     array([1, 1])
     """

@@ -14,7 +14,13 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class SwitchPeriod(Period):
-    """A period that switches from `before` to `after` at round `at` (counted from 0)."""
+    """A period that switches from `before` to `after` at round `at` (counted from 0).
+
+    Attributes:
+        before: Number of local steps per round before the switch.
+        after: Number of local steps per round from the switch on.
+        at: First round that uses `after`.
+    """
 
     before: int
     after: int
@@ -36,7 +42,11 @@ class SwitchPeriod(Period):
 
 @dataclass(frozen=True)
 class Epochs(Period):
-    """A number of epochs over each client's own data; large clients take more steps."""
+    """A number of epochs over each client's own data; large clients take more steps.
+
+    Attributes:
+        epochs: Number of epochs per round, which may be fractional; the steps are rounded up.
+    """
 
     epochs: float
 
@@ -57,6 +67,10 @@ class Epochs(Period):
 @dataclass(frozen=True)
 class StepPeriod(Period):
     """A period that advances to the next of `periods` at each round of `at` (counted from 0).
+
+    Attributes:
+        periods: Numbers of local steps per round, in the order in which they apply.
+        at: Increasing rounds at which the next period begins; one fewer than `periods`.
 
     >>> StepPeriod(periods=(20, 10, 40), at=(5, 8)).steps((), 7, np.ones(2))
     array([10, 10])
@@ -93,6 +107,9 @@ class GapSet(Period):
 
     Reference: Stich. Local SGD Converges Fast and Communicates Little. 2019 (the set I_T).
     https://arxiv.org/abs/1805.09767
+
+    Attributes:
+        gaps: Number of local steps in each round, beginning with the first round.
     """
 
     gaps: tuple[int, ...]

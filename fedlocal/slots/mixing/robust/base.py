@@ -28,6 +28,8 @@ class RobustRule(Screening):
     Attributes:
         f: Number of Byzantine clients per round that the rule must tolerate; None uses the largest
             number that the rule can tolerate. A round with too few clients for f changes nothing.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
         before: Pre-aggregation steps, such as `Bucketing(3)`, which is bucketing:3 in a
             configuration.
     """

@@ -25,6 +25,9 @@ class Bucketing(Blend):
 
     One Byzantine client corrupts its whole group, so the rule tolerates as many Byzantine clients
     as it tolerates corrupted groups. The last group may be smaller, and then has less weight.
+
+    Attributes:
+        size: Number of clients in a group; 1 changes nothing.
     """
 
     size: int = 2

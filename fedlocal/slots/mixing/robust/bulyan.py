@@ -23,6 +23,11 @@ class Bulyan(RobustRule):
 
     Krum runs again on the remaining updates after each selection. Bulyan does not support client
     weights.
+
+    Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        weights: Must be "uniform".
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
     """
 
     coordinatewise: ClassVar[bool] = True

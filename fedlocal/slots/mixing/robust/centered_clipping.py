@@ -38,9 +38,13 @@ class CenteredClipping(RobustRule):
     """Centered clipping: iterate v <- v + mean of (m_i - v) min(1, tau / |m_i - v|).
 
     Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
         tau: Clipping radius around v, in units of a gradient: it is multiplied by the clients' mean
             sum of learning rates in the round. A very large radius gives the mean.
         iterations: Number of iterations.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
     """
 
     tau: float = 10.0

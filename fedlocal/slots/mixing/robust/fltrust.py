@@ -26,10 +26,13 @@ class FLTrust(RobustRule):
     get weight 0; if all do, the model does not change.
 
     Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
         root_examples: Number of the server's examples, which are taken from the validation set.
         root: Examples (x, y) of the server, instead of examples from the validation set.
         public: Whether the server's examples are public. If not, example-level DP protects them as
             well, by adding noise to the server's own steps.
+        weights: Must be "uniform", because the rule computes its own weights.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
     """
 
     root_examples: int = 100

@@ -38,10 +38,14 @@ class GeometricMedian(RobustRule):
     """The weighted geometric median.
 
     Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
         smoothing: Smaller distances are raised to this value; a very large value gives the mean.
         iterations: Maximum number of Weiszfeld iterations, which start at the coordinate-wise
             median and stop when they hardly move. The result may be far from the geometric median.
             None computes the geometric median itself.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
     """
 
     smoothing: float = 0.0

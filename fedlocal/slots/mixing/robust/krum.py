@@ -22,8 +22,12 @@ class Krum(RobustRule):
     """Krum: select the update with the smallest sum of squared distances to its S - f - 2 nearest.
 
     Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
         power: 2 for squared distances, as in the paper; 4 for fourth powers, as in the code that
             produced published results of Krum on non-IID data.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
     """
 
     power: Literal[2, 4] = 2
@@ -48,7 +52,16 @@ class Krum(RobustRule):
 
 @dataclass(frozen=True)
 class MultiKrum(Krum):
-    """The weighted mean of the m updates with the smallest Krum scores; m is S - f by default."""
+    """The weighted mean of the m updates with the smallest Krum scores; m is S - f by default.
+
+    Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        power: Power of the distances in the scores, 2 or 4, as in `Krum`.
+        m: Number of updates to average; None uses S - f, where S is the number of updates.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
+    """
 
     m: int | None = None
 

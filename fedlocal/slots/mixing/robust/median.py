@@ -21,7 +21,14 @@ MOST = 0.5 - 1e-5
 
 @dataclass(frozen=True)
 class Median(RobustRule):
-    """The coordinate-wise weighted median; two middle values are averaged."""
+    """The coordinate-wise weighted median; two middle values are averaged.
+
+    Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
+    """
 
     coordinatewise: ClassVar[bool] = True
 
@@ -39,6 +46,12 @@ class TrimmedMean(RobustRule):
     With weights, such as those of buckets of unequal size, each side is trimmed by the total weight
     of the f heaviest updates, so that f Byzantine values at one end have no effect. If f is None,
     as much as possible is trimmed, which gives the median.
+
+    Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
     """
 
     coordinatewise: ClassVar[bool] = True

@@ -23,7 +23,11 @@ class NormBound(RobustRule):
     The rule bounds the influence of a Byzantine client, but does not remove that influence.
 
     Attributes:
+        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
         norm: Maximum norm of an update; None uses the median norm of the round's updates.
+        weights: Client weights: "uniform", or "examples" for the example counts that clients
+            report.
+        before: Pre-aggregation steps, such as `Bucketing(3)`.
     """
 
     norm: float | None = None
