@@ -37,7 +37,7 @@ from fedlocal.vectors.rng import Purpose, generator
 class PairState(NamedTuple):
     """State of `PairAverage`.
 
-    links: 1 where clients i and j are neighbours, else 0, [K, K].
+    links: 1 where clients i and j are neighbors, else 0, [K, K].
     """
 
     links: Tensor
@@ -45,7 +45,10 @@ class PairState(NamedTuple):
 
 @dataclass(frozen=True)
 class PairAverage(Mixing):
-    """Pairwise averaging: x_i, x_j <- (x_i + x_j) / 2, then x_i <- x_i + progress of client i."""
+    """Pairwise averaging of an arriving client's model with a random neighbor's model.
+
+    For client i and neighbor j: x_i, x_j <- (x_i + x_j) / 2, then x_i <- x_i + update of client i.
+    """
 
     graph: Graph
     seed: int = 0

@@ -42,7 +42,8 @@ from fedlocal.vectors.trees import Tree
 class GradientAtStart(Correction):
     """Step along the mini-batch gradient at the round's start instead of at the current model.
 
-    Beside other corrections its weight decay belongs in a `WeightDecay` before all of them.
+    In a chain with other corrections, put the weight decay in a `WeightDecay` before all of the
+    corrections, instead of in `weight_decay`.
     """
 
     weight_decay: float = 0.0
@@ -93,7 +94,11 @@ class DualState(NamedTuple):
 
 @dataclass(frozen=True)
 class DualAveraging(OuterOptimiser):
-    """Dual averaging: z <- z + g, w(t+1) = w(1) - z / beta(t+1), with t counted from 1."""
+    """A server optimizer that computes the global model from the sum of all mean gradients.
+
+    This is dual averaging: z <- z + g, w(t+1) = w(1) - z / beta(t+1), where g is the mean gradient
+    of round t, and t is counted from 1.
+    """
 
     lr: float
     expected_examples: float

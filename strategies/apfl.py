@@ -35,8 +35,10 @@ PLAIN = SGD(1.0)
 class OwnShare(NamedTuple):
     """State of `Mixture`.
 
-    own: Model of the client's own, [P]. buffers: Those of its optimiser. share: Its share in the
-    mixture, []. is_first: 1 before the first step of a round in which the share is learned, else 0.
+    own: The client's local model, [P].
+    buffers: State of the local model's optimizer.
+    share: Weight of the local model in the personalized model, [].
+    is_first: 1 before the first step of a round in which `share` is learned, else 0.
     """
 
     own: Tensor
@@ -47,7 +49,11 @@ class OwnShare(NamedTuple):
 
 @dataclass(frozen=True)
 class Mixture(Companion):
-    """The model share * own + (1 - share) * shared; `inner` is the optimiser of the own one."""
+    """A personalized model that interpolates between a local model and the global model.
+
+    The personalized model is share * local model + (1 - share) * global model. `inner` is the
+    optimizer of the local model.
+    """
 
     share: float = 0.25
     learns: bool = False

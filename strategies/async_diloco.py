@@ -38,7 +38,7 @@ from .diloco import diloco
 
 @dataclass(frozen=True)
 class EachArrival(WeightedMean):
-    """The change of the client that arrives, whole."""
+    """An aggregation rule that passes on the arriving client's update without scaling it."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -54,9 +54,9 @@ class EachArrival(WeightedMean):
 class DelayedState(NamedTuple):
     """State of `DelayedNesterov`.
 
-    velocity: m, [A, P].
+    velocity: The momentum buffer m, [A, P].
     total: Sum of the pseudo-gradients since m last changed, [A, P].
-    summed: Their number, [].
+    summed: Number of pseudo-gradients in `total`, [].
     """
 
     velocity: Tensor
@@ -66,9 +66,13 @@ class DelayedState(NamedTuple):
 
 @dataclass(frozen=True)
 class DelayedNesterov(OuterOptimiser):
-    """The move -lr (d / N + share x momentum x m); m <- momentum x m + mean d at every N-th step.
+    """A server optimizer with Nesterov momentum whose buffer is updated only every N steps.
 
-    The share is `activation`, and at every N-th step what is left of 1. N is `size`; None takes K.
+    For a pseudo-gradient d, the model moves by -lr (d / N + share * momentum * m). At every N-th
+    step, first m <- momentum * m + the mean of the last N pseudo-gradients.
+
+    The share is `activation`, except at every N-th step, where it is 1 - (N - 1) * activation. N is
+    `size`; None uses the number of clients K.
     """
 
     lr: float

@@ -45,14 +45,19 @@ SIGN = ScaledSign()
 
 
 class Copies(NamedTuple):
-    """Public copies of one vector of every node, [K, P], and the states of their compressors."""
+    """Public copies of one vector per client, [K, P], and the states of their compressors."""
 
     values: Tensor
     links: Tree
 
 
 class Tracked(NamedTuple):
-    """State of `CompressedTracking`: H, G, and the next V less the next gradients, [K, P]."""
+    """State of `CompressedTracking`.
+
+    models: H, the public copies of the clients' models.
+    trackers: G, the public copies of the clients' gradient estimates.
+    correction: The next gradient estimates V minus the next gradients, [K, P].
+    """
 
     models: Copies
     trackers: Copies
@@ -61,7 +66,14 @@ class Tracked(NamedTuple):
 
 @dataclass(frozen=True)
 class CompressedTracking(EncodedOnGraph):
-    """V <- V + step (W - I) G + g - the g before, and X <- X + step (W - I) H - lr V."""
+    """Gradient tracking with compressed gossip of the models and the gradient estimates.
+
+    The gradient estimates V and the models X are updated as follows, where G and H are their public
+    copies, W is the mixing matrix, and g holds the clients' gradients:
+
+        V <- V + step (W - I) G + g - previous g
+        X <- X + step (W - I) H - lr V
+    """
 
     step: float
     compressor: Compressor

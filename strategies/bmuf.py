@@ -44,7 +44,12 @@ class BlockState(NamedTuple):
 
 @dataclass(frozen=True)
 class BlockMomentum(OuterOptimiser):
-    """Block momentum: Delta <- eta Delta + zeta (after - before); the model moves by Delta."""
+    """A server optimizer that applies block momentum to each round's mean update.
+
+    Delta <- eta Delta + zeta (after - before), where before is the global model, and after is the
+    mean of the clients' models. The global model moves by Delta; with `nesterov` it moves by
+    Delta + eta (Delta - previous Delta).
+    """
 
     block_lr: float = 1.0
     block_momentum: float = 0.9

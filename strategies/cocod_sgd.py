@@ -44,7 +44,10 @@ class OwnProgress(NamedTuple):
 
 @dataclass(frozen=True)
 class MeanOfStarts(OwnModels, ReadsSums):
-    """Delayed averaging: x_i <- mean_j (x_j at the last round's start) + progress of client i."""
+    """Delayed averaging of the models from which the clients started the last round.
+
+    x_i <- mean_j (x_j at the last round's start) + update of client i.
+    """
 
     switches: ClassVar[Switches] = Switches(waits=False)
 

@@ -45,7 +45,11 @@ class Diffused(NamedTuple):
 
 @dataclass(frozen=True)
 class ExactDiffusion(OnGraph):
-    """x_(t+1) = W (2 x_t - x_(t-1) - lr (g_t - g_(t-1)))."""
+    """Gossip with the exact diffusion correction, which cancels the effect of non-IID data.
+
+    x_(t+1) = W (2 x_t - x_(t-1) - lr (g_t - g_(t-1))), where W is the mixing matrix, and x_t and
+    g_t are the clients' models and gradients in round t.
+    """
 
     def is_lazy(self, num_clients: int) -> bool:
         """Return whether (W + I) / 2 takes the place of W."""

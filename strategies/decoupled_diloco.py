@@ -53,7 +53,10 @@ class Unmerged(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class MeanByTokens(PartialMean, ReadsSums):
-    """The mean of a fragment with weights tokens^2 / steps, which is steps x (batch size)^2."""
+    """A weighted mean of the clients' updates to a fragment, with weights by token count.
+
+    A client's weight is tokens^2 / steps, computed as steps * (batch size)^2.
+    """
 
     mask: Fragments
 
@@ -85,9 +88,10 @@ class MeanByTokens(PartialMean, ReadsSums):
 
 @dataclass(frozen=True, kw_only=True)
 class LengthAndDirection(MeanByTokens):
-    """The mean length of the updates times their normalized mean direction (appendix D.2).
+    """An aggregation rule that averages the norms and the directions of updates separately.
 
-    Embeddings have the plain mean, and do not count in the lengths.
+    The result is the mean norm of the updates times their normalized mean direction (appendix D.2).
+    Embeddings are aggregated by the plain mean, and do not count in the norms.
 
     Attributes:
         spec: Layout of the parameters; set by `bind`.

@@ -43,7 +43,10 @@ STRONGEST = DCT(ChunkedTopK(k=32))
 
 @dataclass(frozen=True)
 class SignOfMean(Mixing, ReadsSums):
-    """Every coordinate decays, and moves by lr in the direction of the messages' mean."""
+    """An aggregation rule that moves the global model along the sign of the mean message.
+
+    Every coordinate moves by the learning rate, and decoupled weight decay is applied.
+    """
 
     weight_decay: float = 0.0
 
@@ -64,7 +67,10 @@ class SignOfMean(Mixing, ReadsSums):
 
 @dataclass(frozen=True, kw_only=True)
 class SignOfSendersMean(SignOfMean):
-    """The same, with each coefficient of `transform` averaged over the clients that sent it."""
+    """A `SignOfMean` that averages each DCT coefficient over only the clients that sent it.
+
+    `transform` is the DCT that defines the coefficients.
+    """
 
     transform: DCT
 

@@ -31,7 +31,7 @@ PLAIN = SGD(1.0)
 
 
 class OwnModel(NamedTuple):
-    """State of `Ditto`: the model v, [P], and the buffers of its optimiser."""
+    """State of `Ditto`: the personalized model v, [P], and the state of its optimizer."""
 
     model: Tensor
     buffers: Tree
@@ -39,9 +39,15 @@ class OwnModel(NamedTuple):
 
 @dataclass(frozen=True)
 class Ditto(Companion):
-    """An own model that minimises the client's loss + pull / 2 |v - start|^2.
+    """A personalized model v that is regularized toward the global model.
 
-    inner: Optimiser of its steps; they have the size `lr`, or that of the shared steps with None.
+    v minimizes the client's loss + pull / 2 |v - start|^2, where start is the global model that the
+    client received.
+
+    Attributes:
+        pull: Weight of the regularizer; 0 is local training.
+        lr: Learning rate of v; None uses the learning rate of the global model's local steps.
+        inner: Optimizer of v.
     """
 
     pull: float = 1.0

@@ -54,7 +54,11 @@ class DynamicState(NamedTuple):
 
 @dataclass(frozen=True)
 class AverageOnAlarm(OwnModels):
-    """Conditional averaging: all models become their mean if |x_i - r|^2 > threshold for any i."""
+    """An aggregation rule that averages the models only when a client has drifted too far.
+
+    All models become their mean if |x_i - r|^2 exceeds `threshold` for any client i, where x_i is
+    the client's model, and r is the last average.
+    """
 
     threshold: float
     polls: ClassVar[bool] = True

@@ -40,8 +40,8 @@ from .diloco import diloco
 class EagerState(NamedTuple):
     """State of `EagerMean`.
 
-    before: The clients' changes in the round before, [K, P].
-    outer: State of their outer optimisers.
+    before: The clients' updates in the previous round, [K, P].
+    outer: State of the clients' outer optimizers.
     """
 
     before: Tensor
@@ -50,7 +50,11 @@ class EagerState(NamedTuple):
 
 @dataclass(frozen=True)
 class EagerMean(OwnModels):
-    """A step of `outer` for each client, along the mean of its change and the others' last ones."""
+    """An aggregation rule in which each client takes an outer step without waiting for the others.
+
+    The optimizer `outer` steps along the mean of the client's current update and the other clients'
+    updates from the previous round.
+    """
 
     outer: OuterOptimiser
     switches: ClassVar[Switches] = Switches(waits=False)

@@ -55,9 +55,10 @@ class ElasticState(NamedTuple):
 
 @dataclass(frozen=True)
 class ElasticAveraging(Mixing):
-    """Elastic averaging of the clients' models with a centre.
+    """Elastic averaging, which pulls the clients' models and a center model toward each other.
 
-    x^i <- (1 - alpha) x^i + alpha z and z <- (1 - K alpha) z + alpha sum_i x^i, simultaneously.
+    The models x^i of the K clients and the center z are updated simultaneously:
+    x^i <- (1 - alpha) x^i + alpha z, and z <- (1 - K alpha) z + alpha sum_i x^i.
     """
 
     alpha: float

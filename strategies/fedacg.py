@@ -41,7 +41,11 @@ class ServerMomentum(NamedTuple):
 
 @dataclass(frozen=True)
 class MeanAhead(WeightedMean, ReadsSums):
-    """Average the cohort's models into theta; clients start from theta + server_momentum m."""
+    """An aggregation rule that broadcasts the mean model plus a lookahead along its momentum.
+
+    The cohort's models are averaged into theta. Clients start from theta + server_momentum m, where
+    m is the last change of theta.
+    """
 
     server_momentum: float = 0.85
 

@@ -35,8 +35,8 @@ from .fedavg import fedavg
 class LastAndWeights(NamedTuple):
     """State of `LearnedStart`.
 
-    last: The client's model after its last local steps, [P]. weights: Weights of the received model
-    beside it, [P].
+    last: The client's model after its last local steps, [P].
+    weights: Element-wise weights of the global model in its blend with `last`, [P].
     """
 
     last: Tensor
@@ -45,9 +45,11 @@ class LastAndWeights(NamedTuple):
 
 @dataclass(frozen=True)
 class LearnedStart(Companion):
-    """The mixture of the received model and the client's last one that has a small loss.
+    """A learned element-wise blend of the global model and the client's last local model.
 
-    first: Index of the first parameter whose weight is learned; set by `bind`.
+    The blending weights are trained to reduce the client's loss.
+
+    first: Index of the first parameter whose blending weight is learned; set by `bind`.
     """
 
     lr: float = 1.0

@@ -42,7 +42,11 @@ class Moments(NamedTuple):
 
 @dataclass(frozen=True)
 class AMSGrad(OuterOptimiser):
-    """Adam's moments m and v, and x <- x + server_lr m / sqrt(max(eps, v_1, ..., v_t))."""
+    """The AMSGrad server optimizer, which scales its step by the largest second moment so far.
+
+    With Adam's moments m and v of the mean update, the global model x becomes
+    x + server_lr m / sqrt(max(eps, v_1, ..., v_t)).
+    """
 
     server_lr: float
     beta1: float

@@ -30,10 +30,14 @@ DECAY = {"constant": 0.0, "hinge": 10.0, "polynomial": 0.5}
 
 @dataclass(frozen=True)
 class ModelMixing(Mixing):
-    """x <- (1 - alpha s) x + alpha s y, with y the arrived model and s a function of its staleness.
+    """Asynchronous aggregation that blends each arriving model into the global model.
 
-    s(t) is 1 if "constant", (1 + t)^-a if "polynomial"; "hinge" is 1 up to t = b, and then
-    1 / (1 + a (t - b)).
+    x <- (1 - alpha s) x + alpha s y, where x is the global model, y is the arriving model, and s is
+    a function of the staleness t of y. `staleness` selects the function:
+
+    - "constant": s(t) = 1.
+    - "polynomial": s(t) = (1 + t)^-a.
+    - "hinge": s(t) = 1 up to t = b, and then 1 / (1 + a (t - b)).
     """
 
     alpha: float

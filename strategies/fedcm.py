@@ -43,7 +43,11 @@ class ServerDirection(NamedTuple):
 
 @dataclass(frozen=True)
 class ClientLevelMomentum(Correction, ReadsSums):
-    """Step along alpha g + (1 - alpha) Delta; Delta is the mean direction of the last round."""
+    """A gradient correction that blends each gradient with the server's last update direction.
+
+    A local step follows alpha g + (1 - alpha) Delta, where g is the gradient, and Delta is the
+    clients' mean step direction in the last round.
+    """
 
     alpha: float
     batched_fields: ClassVar[tuple[str, ...]] = ("alpha",)

@@ -89,7 +89,11 @@ class DynamicRegulariser(Correction):
 
 @dataclass(frozen=True)
 class CorrectedMean(OuterOptimiser):
-    """Server step: h / alpha <- h / alpha - sum / K; the model is mean theta_k - h / alpha."""
+    """FedDyn's server optimizer, which corrects the mean of the clients' models by the state h.
+
+    h / alpha <- h / alpha - (sum of the cohort's updates) / K, where K is the number of clients.
+    The global model then becomes mean theta_k - h / alpha.
+    """
 
     def init(self, anchor: Tensor) -> ServerState:
         return ServerState(torch.zeros_like(anchor))

@@ -40,7 +40,10 @@ class LastAnchor(NamedTuple):
 
 @dataclass(frozen=True)
 class Extrapolation(WeightedMean, ReadsSums):
-    """Scale the mean update d by max(1, mean |d_i|^2 / (2 (|d|^2 + eps)))."""
+    """An aggregation rule that extrapolates the mean update when the clients' updates disagree.
+
+    The mean d of the updates d_i is scaled by max(1, mean |d_i|^2 / (2 (|d|^2 + eps))).
+    """
 
     eps: float = 1e-3
 

@@ -46,7 +46,11 @@ class LastReceived(NamedTuple):
 
 @dataclass(frozen=True)
 class GloballySharpnessAware(SharpnessAware):
-    """Step along the gradient at x + e, with e = rho (last - start) / |last - start|."""
+    """Sharpness-aware minimization with a perturbation estimated from two global models.
+
+    A local step follows the gradient at x + e, with e = rho (last - start) / |last - start|. start
+    and last are the global models that the client received in this round and in its previous round.
+    """
 
     @property
     def requires(self) -> frozenset[Guarantee]:

@@ -46,7 +46,11 @@ class MeanGradient(NamedTuple):
 
 @dataclass(frozen=True)
 class GradientsAtStart(Correction, ReadsSums):
-    """Step along g - g_i + their mean, with g_i the full gradient at the start of the round."""
+    """A gradient correction that reduces client drift with full gradients at the global model.
+
+    A local step follows g - g_i + the cohort's mean of the g_i, where g is the mini-batch gradient,
+    and g_i is the full gradient of client i at the start of the round.
+    """
 
     reads_all_data: ClassVar[bool] = True
     needs_gradient_exchange: ClassVar[bool] = True

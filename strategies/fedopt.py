@@ -50,7 +50,11 @@ class AdaptiveState(NamedTuple):
 
 @dataclass(frozen=True)
 class Adaptive(OuterOptimiser):
-    """Adaptive step: m <- b1 m + (1 - b1) D, v by rule, x <- x + server_lr m / (sqrt(v) + tau)."""
+    """An adaptive server optimizer: Adam, Yogi or Adagrad, as `rule` selects.
+
+    For the mean update D, m <- beta1 m + (1 - beta1) D, and the second moment v is updated by
+    `rule`. The global model x then becomes x + server_lr m / (sqrt(v) + tau).
+    """
 
     rule: Rule
     server_lr: float

@@ -54,7 +54,12 @@ class Perturbation(NamedTuple):
 
 @dataclass(frozen=True)
 class JointlySharpnessAware(SharpnessAware, ReadsSums):
-    """Step along the gradient at x + e, with e of length rho along g - mu_i - s; mu_i += e - s."""
+    """Sharpness-aware minimization whose perturbations are aligned across the clients.
+
+    A local step follows the gradient at x + e, where e has the norm rho and the direction of
+    g - mu_i - s. Then mu_i <- mu_i + e - s. g is the gradient at x, mu_i is the client's dual
+    variable, and s is the server's perturbation.
+    """
 
     updates_state: ClassVar[bool] = True
 

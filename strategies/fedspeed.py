@@ -33,7 +33,11 @@ from .feddyn import CorrectedMean, DynamicRegulariser
 
 @dataclass(frozen=True)
 class PartlySharpnessAware(SharpnessAware):
-    """Step along (1 - share) g + share g', with g' the gradient at the point uphill."""
+    """A gradient correction that blends the plain gradient with the sharpness-aware gradient.
+
+    A local step follows (1 - share) g + share g', where g is the gradient at the model, and g' is
+    the gradient at the SAM-perturbed model.
+    """
 
     share: float = 1.0
     batched_fields: ClassVar[tuple[str, ...]] = ("rho", "share")

@@ -43,7 +43,10 @@ from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 @dataclass(frozen=True)
 class NewAdapters(Adapters):
-    """New adapters in every round. Rows of A beyond a client's rank are 0, and so stay 0."""
+    """LoRA adapters that are reinitialized in every round.
+
+    The rows of A beyond a client's rank start at 0, and therefore stay 0.
+    """
 
     ranks: tuple[int, ...] = ()
     spec: ParamSpec | None = field(default=None, repr=False)
@@ -121,7 +124,11 @@ class NewAdapters(Adapters):
 
 @dataclass(frozen=True)
 class MergedProducts(MeanOfProducts):
-    """The weighted mean of the products moves W; the anchor's factors stay, with B = 0."""
+    """An aggregation rule that merges the clients' LoRA adapters into the base weights.
+
+    The weighted mean of the products B_k A_k, times the LoRA scale, is added to the base weight W.
+    The factors of the global model do not change, so its B stays 0.
+    """
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -46,13 +46,13 @@ from .diloco import diloco
 
 
 class RegionServer(NamedTuple):
-    """The server of a region, without its model.
+    """State of a regional server, except for the regional model.
 
-    momentum: State of its optimiser.
-    merged: Its model after the last merge, [P].
-    message: What is on its link, [P]: its pseudo-gradient, then the global model.
-    updates: Updates since the last merge, [].
-    sent: Messages so far, [].
+    momentum: State of the regional optimizer.
+    merged: Regional model after the last merge, [P].
+    message: Vector in transit, [P]: the region's pseudo-gradient, then the global model in reply.
+    updates: Number of client updates since the last merge, [].
+    sent: Number of messages sent so far, [].
     """
 
     momentum: DelayedState
@@ -66,9 +66,9 @@ class Servers(NamedTuple):
     """State of `MergedOnArrival`.
 
     regions: Region of each client, [K].
-    servers: That of each region.
+    servers: State of each regional server.
     model: Global model, [P].
-    momentum: State of the global optimiser.
+    momentum: State of the global optimizer.
     """
 
     regions: Tensor
@@ -85,7 +85,14 @@ class Servers(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class MergedOnArrival(AsynchronousRegions):
-    """Regions step by `inside`, the global server by `across`; its model has the share `merge`."""
+    """Asynchronous hierarchical aggregation by regional servers and a global server.
+
+    Attributes:
+        every: Number of client updates after which a regional server sends its change.
+        merge: Weight of the global model when it is merged into a regional model.
+        inside: Optimizer of the regional servers.
+        across: Optimizer of the global server.
+    """
 
     every: int
     merge: float

@@ -45,9 +45,10 @@ class Choices(NamedTuple):
 
 @dataclass(frozen=True)
 class ClusterMeans(WeightedMean, ReadsSums):
-    """The mean of each cluster, where clients choose among `clusters` models.
+    """An aggregation rule that averages the updates of each cluster's model separately.
 
-    A model that nobody has chosen stays. The model that most clients chose last is evaluated.
+    Each client chooses one of `clusters` models. A model that no client has chosen does not change.
+    Evaluation uses the model that is the latest choice of the most clients.
     """
 
     clusters: int = 2

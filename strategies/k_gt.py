@@ -40,7 +40,11 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class GradientTracking(Correction):
-    """Add c_i to every gradient; after a round c_i <- c_i + sum_j w_ij z_j - z_i."""
+    """A gradient correction that tracks the mean update direction of a client's neighbors.
+
+    Client i adds c_i to every gradient. After a round, c_i <- c_i + sum_j w_ij z_j - z_i, where z_i
+    is the client's mean step direction, and w_ij are the weights of the mixing matrix.
+    """
 
     graph: Graph
 
@@ -69,7 +73,10 @@ class GradientTracking(Correction):
 
 @dataclass(frozen=True)
 class ScaledGossip(Cooperative):
-    """X <- W (X + lr changes)."""
+    """Gossip averaging in which the clients' updates are scaled by a server learning rate.
+
+    X <- W (X + lr updates), where X holds the clients' models, and W is the mixing matrix.
+    """
 
     lr: float = 1.0
 

@@ -34,7 +34,11 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class UncorrectedAdam(LayeredAdamW):
-    """The paper's step along mean / sqrt(square + eps^2), without bias correction."""
+    """Adam without bias correction, as in the paper.
+
+    A step follows mean / sqrt(square + eps^2), where mean and square are the first and second
+    moments.
+    """
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
         first, second = self.betas

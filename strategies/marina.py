@@ -47,7 +47,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 
 @dataclass(frozen=True)
 class FullOrCompressed(Steered):
-    """Send v - h uncompressed if the coin flip is 1, else C(v); h is the sum of all messages."""
+    """A compressor that sends an uncompressed or a compressed message, as a coin flip decides.
+
+    If the coin flip is 1, the message is v - h, uncompressed, where h is the sum of the client's
+    earlier messages. Otherwise the message is C(v).
+    """
 
     # Another correction would act on differences of gradients.
     chains: ClassVar[bool] = False

@@ -53,7 +53,11 @@ class ServerStatistics(NamedTuple):
 
 @dataclass(frozen=True)
 class FrozenMomentum(Correction, ReadsSums):
-    """MimeLite: step along (1 - beta) g + beta s; full gradients are uploaded with the change."""
+    """MimeLite's gradient correction, which applies the server's momentum in every local step.
+
+    A local step follows (1 - beta) g + beta s, where g is the gradient, and s is the server's
+    momentum. Each client uploads its full gradient with its update.
+    """
 
     momentum: float
     weight_decay: float = 0.0
@@ -104,9 +108,11 @@ class FrozenMomentum(Correction, ReadsSums):
 
 @dataclass(frozen=True)
 class VarianceReducedFrozenMomentum(FrozenMomentum, ReadsSums):
-    """Mime: MimeLite with g(y) - g(x) + c in place of each mini-batch gradient g(y).
+    """Mime's gradient correction, which adds variance reduction to MimeLite.
 
-    c comes from a gradient exchange at the round's start. A step takes two gradients.
+    Each mini-batch gradient g(y) is replaced by g(y) - g(x) + c, where y is the client's model, and
+    x is the global model. The cohort's mean gradient c comes from a gradient exchange at the
+    round's start. A step computes two gradients.
     """
 
     reads_all_data: ClassVar[bool] = False

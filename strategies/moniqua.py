@@ -40,7 +40,11 @@ MOST_BITS = 16
 
 @dataclass(frozen=True)
 class ModuloGossip(EncodedOnGraph):
-    """x_i <- x_i + step sum_j w_ij (x-hat_j - x-hat_i) - lr g_i, with x-hat as node i reads it."""
+    """Gossip averaging of models that are sent modulo a range and quantized.
+
+    x_i <- x_i + step sum_j w_ij (x-hat_j - x-hat_i) - lr g_i, where x-hat_j is the model of client
+    j as client i decodes it, and g_i is the gradient of client i.
+    """
 
     theta: float
     bits: int

@@ -37,7 +37,12 @@ from .diloco import diloco
 
 @dataclass(frozen=True)
 class GossipMomentum(OnGraph):
-    """delta <- momentum delta + lr W Delta - pull (phi - W phi), and phi <- phi + delta."""
+    """An outer momentum step for each client, with gossip in place of a server.
+
+    delta <- momentum delta + lr W Delta - pull (phi - W phi), then phi <- phi + delta.
+    phi holds the clients' models, Delta their updates, and delta their momentum buffers. W is the
+    mixing matrix.
+    """
 
     lr: float
     momentum: float

@@ -65,9 +65,10 @@ class AnchorState(NamedTuple):
 
 @dataclass(frozen=True)
 class LateAnchor(OwnModels):
-    """A pull to an anchor z that is one round old.
+    """Delayed averaging that pulls each client toward a global model that is one round old.
 
-    x_i <- (1 - alpha) x_i + alpha z; v <- beta v + (mean - z), z <- z + v.
+    The model of client i becomes x_i <- (1 - alpha) x_i + alpha z. The global (anchor) model z
+    follows the mean of the clients' models with momentum: v <- beta v + (mean - z), z <- z + v.
     """
 
     alpha: float

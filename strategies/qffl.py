@@ -34,7 +34,11 @@ SMALLEST = 1e-10
 
 @dataclass(frozen=True)
 class FairMean(Mixing, ReadsSums):
-    """The sum of F^q d over the sum of F^q + q F^(q - 1) |d|^2 / lr, with F the clients' losses."""
+    """The q-FedAvg aggregation rule, which gives clients with a high loss more weight.
+
+    With each client's loss F and update d, the global model moves by
+    sum(F^q d) / sum(F^q + q F^(q - 1) |d|^2 / lr), where both sums are over the cohort.
+    """
 
     q: float
     reads_losses: ClassVar[bool] = True

@@ -33,7 +33,12 @@ from fedlocal.slots.strategy import Strategy
 
 @dataclass(frozen=True)
 class QuasiGlobalMomentum(OnGraph):
-    """x' = W (x - lr (g + momentum m)), then m <- momentum m + (1 - momentum) (x - x') / lr."""
+    """Gossip SGD with a momentum buffer that accumulates the changes of each client's model.
+
+    x' = W (x - lr (g + momentum m)), then m <- momentum m + (1 - momentum) (x - x') / lr.
+    x and x' are the models before and after the round, g the gradients, and m the momentum buffers.
+    W is the mixing matrix.
+    """
 
     momentum: float
     nesterov: bool

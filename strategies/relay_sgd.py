@@ -52,7 +52,13 @@ class Relayed(NamedTuple):
 
 @dataclass(frozen=True)
 class RelaySum(OnGraph):
-    """m_(i->j) <- x_i + sum of m_(k->i) over k other than j; x_i <- (x_i + sum of m_(k->i)) / K."""
+    """Decentralized averaging that relays sums of models along the edges of a tree.
+
+    Client i sends a message to each neighbor j, and then averages over all K clients:
+
+        m_(i->j) <- x_i + sum of m_(k->i) over the neighbors k other than j
+        x_i <- (x_i + sum of m_(k->i) over all neighbors k) / K
+    """
 
     def describe(self, num_clients: int) -> str:
         most = links_of(self.graph, 0, num_clients).sum(1).max()

@@ -56,7 +56,7 @@ class SkipState(NamedTuple):
 
 @dataclass(frozen=True)
 class SkipCorrection(DriftCorrection):
-    """The correction of VRL-SGD, as if every round had taken `period` steps."""
+    """VRL-SGD's drift correction, computed as if every round had taken `period` local steps."""
 
     period: float
     updates_state: ClassVar[bool] = True

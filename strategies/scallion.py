@@ -37,7 +37,11 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Increments(Steered):
-    """Send the increment -d_i, with `rate` as alpha. The shift is the server's broadcast c."""
+    """A compressor that sends the increment of the client's control variate.
+
+    The message is -d_i, and `rate` is the paper's alpha. The shift is the server's control variate
+    c, which the server broadcasts.
+    """
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -60,7 +64,11 @@ class Increments(Steered):
 
 @dataclass(frozen=True)
 class SentVariates(Correction, ReadsSums):
-    """Step along g - c_i + c; both control variates are updated from the decoded messages."""
+    """SCAFFOLD's gradient correction, with control variates updated from the decoded messages.
+
+    A local step follows g - c_i + c, where g is the gradient, c_i is the client's control variate,
+    and c is the server's control variate.
+    """
 
     @property
     def requires(self) -> frozenset[Guarantee]:

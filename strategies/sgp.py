@@ -47,7 +47,11 @@ class PushSumState(NamedTuple):
 
 @dataclass(frozen=True)
 class PushSum(OwnModels):
-    """Push-sum: x <- P (x + progress), w <- P w, one row per client; clients start from x / w."""
+    """Push-sum gossip, which averages the clients' models over a directed graph.
+
+    x <- P (x + updates) and w <- P w, where P is the mixing matrix, and the numerators x and the
+    weights w have one row per client. Clients start from x / w.
+    """
 
     graph: Graph
 

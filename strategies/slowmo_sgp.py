@@ -55,7 +55,10 @@ class InPeriod(NamedTuple):
 
 @dataclass(frozen=True)
 class AveragedPushSum(OnGraph):
-    """Push-sum; every `period` rounds the outer optimizer steps along the change of the mean."""
+    """Push-sum gossip with a periodic exact average and outer optimizer step.
+
+    Every `period` rounds, the optimizer `outer` steps along the change of the clients' mean model.
+    """
 
     period: int
     outer: OuterOptimiser
@@ -93,7 +96,11 @@ class AveragedPushSum(OnGraph):
 
 
 class Counted(NamedTuple):
-    """State of `RestartedMomentum`: v [P], and the rounds since it was set to zero, []."""
+    """State of `RestartedMomentum`.
+
+    velocity: The momentum buffer v, [P].
+    rounds: Number of rounds since the buffer was reset to zero, [].
+    """
 
     velocity: Tensor
     rounds: Tensor
@@ -101,7 +108,7 @@ class Counted(NamedTuple):
 
 @dataclass(frozen=True)
 class RestartedMomentum(Momentum):
-    """Momentum that starts at zero every `period` rounds."""
+    """SGD with a momentum buffer that is reset to zero every `period` rounds."""
 
     period: int = 1
 

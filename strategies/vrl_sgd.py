@@ -58,7 +58,7 @@ class DriftState(NamedTuple):
 
 @dataclass(frozen=True)
 class DriftCorrection(Correction):
-    """Subtract Delta_i from every local gradient."""
+    """A gradient correction that subtracts the client's drift Delta_i from every local gradient."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:
