@@ -39,7 +39,7 @@ class RegionRecord(NamedTuple):
 class RoundRecord(NamedTuple):
     """Bytes and local steps of one round's cohort; every array is [S].
 
-    steps and uplink_bytes are 0 for a client that did not answer. In decentralised methods bytes
+    steps and uplink_bytes are 0 for a client that did not answer. In decentralized methods bytes
     are those of all links of a client. overlapped: Whether messages travel while clients compute.
     duration_bounds: Shortest and longest duration of the round in seconds: the wait for late
         members, and the deadline. delay: Last local steps of each client, during which its
