@@ -43,8 +43,9 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
         return replace(sim, objective=split)
     needed = _BYTES_PER_LOGIT * windows * context * vocabulary
     message = (
-        f"{cause} takes all {windows:,} windows of a client as one batch, whose logits need at"
-        f" least {needed / 1e9:.3g} GB. The batch is not split into micro-batches: {reason}"
+        f"{cause} takes all {windows:,} windows of a client as one batch, which may run out of"
+        f" memory: its logits need {needed / 1e9:.3g} GB, and its activations can need many times"
+        f" that. The batch is not split into micro-batches: {reason}"
     )
     # A custom loss may do without logits.
     if sim.start.is_cpu and has_known_weights(objective.loss) and needed > free_memory():
@@ -77,6 +78,6 @@ def _why_not_split(sim: Simulation) -> str:
         return ""
     # A trial on a few windows cannot show that a custom loss is a mean: it may skip a rare token.
     if not has_known_weights(objective.loss) or objective.random[1]:
-        return "if the loss is a mean over targets, allow that with accumulate=2"
+        return "if the loss is a mean over targets, set accumulate=2 to allow any number of them"
     rows = torch.arange(_TRIAL_WINDOWS, device=sim.start.device) % len(objective.y)
     return why_not_accumulated(objective, sim.start, sim.own, rows)
