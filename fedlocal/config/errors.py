@@ -116,7 +116,7 @@ def _unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
     return (
         f"there is no key {error.full_key}{near};"
         f" {place or 'the top level'} has {', '.join(known) or 'none'}"
-        f"{f'; +{error.full_key}=... gives it to your own' if _is_users(parent) else ''}"
+        f"{f'; +{error.full_key}=... passes it to your class' if _is_users(parent) else ''}"
     )
 
 
