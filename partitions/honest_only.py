@@ -1,7 +1,7 @@
 """Partition the data over the honest clients only; Byzantine clients hold copies.
 
-So an attack takes no examples away from the training, and runs with and without dishonest clients
-learn from the same data.
+An attack therefore removes no training examples, and runs with and without Byzantine clients learn
+from the same data.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 """The result of every scheme: the examples of each client, in groups (chunks).
 
 Mini-batches are drawn from each group in proportion to its size. So a client that also stores a
-neighbour's chunk has both in every mini-batch.
+neighbor's chunk has both in every mini-batch.
 """
 
 from __future__ import annotations

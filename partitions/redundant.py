@@ -1,6 +1,6 @@
 """RI-SGD's redundancy: every client also stores a part of its neighbors' data.
 
-Sharing a fraction mu of the dataset reduces the drift of local models between synchronisations, and
+Sharing a fraction mu of the dataset reduces the drift of local models between synchronizations, and
 keeps the data of a client that drops out available at others. The costs are storage and, since a
 batch is drawn from every chunk, gradients.
 

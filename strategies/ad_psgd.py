@@ -55,7 +55,7 @@ class PairAverage(Mixing):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless downlink: each client receives its own row of the anchor."""
+        """Require a lossless downlink: each client receives its own model from the server."""
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:

@@ -42,7 +42,7 @@ class EachArrival(WeightedMean):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless downlink: every client reads its own version of the anchor."""
+        """Require a lossless downlink: each client reads its own version of the global model."""
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
     @property

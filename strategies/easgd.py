@@ -86,7 +86,7 @@ class ElasticAveraging(Mixing):
         return ElasticState(x.repeat(num_clients, 1), x)
 
     def consensus(self, state: ElasticState, anchor: Tensor) -> Tensor:
-        # The anchor is the centre before the last exchange.
+        # `anchor` is the center before the last exchange.
         return state.centre
 
     def begin(self, memory: OwnModel, incoming: Tensor) -> tuple[Tensor, Tensor]:

@@ -119,7 +119,7 @@ class GradientChange(Correction, ReadsSums):
         return Points(state.previous, full_gradient)
 
     def correct(self, grad: Tensor, x: Tensor, state: Points, view: View) -> Tensor:
-        # The optimiser adds the weight decay at x.
+        # The optimizer adds the weight decay at x.
         before = view.gradient(state.previous) + view.weight_decay * state.previous
         return torch.where(view.control.value > 0, state.full, grad - before)
 

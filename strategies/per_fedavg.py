@@ -67,7 +67,7 @@ class LookAhead(Tuned):
             aside = self.delta * ahead
             change = view.gradient(x + aside) - view.gradient(x - aside)
             direction = ahead - lr * (change / (2 * self.delta) + decay * ahead)
-        # The decay is part of the clients' losses; the optimiser adds that of x.
+        # Weight decay is part of the clients' losses; the optimizer adds the decay at x.
         return direction - decay * x
 
 

@@ -76,7 +76,7 @@ class NearbyModel(Companion):
         return state
 
     def shared_gradient(self, grad: Tensor, x: Tensor, state: Tensor, view: View) -> Tensor:
-        # The decay is part of the clients' losses; the optimiser adds that of x.
+        # Weight decay is part of the clients' losses; the optimizer adds the decay at x.
         return self.pull * (x - state) - self.weight_decay * x
 
 

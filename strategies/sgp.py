@@ -57,7 +57,7 @@ class PushSum(OwnModels):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless uplink as well: neighbours do not hold the previous model."""
+        """Also require a lossless uplink: neighbors do not hold the previous model."""
         return super().requires | {Guarantee.LOSSLESS_UPLINK}
 
     def describe(self, num_clients: int) -> str:

@@ -89,7 +89,7 @@ def _rule(
 
 
 def with_split(results: pd.DataFrame) -> pd.DataFrame:
-    """Put the kind of a split and its parameter into one setting, and batch normalisation too."""
+    """Put the kind of a split and its parameter into one setting, and batch normalization too."""
     alpha, partition = results["partition.alpha"], results["partition"]
     split = partition.where(alpha == "-", partition + "(" + alpha + ")")
     normalised = results["model.batch_norm"] == "true"
@@ -99,7 +99,7 @@ def with_split(results: pd.DataFrame) -> pd.DataFrame:
 
 
 def beside_each_period(results: pd.DataFrame) -> pd.DataFrame:
-    """Repeat the rows of the method that synchronises at every step for each H of the others."""
+    """Repeat the rows of the method that synchronizes at every step for each H of the others."""
     each_step, others = results[results.H == "1"], results[results.H != "1"]
     copies = [each_step.assign(H=period) for period in others.H.unique()]
     return pd.concat([*copies, others], ignore_index=True)

@@ -1,4 +1,4 @@
-"""Comparison of methods, each at its own best step size."""
+"""Comparison of methods, each at its own best learning rate."""
 
 from pathlib import Path
 from typing import Any

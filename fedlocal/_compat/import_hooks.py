@@ -41,7 +41,7 @@ def present_name(former: str) -> str | None:
     return None
 
 
-# Present modules that former names are added to.
+# Present modules that legacy names are added to.
 EXTENDED = {
     *(module for name in NAMES if not present_name(module := name.rpartition(".")[0])),
     *(name.rpartition(".")[0] for name in MEMBERS),
@@ -50,9 +50,9 @@ EXTENDED = {
 
 
 class Forwarding(MetaPathFinder):
-    """Finder of modules by their former names, and of present ones that former names belong to.
+    """Finder of modules by their legacy names, and of present ones that legacy names belong to.
 
-    It precedes the other finders. Otherwise the submodules of a former package would be found in
+    It precedes the other finders. Otherwise the submodules of a legacy package would be found in
     the folder of the present one, and loaded a second time.
     """
 
@@ -86,7 +86,7 @@ class FormerLoader(Loader):
 
 
 class ExtendedLoader(SourceFileLoader):
-    """Loader that adds former names to a present module and to its classes."""
+    """Loader that adds legacy names to a present module and to its classes."""
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
@@ -108,14 +108,14 @@ class ExtendedLoader(SourceFileLoader):
 
 
 class FormerMember:
-    """A member of a class under its former name."""
+    """A member of a class under its legacy name."""
 
     def __init__(self, former: str, present: str) -> None:
         self._former, self._present = former, present
 
     def __get__(self, instance: Any, owner: type) -> Any:
         """Return the present member, or the present function with the object as an argument."""
-        # A class that overrides the former name, and has been warned of it, comes here by super().
+        # A class that overrides the legacy name, and has been warned of it, comes here by super().
         own = [base for base in owner.__mro__ if vars(base).get(self._former, self) is not self]
         if own and instance is not None:
             return getattr(super(own[-1], instance), self._present)
@@ -126,7 +126,7 @@ class FormerMember:
 
 
 def adopt_overrides(kind: type) -> None:
-    """Take what a class defines under former names of its bases' members as the present ones."""
+    """Take what a class defines under legacy names of its bases' members as the present ones."""
     for base in kind.__mro__[1:]:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
         for former, present in names.items():
@@ -138,7 +138,7 @@ def adopt_overrides(kind: type) -> None:
 
 
 def _forwarded(module: str, own: Callable[[str], Any] | None = None) -> Callable[[str], Any]:
-    """Return the `__getattr__` of a module that has former names.
+    """Return the `__getattr__` of a module that has legacy names.
 
     Args:
         module: The module's name.
@@ -162,7 +162,7 @@ def _forwarded(module: str, own: Callable[[str], Any] | None = None) -> Callable
 
 
 def _public(former: str, present: str) -> list[str]:
-    """Return the names that `from MODULE import *` gives for a former module."""
+    """Return the names that `from MODULE import *` gives for a legacy module."""
     module = import_module(present)
     names = getattr(module, "__all__", [name for name in vars(module) if name[0] != "_"])
     changed = [name for name in NAMES if name.rpartition(".")[0] == former]
@@ -198,7 +198,7 @@ def _method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
 
 
 def _take_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:
-    """Let a method also take its arguments under their former names."""
+    """Let a method also take its arguments under their legacy names."""
     raw = vars(kind)[method]
     function = getattr(raw, "__func__", raw)
 
@@ -222,6 +222,6 @@ def _warn(former: str, present: str | None, advice: str = "", stacklevel: int = 
 
 
 def forward_former_names() -> None:
-    """Forward former names from now on."""
+    """Forward legacy names from now on."""
     if not any(isinstance(finder, Forwarding) for finder in sys.meta_path):
         sys.meta_path.insert(0, Forwarding())

@@ -37,7 +37,7 @@ class Problem:
     """The model, the loss and the examples.
 
     Attributes:
-        learnt: What else than their preparation was learnt from the clients' examples before.
+        learnt: What was learned earlier from the clients' examples, apart from preprocessing.
         set_aside: See `fedlocal.rounds.privacy.leakage.learnt_by_choice`.
     """
 

@@ -39,7 +39,7 @@ BEGAN = "began.json"
 
 
 def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
-    """Give a run that goes on the defaults that it began with, and return them as overrides.
+    """Give a resumed run the defaults that it began with, and return them as overrides.
 
     A default may follow from the length of the run, or be another one in a later version.
 
@@ -74,7 +74,7 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
 
 
 def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> Path | None:
-    """Return the file that says how a run that goes on has read its table; None if there is none.
+    """Return the file that records how a resumed run read its table; None if there is none.
 
     A run that has no round yet reads the table anew, and so does one of format 3.
     """

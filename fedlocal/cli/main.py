@@ -228,7 +228,7 @@ def _run(
         if sweep is None:
             raise Diverged(ended)
         tell(ended)
-        # A search goes on, and looks elsewhere.
+        # A hyperparameter search continues with other values.
         larger = larger_is_better(job.simulation.goal.column, job.simulation.goal.mode)
         return -inf if larger else inf
     return last(history, job.simulation.goal.column)

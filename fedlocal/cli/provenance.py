@@ -174,7 +174,7 @@ def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
 
 
 def is_bound(key: str) -> bool:
-    """Return whether a run that goes on must keep a setting."""
+    """Return whether a resumed run must keep a setting."""
     return key.partition(".")[0] not in FREE or key in BOUND
 
 
@@ -224,7 +224,7 @@ def _changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[st
 
 def same_part(key: str, old: Any, new: Any) -> bool:
     """Return whether two paths lead to the same class or function, whose module was renamed."""
-    with warnings.catch_warnings(action="ignore"):  # the folder has the former name, not the user
+    with warnings.catch_warnings(action="ignore"):  # the folder has the legacy name, not the user
         try:
             return locate(key, old) is locate(key, new)
         except ValueError:

@@ -273,7 +273,7 @@ def _check_data(folder: Path, job: Job) -> None:
 def _remove_checkpoint(job: Job, folder: Path) -> None:
     """Remove the checkpoint of a finished run, unless it is kept.
 
-    By default a small one is, unless the run is private or cannot go on.
+    By default a small one is, unless the run is private or cannot be resumed.
     """
     keep = job.checkpoint.keep
     if keep is None and job.simulation.account is None and not read_divergence(folder):

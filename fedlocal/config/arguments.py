@@ -90,7 +90,7 @@ def quoted(place: Path | str) -> str:
 
 
 def with_limit(arguments: Sequence[str]) -> list[str]:
-    """Let every data set take `OF_EVERY_DATASET`: the configuration has them where they are given.
+    """Let every dataset take `OF_EVERY_DATASET`: the configuration has them where they are given.
 
     >>> with_limit(["dataset=mnist", "dataset.limit=1000"])
     ['dataset=mnist', '++dataset.limit=1000']

@@ -67,7 +67,7 @@ def strategy_of(cfg: DictConfig) -> Strategy:
 
 
 def _with_inner(cfg: DictConfig, strategy: Strategy) -> Strategy:
-    """Return the strategy with the chosen optimiser in place of AdamW, whose settings it takes."""
+    """Return the strategy with the chosen optimizer in place of AdamW, whose settings it takes."""
     if cfg.get("inner") is None:
         return strategy
     if type(own := strategy.inner) not in (AdamW, LayeredAdamW):
@@ -100,7 +100,7 @@ def _correction(cfg: DictConfig, strategy: Strategy) -> Correction:
 def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     """Return the models beside the shared one; of a whole method those that it has.
 
-    They take the optimiser of the method's local steps, but for what the group gives itself.
+    They take the optimizer of the method's local steps, but for what the group gives itself.
 
     Raises:
         ValueError: It has none.
@@ -185,7 +185,7 @@ def _check_takes_two(path: str, loss: Any) -> None:
 
 
 def _check_loss(loss: Any, dataset: Dataset) -> None:
-    """Raise ValueError for a loss that does not fit the targets of the whole data set."""
+    """Raise ValueError for a loss that does not fit the targets of the whole dataset."""
     if isinstance(loss, BinaryCrossEntropy) and (dataset.num_classes or 2) != 2:
         raise ValueError(
             f"loss=bce is for two classes or for targets in [0, 1], and dataset {dataset.name} has"

@@ -35,15 +35,15 @@ VALIDATION = "validation_fraction"
 # Arguments of loaders: the share that they test on, and examples in its place, by which those that
 # fit their inputs are loaded a second time.
 FRACTION, ROWS = "test_fraction", "test_rows"
-# The last data set and its configuration, for the next job; None where every job loads its own.
+# The last dataset and its configuration, for the next job; None where every job loads its own.
 _shared: ContextVar[dict[str, Dataset] | None] = ContextVar("shared", default=None)
 
 
 @contextmanager
 def shared_datasets() -> Iterator[None]:
-    """Load equal data sets of this package once inside the context.
+    """Load equal datasets of this package once inside the context.
 
-    Jobs of a stacked sweep are prepared in one process, and a data set may take seconds and
+    Jobs of a stacked sweep are prepared in one process, and a dataset may take seconds and
     hundreds of megabytes.
     """
     token = _shared.set({})
@@ -54,12 +54,12 @@ def shared_datasets() -> Iterator[None]:
 
 
 def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
-    """Return the data set, with a part of its training examples as a validation set if asked.
+    """Return the dataset, with a part of its training examples as a validation set if asked.
 
-    `stored` says how a run that goes on has read its table.
+    `stored` records how a resumed run read its table.
     """
     shared = _shared.get()
-    # Data sets of users may keep a state.
+    # Datasets of users may keep a state.
     if (
         stored is not None
         or shared is None
@@ -74,7 +74,7 @@ def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
 
 
 def part_to_test(cfg: DictConfig) -> Fold | Site | None:
-    """Return the examples that a run tests on in place of the data set's own, if any.
+    """Return the examples that a run tests on in place of the dataset's own, if any.
 
     Raises:
         ValueError: The settings do not name one part.
@@ -96,7 +96,7 @@ def _chosen(group: DictConfig) -> dict[str, Any]:
 
 
 def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
-    # The copy keeps its parent: a data set may refer to the rest of the configuration.
+    # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group, chosen = deepcopy(cfg.dataset), _chosen(cfg.dataset)
     with open_dict(group):
         fraction = group.pop(VALIDATION)
@@ -128,7 +128,7 @@ def _is_public(dataset: Dataset) -> bool:
 
 
 def _tested_on(part: Fold | Site, group: DictConfig) -> Dataset:
-    """Return the data set with a part of all its examples as the test set."""
+    """Return the dataset with a part of all its examples as the test set."""
     if FRACTION in group:
         group[FRACTION] = 0.0
     whole = _made(group)
@@ -151,7 +151,7 @@ def _tested_on(part: Fold | Site, group: DictConfig) -> Dataset:
 
 
 def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
-    """Return the data set with inputs that are fitted on what the clients train on.
+    """Return the dataset with inputs that are fitted on what the clients train on.
 
     It is another one for tables alone, where examples are set aside to validate, or to test the
     clients.
@@ -190,7 +190,7 @@ def digest_of(dataset: Dataset) -> Callable[[], str]:
 
 
 def pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
-    """Return inputs and targets of a set; None if the data set has none."""
+    """Return inputs and targets of a set; None if the dataset has none."""
     return None if x is None or y is None else (x, y)
 
 

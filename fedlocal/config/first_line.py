@@ -126,7 +126,7 @@ def _described(attack: Attack, choices: Mapping[str, str]) -> str:
 
 
 def _steps(period: Period) -> str:
-    """Return the number of local steps between two synchronisations, as text."""
+    """Return the number of local steps between two synchronizations, as text."""
     if isinstance(period, ConstantPeriod):
         return f"H={period.period}"
     if isinstance(period, Around):

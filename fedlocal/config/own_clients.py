@@ -11,7 +11,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 NATURAL = "partition=natural"
 TABLE = "fedlocal.data.csv"
-# Data sets with a setting `client`.
+# Datasets with a setting `client`.
 NAMING = (TABLE, "fedlocal.data.huggingface", "fedlocal.data.instructions")
 
 
@@ -52,7 +52,7 @@ def overrides_of(cfg: DictConfig) -> list[str]:
 
 
 def _resolved(cfg: DictConfig, key: str) -> object:
-    """Return a setting of the data set, which may refer to Hydra's; None if it is not known yet."""
+    """Return a setting of the dataset, which may refer to Hydra's; None if it is not known yet."""
     hydra = HydraConfig.instance()
     before = hydra.cfg
     if key in cfg.dataset.keys() and OmegaConf.is_interpolation(cfg.dataset, key):

@@ -16,7 +16,7 @@ from fedlocal.rounds.results.result_files import SUMMARY
 from fedlocal.utils.reading import read_json
 
 OURS = "fedlocal.data."
-# Keys that name the files of our data sets.
+# Keys that name the files of our datasets.
 FILES = ("_target_", "path", "root")
 
 
@@ -24,20 +24,20 @@ def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:
     """Return which sets were cut off the clients' examples; None if a user's loader says nothing.
 
     Args:
-        dataset: The data set.
+        dataset: The dataset.
         target: `_target_` of its loader.
     """
     return dataset.set_aside if target.startswith(OURS) or dataset.set_aside else None
 
 
 def learnt_by_data(dataset: Dataset) -> Iterator[Learnt]:
-    """Yield the price of what the preparation of the data has taken from the clients' examples."""
+    """Yield the privacy cost of what preprocessing has taken from the clients' examples."""
     if dataset.learnt:
         yield taken_exactly(dataset.learnt)
 
 
 def learnt_by_weights(cfg: DictConfig) -> Iterator[Learnt]:
-    """Yield the price of the run that made the initial weights, if it had the same examples."""
+    """Yield the privacy cost of the run behind the initial weights, if it had the same examples."""
     if cfg.model.initial_weights is None:
         return
     folder = Path(cfg.model.initial_weights).parent
@@ -58,7 +58,7 @@ def learnt_by_weights(cfg: DictConfig) -> Iterator[Learnt]:
 
 
 def _source(dataset: Mapping[str, Any]) -> dict[str, str]:
-    """Return the settings by which a data set finds its examples."""
+    """Return the settings by which a dataset finds its examples."""
     ours = str(dataset["_target_"]).startswith(OURS)
     keys = FILES if ours else sorted({*dataset} - {VALIDATION, *OF_EVERY_DATASET})
     return {key: str(dataset.get(key)) for key in keys}

@@ -1,6 +1,6 @@
 """Find settings that have no effect because the method or another setting overrides them.
 
-For example `lr` beside `strategy=diloco`, whose step size is `strategy.lr`.
+For example `lr` with `strategy=diloco`, whose learning rate is `strategy.lr`.
 """
 
 import logging

@@ -90,7 +90,7 @@ def as_numbers(values: NDArray[Any], label: str) -> Tensor:
 
 
 def channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
-    """Return inputs of a file, pictures [n, height, width, channels] as [n, channels, ...]."""
+    """Return inputs of a file, images [n, height, width, channels] as [n, channels, ...]."""
     if x.ndim != 4 or x.shape[3] not in (1, 3, 4) or min(x.shape[1:3]) <= 4:
         return x
     log.warning("%s is %s, so it is treated as channels-last images", label, list(x.shape))

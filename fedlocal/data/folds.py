@@ -38,7 +38,7 @@ class Fold:
             raise ValueError(f"dataset.fold counts from 0 to {self.folds - 1}, got {self.fold}")
 
     def rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
-        """Return the training examples of a data set that are in this fold.
+        """Return the training examples of a dataset that are in this fold.
 
         Args:
             dataset: With all examples.
@@ -88,7 +88,7 @@ class Site:
     client: str | int
 
     def rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
-        """Return the training examples of a data set that this client holds.
+        """Return the training examples of a dataset that this client holds.
 
         Raises:
             ValueError: The data have no such client, or no other one.
@@ -113,14 +113,14 @@ class Site:
 
 
 def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
-    """Return the data set with some of its training examples as the test set.
+    """Return the dataset with some of its training examples as the test set.
 
     Examples of a group that is tested on are not trained on.
 
     Args:
         dataset: With all examples; its own test set is not used.
         rows: Those to test on.
-        by_clients: Whether they are test examples of their owners, who go on training.
+        by_clients: Whether they are test examples of their owners, who still train.
     """
     ids, ties = dataset.client_ids, dataset.ties
     is_trained = np.ones(len(dataset.y_train), dtype=bool)

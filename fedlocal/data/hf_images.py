@@ -14,9 +14,9 @@ from fedlocal.data.loaders.vision.image_cache import is_deep, stretch
 
 log = logging.getLogger(__name__)
 
-# Modes of Pillow with 8 bits a channel at most, and those of them without colour.
+# Modes of Pillow with 8 bits a channel at most, and those of them without color.
 _MODES, _GREY = {"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK"}, {"1", "L", "LA"}
-# Notices for pictures that lose something in RGB.
+# Notices for images that lose something in RGB.
 _CMYK = "are CMYK and became RGB without a color profile"
 _DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"
 
@@ -36,7 +36,7 @@ def pictures_in(given: Any, column: str, label: str, size: int | None) -> Tensor
 
 
 def _loss(file: dict[str, Any] | None, label: str) -> str | None:
-    """Return what a stored picture loses as RGB; refuse grey that would be cut off at white."""
+    """Return what a stored image loses as RGB; refuse gray that would be cut off at white."""
     from PIL import Image
 
     if file is None or not (file["bytes"] or Path(file["path"]).is_file()):
@@ -71,7 +71,7 @@ def _pictures(pictures: Iterable[Any], label: str, size: int | None) -> Tensor:
             f"{label} has {len(sizes)} sizes of images, from {sizes[0]} to {sizes[-1]}; set"
             " dataset.size=32, or in Python .map(lambda row: {NAME: row[NAME].resize((32, 32))})"
         )
-    # Grey among colours becomes colour.
+    # Gray among colors becomes color.
     channels = max(image.shape[2] for image in images)
     bytes_ = np.stack([np.broadcast_to(each, (*each.shape[:2], channels)) for each in images])
     return torch.from_numpy(np.ascontiguousarray(bytes_.transpose(0, 3, 1, 2))).float() / 255

@@ -40,9 +40,9 @@ class Scale(NamedTuple):
 
 @dataclass(frozen=True)
 class Pixels:
-    """Meaning of the bytes of pictures: (byte / 255 - mean) / std, channel by channel.
+    """Meaning of the bytes of images: (byte / 255 - mean) / std, channel by channel.
 
-    Pictures kept as bytes take a quarter of the memory; a mini-batch becomes numbers on the device.
+    Images kept as bytes take a quarter of the memory; a mini-batch becomes numbers on the device.
 
     Attributes:
         mean: One per channel, on the 0..1 scale.

@@ -68,7 +68,7 @@ def split_by_place(
 ) -> tuple[IntArray, IntArray]:
     """Split each owner's examples by their places, whatever is in them and in those of others.
 
-    Otherwise one person could change who else is trained on, for which privacy has no price.
+    Otherwise one person could change who else is trained on, which privacy accounting omits.
 
     Args:
         owners: Owner of each example, [n]; None for one of all.
@@ -158,7 +158,7 @@ def check_test_fraction(test_fraction: float) -> None:
 def limited(
     dataset: Dataset, limit: int, by_place: bool = False, train_only: bool = False
 ) -> Dataset:
-    """Return the data set with this number of examples, the same in every run.
+    """Return the dataset with this number of examples, the same in every run.
 
     The train set, the test set and the validation set share them in proportion, and within each set
     the natural clients, or else the classes; all of these keep an example where the number

@@ -160,7 +160,7 @@ def _job(overrides: str, partition: int, data: str, classes: str, columns: str) 
 def _node(
     overrides: str, partition: int, num_partitions: int, data: str, classes: str, columns: str
 ) -> tuple[Node, str, bool | None]:
-    # Nodes in one process share the data set, except data of their own.
+    # Nodes in one process share the dataset, except data of their own.
     job = _job(overrides, partition if data else 0, data, classes, columns)
     sim = job.simulation
     clients = clients_of(len(sim.clients), partition, num_partitions)

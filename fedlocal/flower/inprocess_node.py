@@ -1,7 +1,7 @@
 """Simulated SuperNodes of an in-process run: they run the ClientApp and keep its Context.
 
 They are kept apart as processes would be: each has its own random generators, and copies of
-messages and contexts that share nothing mutable with the original. A real run serialises everything
+messages and contexts that share nothing mutable with the original. A real run serializes everything
 that crosses from one side to the other. Here the immutable bytes of arrays are shared, so a copy
 takes microseconds for models of any size.
 """
@@ -83,7 +83,7 @@ class Node:
                 f" {instruction.metadata.message_type!r}; it must return"
                 " Message(content, reply_to=message)"
             )
-        # Inside the try, since records that Flower cannot serialise raise.
+        # Inside the try, since records that Flower cannot serialize raise.
         return name_by_content(reply)
 
 

@@ -14,7 +14,7 @@ class NodeRequest(NamedTuple):
 
     kind: "train", "evaluate" or "query". kept: Records of the node between messages.
     The other fields are settings of the SuperNode, "" for none: its partition, a path to its own
-    data, files with the names of all classes and with the preparation of all tables, and a folder
+    data, files with the names of all classes and with the preprocessing of all tables, and a folder
     for its state instead of Context.state.
     """
 

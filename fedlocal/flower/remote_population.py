@@ -80,7 +80,7 @@ class FlowerNodes:
         return count_uploads(sim, remote, plan, uploads, reached)
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
-        """See `Population.revert`. The next request names the round from which a node goes on."""
+        """See `Population.revert`. The next request names the round from which a node resumes."""
         counted = clients.counted.copy()
         counted[ids] = before.counted[ids]
         return clients._replace(counted=counted)
@@ -168,7 +168,7 @@ class FlowerNodes:
         return remote, found, reached
 
     def _roll_call(self, remote: RemoteClients) -> RemoteClients:
-        """Recognise nodes that came back under another node id.
+        """Recognize nodes that came back under another node id.
 
         No node replaces one that is connected, which has the state and its own data.
         """

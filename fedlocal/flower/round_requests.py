@@ -52,7 +52,7 @@ class RemoteClients(NamedTuple):
 class Request(NamedTuple):
     """Request to one node.
 
-    whole: Whether to send the anchor itself instead of a change.
+    whole: Whether to send the full global model instead of a change.
     afresh: Whether its clients start from their initial states, since theirs are lost.
     attempts: Number of attempts so far.
     """
@@ -64,7 +64,7 @@ class Request(NamedTuple):
 
 
 def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> dict[int, Request]:
-    """Return the request to each partition's node; none for nodes without an invited client."""
+    """Return the request to each partition's node; none for nodes without a sampled client."""
     requests = {}
     for partition in range(len(remote.machines)):
         here = clients_of(len(sim.clients), partition, len(remote.machines))
@@ -91,7 +91,7 @@ def request_contents(
 ) -> dict[int, RecordDict]:
     """Return the contents of the messages that carry the requests."""
 
-    # Nodes whose clients share an anchor receive the same bytes, packed once.
+    # Nodes whose clients share a global model receive the same bytes, packed once.
     @cache
     def pack(row: int, whole: bool, gradients_only: bool) -> bytes:
         if not gradients_only:

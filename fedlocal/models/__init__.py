@@ -1,7 +1,7 @@
 """Model factories, named as in conf/model, with the arguments (input_shape, num_outputs, ...).
 
 A model of token indices (characters, words) has `num_tokens`, the size of the vocabulary, as third
-argument; a run recognises such models by that name.
+argument; a run recognizes such models by that name.
 
 No model has buffers or in-place operations, so one flat vector holds the whole model and
 `torch.func` can run many models at once. Initial weights come from torch's global generator: seed

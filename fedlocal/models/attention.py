@@ -1,7 +1,7 @@
 """A small causal transformer over token indices, built from plain tensor operations.
 
     Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
-    Layer normalisation before each part, as in GPT-2: Radford et al. 2019.
+    Layer normalization before each part, as in GPT-2: Radford et al. 2019.
 
 Fused attention kernels do not support `torch.vmap` on every device, so attention is written out.
 The causal mask is created in the forward pass, because a model must have no buffers. There is no

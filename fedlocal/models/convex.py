@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 
 class FlatLinear(nn.Module):
-    """A linear map of the flattened input, initialised to zero."""
+    """A linear map of the flattened input, initialized to zero."""
 
     def __init__(self, num_inputs: int, num_outputs: int, bias: bool, l2: float) -> None:
         super().__init__()

@@ -6,7 +6,7 @@ from torch import nn
 
 
 def image_shape(input_shape: Sequence[int], model: str, at_least: int) -> tuple[int, int, int]:
-    """Return (channels, height, width); an example [H, W] is a grey picture.
+    """Return (channels, height, width); an example [H, W] is a gray image.
 
     Args:
         input_shape: Shape of one example.

@@ -2,7 +2,7 @@
 
 Draws are a function of (seed, purpose, client, round), like the mini-batches, and are made before
 the round: `torch.vmap` takes no random calls inside the step, where they are applied. Only local
-steps see augmented pictures; evaluations and full gradients do not.
+steps see augmented images; evaluations and full gradients do not.
 """
 
 from abc import ABC, abstractmethod
@@ -239,7 +239,7 @@ def _between(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the two lines to interpolate for each target line, and the second's weight.
 
-    All are [B, size]. Pixel centres coincide; nothing outside the part is used.
+    All are [B, size]. Pixel centers coincide; nothing outside the part is used.
     """
     # Padded examples have a length of 0.
     start, last = start.unsqueeze(1), (start + length - 1).clamp(min=0).unsqueeze(1)
@@ -256,10 +256,10 @@ def _order(width: int, mirrored: Tensor) -> Tensor:
 
 
 def _rows(x: Tensor, rows: Tensor) -> Tensor:
-    """Gather the rows [B, H] of pictures [B, C, ., W]; return [B, C, H, W]."""
+    """Gather the rows [B, H] of images [B, C, ., W]; return [B, C, H, W]."""
     return x.take_along_dim(rows[:, None, :, None], 2)
 
 
 def _columns(x: Tensor, columns: Tensor) -> Tensor:
-    """Gather the columns [B, W] of pictures [B, C, H, .]; return [B, C, H, W]."""
+    """Gather the columns [B, W] of images [B, C, H, .]; return [B, C, H, W]."""
     return x.take_along_dim(columns[:, None, None, :], 3)

@@ -18,7 +18,7 @@ from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
 from fedlocal.objective.seeded_random import DrawingFunctions, seeded
 
-# torch's words for a picture with another number of channels than the layer.
+# torch's words for an image with another number of channels than the layer.
 CHANNELS = re.compile(r"to have (\d+) channels, but got")
 # Beginning of torch's warning.
 BROADCAST = "Using a target size"

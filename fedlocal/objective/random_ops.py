@@ -54,7 +54,7 @@ def _feature_alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=Fa
 
 
 def _alpha_dropped(k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape):
-    """Apply the dropout that keeps mean and variance of self-normalising networks.
+    """Apply the dropout that keeps mean and variance of self-normalizing networks.
 
     Reference: Klambauer et al. Self-Normalizing Neural Networks. 2017.
     https://arxiv.org/abs/1706.02515

@@ -111,7 +111,7 @@ def wrap_to_int64(value: int) -> int:
 
 
 def mix_bits(z: Tensor) -> Tensor:
-    """Apply the finaliser of splitmix64 to each int64."""
+    """Apply the finalizer of splitmix64 to each int64."""
     z = (z ^ _shifted(z, 30)) * -4658895280553007687
     z = (z ^ _shifted(z, 27)) * -7723592293110705685
     return z ^ _shifted(z, 31)

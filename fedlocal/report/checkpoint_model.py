@@ -53,7 +53,7 @@ _HERE = {
 
 
 def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
-    """Write the models and the preparation of an unfinished run, as a finished one has them.
+    """Write the models and the preprocessing of an unfinished run, as a finished one has them.
 
     Returns:
         The entries `config` and `own_models` of a summary.

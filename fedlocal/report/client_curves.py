@@ -43,7 +43,7 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     column = next(drawn, DRAWN[0])
     figure = Figure(figsize=(6.0, 4.0), layout="constrained")
     plot: Any = figure.subplots()
-    # With fine-tuning, a group's second line has its colour and other dashes.
+    # With fine-tuning, a group's second line has its color and other dashes.
     second = COLOURS * ceil(len(tables) / COLOURS)
     lines: dict[str, Any] = {}
     for number, (group, table) in enumerate(tables):

@@ -39,12 +39,12 @@ OF_P = "p: sign flips, two-sided, corrected by Holm over the comparisons within 
 
 
 class Comparison(NamedTuple):
-    """The best contender of a condition against another one, or one against the baseline.
+    """The best method of a condition against another method, or a method against the baseline.
 
     Attributes:
         metric: Their result.
-        a: Settings of the best; with a baseline, of the other contender.
-        b: Settings of the other contender, or of the baseline.
+        a: Settings of the best method; with a baseline, of the other method.
+        b: Settings of the other method, or of the baseline.
         interval: Of a - b.
         alone: p by sign flips; nan over folds, and for too few pairs.
         p: The same, corrected for the comparisons of this condition.
@@ -68,11 +68,11 @@ def compare(
     Args:
         finals: Results of all groups.
         metrics: Columns that are compared.
-        contest: Keys of the contenders and of the conditions.
-        against: The baseline, as the column `b` names it; None compares with the best contender.
+        contest: Keys of the methods and of the conditions.
+        against: The baseline, as the column `b` names it; None compares with the best method.
 
     Raises:
-        ValueError: No two contenders share a condition, or a condition has no single baseline.
+        ValueError: No two methods share a condition, or a condition has no single baseline.
     """
     rows = [group.settings for group in finals.groups]
     blocks = [block for block in contest.blocks(rows) if len(block) > 1]
@@ -93,7 +93,7 @@ def compare(
 
 
 def _why_none(rows: list[Settings], contest: Contest) -> str:
-    """Return the message for a contest in which no two contenders share a condition."""
+    """Return the message for a comparison in which no two methods share a condition."""
     contenders = ", ".join(contest.contenders)
     conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
     if len({values_of(row, contest.contenders) for row in rows}) < 2 or not conditions:
@@ -106,7 +106,7 @@ def _why_none(rows: list[Settings], contest: Contest) -> str:
 
 
 def _baseline(against: str, block: list[int], rows: list[Settings], contest: Contest) -> int:
-    """Return the contender of a condition that has this whole name, or else this first value."""
+    """Return the method of a condition that has this whole name, or else this first value."""
     names = {at: _name(rows[at], contest) for at in block}
     found = [at for at in block if names[at] == against]
     found = found or [at for at in block if rows[at][contest.contenders[0]] == against]

@@ -25,7 +25,7 @@ Settings = dict[str, str]
 
 # Groups and keys that say who holds which examples.
 OF_DATA = ("dataset", "partition", "K", "client")
-# Conditions beside them, unless the name of a run or `--compare` makes one a part of the contender.
+# Further conditions, unless the name of a run or `--compare` makes one a part of the method.
 CONDITIONS = (
     *("H", "steps", "rounds", "participation", "model", "loss", "attack", "faults"),
     *("availability", "clock", "deadline", "privacy", "repeat", *ADDED),
@@ -58,8 +58,9 @@ class Contest(NamedTuple):
 def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contest:
     """Divide the keys that vary.
 
-    To a contender belong the compared keys, those inside them, and what follows from them, except
-    for a schedule. So does a learning rate, unless it forms a grid with the contenders.
+    A compared method is identified by the compared keys, the keys inside them, and what follows
+    from them, except for a schedule. A learning rate also counts, unless it forms a grid with the
+    methods.
 
     Args:
         rows: Settings of each group.
@@ -136,7 +137,7 @@ def is_schedule(rows: Sequence[Settings], key: str) -> bool:
 
 
 def schedule_notes(rows: Sequence[Settings], contest: Contest) -> list[str]:
-    """Say if contenders are not compared because they were given different schedules."""
+    """Say if methods are not compared because they were given different schedules."""
     for key in (key for key in contest.conditions if is_schedule(rows, key)):
         others = [one for one in contest.conditions if not is_schedule(rows, one)]
         if not _is_crossed(rows, Contest(contest.contenders, others), [key]):
@@ -153,9 +154,9 @@ def _is_learning_rate(key: str) -> bool:
 
 
 def _is_crossed(rows: Sequence[Settings], contest: Contest, keys: Sequence[str]) -> bool:
-    """Return whether some keys form a grid with the contenders, perhaps with gaps.
+    """Return whether some keys form a grid with the methods, perhaps with gaps.
 
-    They do if in each condition one contender ran with all values that any of them has.
+    They do if in each condition one method ran with all values that any of them has.
     """
     # An unfinished run is a part of its grid.
     conditions = [key for key in contest.conditions if key != UNFINISHED]

@@ -15,7 +15,7 @@ WIDE, HIGH = 3.8, 3.0
 
 
 def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
-    """Draw all groups into one picture; if they need panels, the accuracy by local steps alone."""
+    """Draw all groups into one figure; if they need panels, the accuracy by local steps alone."""
     from matplotlib.figure import Figure
 
     known = metrics_of(groups)

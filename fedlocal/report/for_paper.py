@@ -49,7 +49,7 @@ def for_paper(
         columns: Metrics; by default the accuracies, or else a loss, and what the runs cost; the
             first of these with `across`.
         across: Settings with a column for each of their values, and `client`.
-        against: The contender that all others are compared with; None for the best one.
+        against: The method that all others are compared with; None for the best one.
 
     Raises:
         ValueError: An option does not fit the runs.
@@ -79,7 +79,7 @@ def for_paper(
         keys = " and ".join(design.names.keys([*tuned.chosen[0]]).values())
         notes.append(f"Each result is at the {keys} with the best {design.names.metric(tuned.by)}.")
         notes += ["It was chosen on test examples, and is too good."] * is_of_test(tuned.by)
-    # The price of a choice counts the runs that `--best` has left out, too.
+    # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes += report.below
     paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
     if not design.compared:
@@ -92,7 +92,7 @@ def for_paper(
 
 
 def _length_notes(groups: list[Group], contest: Contest) -> list[str]:
-    """Say if the contenders of a setting have taken different numbers of steps or tokens."""
+    """Say if the methods of a setting have taken different numbers of steps or tokens."""
     for block in contest.blocks([group.settings for group in groups]):
         runs = [run for at in block for run in groups[at].runs if not run.diverged]
         for key, name in (("local_steps", "local steps"), ("tokens", "tokens")):

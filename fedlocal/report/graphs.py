@@ -40,7 +40,7 @@ class Graphs(NamedTuple):
     """Graphs of a report.
 
     Attributes:
-        pictures: Pictures of the distinct graphs.
+        pictures: Figures of the distinct graphs.
         lost: Reasons why a group's graph could not be built, by the group's label.
     """
 

@@ -52,7 +52,7 @@ def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
 
 
 def data_notes(runs: list[FinishedRun]) -> list[str]:
-    """Name the data sets if there are several, and how to choose one."""
+    """Name the datasets if there are several, and how to choose one."""
     for key in OF_DATA:
         found = Counter(resolved_value(run, key) for run in runs)
         if len(found) > 1:
@@ -89,7 +89,7 @@ def training_notes(runs: list[FinishedRun]) -> list[str]:
 def choice_notes(runs: list[FinishedRun]) -> list[str]:
     """Say what privacy is lost by the choice of one of several runs on the same data.
 
-    It reads the results of all, so that their prices add up.
+    It reads the results of all, so that their privacy costs add up.
     """
     compared: dict[tuple[str, ...], list[FinishedRun]] = {}
     for run in (_with_privacy_so_far(run, runs) for run in runs):

@@ -11,7 +11,7 @@ from fedlocal.report.overrides import unless_named
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.utils import escaping
 
-# They stay apart under the common deficiencies of colour vision.
+# They stay apart under the common deficiencies of color vision.
 # Petroff. Accessible Color Sequences for Data Visualization. 2021. https://arxiv.org/abs/2107.02681
 PALETTE = (
     *("#3f90da", "#ffa90e", "#bd1f01", "#832db6", "#94a4a2"),
@@ -19,14 +19,14 @@ PALETTE = (
 )
 COLOURS = len(PALETTE)
 DASHES = ("-", "--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
-# Beyond so many colours each has a marker as well.
+# Beyond so many colors each has a marker as well.
 PLAIN_COLOURS = 3
 MARKERS = "osv^D<>PXh"
 # More lines in a plot get panels, unless these would be more than can be read.
 LINES, PANELS = 10, 24
 # Addition to the name of a line of which nothing is seen.
 DIVERGED = " (diverged)"
-# Characters of a line in a legend; longer labels go on in the next one.
+# Characters of a line in a legend; longer labels wrap to the next line.
 LONGEST = 90
 # Characters in an inch at a font size of one point.
 PER_INCH = 130
@@ -34,7 +34,7 @@ PER_INCH = 130
 BESIDE = 10
 PAD = 0.1
 DPI = 110
-# Larger pictures need gigabytes of memory, and longer ones are refused by matplotlib.
+# Larger figures need gigabytes of memory, and longer ones are refused by matplotlib.
 PIXELS, LONGEST_SIDE = 1e8, 6e4
 
 
@@ -45,7 +45,7 @@ class Design(NamedTuple):
         panels: Settings with a panel for each value; further ones get panels where needed.
         width: In inches.
         names: For print.
-        compared: Settings that colours stand for; see `contest_of`.
+        compared: Settings that colors stand for; see `contest_of`.
     """
 
     panels: Sequence[str] = ()
@@ -58,7 +58,7 @@ USUAL = Design()
 
 
 class Style(NamedTuple):
-    """Numbers of a line's colour and dashes, and the title of its panel."""
+    """Numbers of a line's color and dashes, and the title of its panel."""
 
     colour: int
     dashes: int = 0
@@ -70,7 +70,7 @@ class Styles(NamedTuple):
 
     Attributes:
         each: That of each line.
-        colours: What each colour stands for; beyond `COLOURS` they repeat with other dashes.
+        colours: What each color stands for; beyond `COLOURS` they repeat with other dashes.
         dashes: What each kind of dashes stands for; [""] if it is nothing.
         panels: Titles of the panels.
         columns: Panels in a row, where two settings or more have panels; else 0.
@@ -102,7 +102,7 @@ class Styles(NamedTuple):
 
 
 def line_style(number: int) -> dict[str, Any]:
-    """Return colour and dashes: ten colours, then the same ones dashed, and so on."""
+    """Return color and dashes: ten colors, then the same ones dashed, and so on."""
     return {
         "color": PALETTE[number % COLOURS],
         "linestyle": DASHES[number // COLOURS % len(DASHES)],
@@ -110,9 +110,9 @@ def line_style(number: int) -> dict[str, Any]:
 
 
 def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANELS) -> Styles:
-    """Return the style of each line: colours for the method, dashes and panels for the rest.
+    """Return the style of each line: colors for the method, dashes and panels for the rest.
 
-    Where there are too few kinds of these, each line of a panel has the next colour.
+    Where there are too few kinds of these, each line of a panel has the next color.
 
     Args:
         rows: Settings of each line.
@@ -168,7 +168,7 @@ def _kinds(rows: Sequence[Settings], keys: Sequence[str]) -> tuple[list[int], li
 
 
 def add_key(figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str = "") -> float:
-    """Add the legend of the colours and dashes, if there is more than one line or a note.
+    """Add the legend of the colors and dashes, if there is more than one line or a note.
 
     Args:
         figure: See `add_legend`.

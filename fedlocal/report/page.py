@@ -25,7 +25,7 @@ def check_plotly() -> None:
 
 
 def write_page(report: Report, path: Path) -> None:
-    """Write the page; it holds plotly.js (MIT licence, about 5 MB) and fetches nothing."""
+    """Write the page; it holds plotly.js (MIT license, about 5 MB) and fetches nothing."""
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
     from plotly.offline import get_plotlyjs
 

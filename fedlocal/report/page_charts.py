@@ -125,7 +125,7 @@ def _partition(one: PartitionSummary, more: str) -> list[Chart]:
 
 
 def _cells(values: np.ndarray, colours: str, unit: str, most: int) -> dict[str, Any]:
-    """Return a trace of coloured cells; at most so many have their numbers in them."""
+    """Return a trace of colored cells; at most so many have their numbers in them."""
     return {
         "type": "heatmap",
         "z": values,

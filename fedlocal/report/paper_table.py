@@ -116,7 +116,7 @@ def sweep_table(
     Args:
         finals: The results.
         metrics: Their columns.
-        contest: Keys of the contenders, and of the conditions within which one is the best.
+        contest: Keys of the methods, and of the conditions within which one is the best.
         across: Settings with a column for each of their values.
         names: For print.
 
@@ -213,7 +213,7 @@ def _column(
         [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)]
     )
     if metric in UNITS or target is not None:
-        # Who sends nothing is no contender for the least.
+        # A method that sends nothing does not compete for the lowest value.
         samples = [one if one.mean else one._replace(mean=nan) for one in samples]
     best = [False] * len(samples)
     for block in blocks:

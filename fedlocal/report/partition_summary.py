@@ -18,7 +18,7 @@ DEPENDS_ON = ("K", "seed", "partition", "dataset")
 
 
 class PartitionSummary(NamedTuple):
-    """Summarises a partition, or evenly spaced clients of a large one.
+    """Summarizes a partition, or evenly spaced clients of a large one.
 
     Attributes:
         label: Settings that differ from those of the other partitions.
@@ -46,7 +46,7 @@ class PartitionSummary(NamedTuple):
 
 
 def summarise_partitions(runs: list[FinishedRun]) -> list[PartitionSummary]:
-    """Summarise the distinct partitions of the runs, but for those without a file."""
+    """Summarize the distinct partitions of the runs, but for those without a file."""
     first: dict[str, FinishedRun] = {}
     for run in runs:
         if (run.folder / "partition.npz").exists():

@@ -51,7 +51,7 @@ class ReportOptions(NamedTuple):
         best: Settings of which each method takes its best values.
         by: Metric that chooses them; None for that of the validation set.
         labels: Names for print, each "NAME=TEXT".
-        compared: Settings that tell the contenders apart; see `contest_of`.
+        compared: Settings that identify the compared methods; see `contest_of`.
     """
 
     heat: str | None = None

@@ -23,7 +23,7 @@ class Axis(NamedTuple):
 
     Attributes:
         key: Name in files.
-        label: Name in pictures, with the unit.
+        label: Name in figures, with the unit.
         position: Function from a row to its place on the axis; None where it has none.
     """
 

@@ -40,7 +40,7 @@ class SweepReport(Callback):
         allow_failed_grid_trials(config.hydra.sweeper)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
-        """Write the tables and pictures of the jobs."""
+        """Write the tables and figures of the jobs."""
         # Every command imports this file, and few end a sweep.
         from fedlocal.report.report import ReportOptions, report_on
         from fedlocal.report.runs import read_runs
@@ -53,7 +53,7 @@ class SweepReport(Callback):
             report = report_on(read_runs([folder]), ReportOptions())
             for note in report.notes:
                 print(visible(f"fedlocal: {note}"), file=sys.stderr)
-            # First the table: the pictures take a few seconds.
+            # First the table: the figures take a few seconds.
             show(report, folder)
             show_failed(folder / FAILED)
             SweepReport.untold = False

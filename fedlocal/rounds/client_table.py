@@ -24,7 +24,7 @@ from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map
 
-# Asynchronous clients add one block each, and one file each where they are spilled.
+# Asynchronous clients add one block each, and one file each if states are offloaded to disk.
 MAX_BLOCKS = 1000
 # Bytes of a state from which it is a block of its own, whose memory is freed when it is replaced.
 LARGE_STATE = 1 << 20
@@ -44,7 +44,7 @@ class Block(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class ClientTable:
-    """Newest state of each of K clients; also what a mixing remembers of each.
+    """Newest state of each of K clients; also what an aggregation rule remembers of each.
 
     Attributes:
         fresh: Initial state of a client, every tensor [...]; all states are returned on its device.
@@ -139,7 +139,7 @@ class ClientTable:
         parts: Iterable[Tree] = [states]
         if len(moved):
             block[moved], row[moved] = new, len(ids) + np.arange(len(moved))
-            # A few at a time: spilled rows go from file to file.
+            # A few at a time: offloaded rows are copied from file to file.
             some = consecutive_blocks(len(moved), self.state_nbytes // 4)
             parts = chain(parts, (self.take(moved[rows]) for rows in some))
         blocks = (*self.blocks, _stored(parts, len(ids) + len(moved), spill))
@@ -187,7 +187,7 @@ class ClientTable:
         return replace(self, fresh=part(self.fresh), blocks=blocks)
 
     def to(self, device: torch.device) -> "ClientTable":
-        """Return a copy on this device; spilled blocks stay in their files."""
+        """Return a copy on this device; offloaded blocks stay in their files."""
 
         def copy(t: Tensor) -> Tensor:
             # Outside the heap, which would keep the memory of the states that are replaced.

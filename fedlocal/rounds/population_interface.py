@@ -36,7 +36,7 @@ class Population(Protocol[Run]):
         ...
 
     def gradients(self, sim: Run, state: RunState, plan: RoundPlan) -> tuple[IntArray, Tensor]:
-        """Return the members that answer, [S], and their full gradients at the anchor, [S, P]."""
+        """Return who replies, [S], and their full gradients at the global model, [S, P]."""
         ...
 
     def losses(self, sim: Run, state: RunState, ids: IntArray) -> FloatArray:
@@ -44,7 +44,7 @@ class Population(Protocol[Run]):
         ...
 
     def models(self, sim: Run, state: RunState) -> Tensor:
-        """Return each client's model after the last synchronisation, [K, P]."""
+        """Return each client's model after the last synchronization, [K, P]."""
         ...
 
     def own(self, sim: Run, state: RunState) -> LocalParts | None:

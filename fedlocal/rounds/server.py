@@ -30,8 +30,8 @@ class ReceivedUpdates(NamedTuple):
     members: Ids of the senders, [S].
     uploads: Their uploads, every tensor [S, ...].
     noise: Uniforms that the uploads were encoded with, [S, n].
-    info: Weights, steps and step sizes of the members.
-    ages: Rounds since each of them was invited, [S].
+    info: Weights, steps and learning rates of the members.
+    ages: Rounds since each of them was sampled, [S].
     """
 
     members: IntArray
@@ -68,8 +68,9 @@ def round_info(
 ) -> Round:
     """Return the server's information about the members' work.
 
-    `choice` are the anchor rows that they have chosen, [S]; () where each has its own. `lazy` is
-    for rounds that hold no stack of updates, and should hold none of start models either.
+    `choice` holds the index of the global model that each has chosen, [S]; () where each has its
+    own. `lazy` is for rounds that hold no stack of updates, and should hold none of start models
+    either.
     """
     like = sim.start
     # Only steps of the shared parameters count.
@@ -126,12 +127,12 @@ def by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
 
 
 def mean_step_size(sim: Simulation, plan: RoundPlan) -> float:
-    """Return the mean step size of the shared parameters."""
+    """Return the mean learning rate of the shared parameters."""
     return _mean(sim.step_sizes(plan)[sim.personal_steps :])
 
 
 def _mean(rates: FloatArray) -> float:
-    """Return the mean of step sizes; exact where all are equal."""
+    """Return the mean of learning rates; exact where all are equal."""
     return float(rates[0]) if (rates == rates[0]).all() else fsum(rates) / len(rates)
 
 
@@ -159,12 +160,12 @@ def server_round(
         clients: Client ids of the cohort, [S].
         uplink_noise: Uniforms of the uploads, [S, n].
         downlink_noise: Uniforms of the broadcast, [A, m].
-        info: Weights and fraction of the cohort, and the applied step size.
+        info: Weights and fraction of the cohort, and the applied learning rate.
         max_norm: Longer updates are scaled down to this norm; None scales none.
 
     Returns:
         The next state and the message of the broadcast, every tensor [A, ...]; () as the message
-        if the server takes no step yet, or clients must receive the whole anchor.
+        if the server takes no step yet, or clients must receive the full global model.
     """
     size = distinct_rows(state.anchor).shape[1]
     # Components that read sums take them for the stack.
@@ -184,7 +185,7 @@ def apply_updates(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
-    """Mix the updates, take the outer step, and encode the change of the anchor.
+    """Aggregate the updates, take the outer step, and encode the change of the global models.
 
     Arguments and results are those of `server_round`.
     """

@@ -19,7 +19,7 @@ def start_models(
     Args:
         sim: The run.
         anchor: The server's models, [A, P].
-        rows: Row of the anchor that each member receives, [S].
+        rows: Row of `anchor` that each member receives, [S].
         members: Their ids, [S].
         round_index: Index of the round.
         lazy: Whether models that differ between members are `LazyRows`.

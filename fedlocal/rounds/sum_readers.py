@@ -42,7 +42,7 @@ def sum_weights(
 ) -> list[Tensor]:
     """Return the weights [S] of each sum that a strategy without `stack_readers` asks for."""
     if _clips(strategy):
-        # All other components read the mixing's result in place of the updates.
+        # All other components read the aggregation rule's result in place of the updates.
         return [torch.ones_like(info.weights)]
     # Buffers of the model are averaged with the weights of the round.
     weights = [] if server.buffers == () else [info.weights]
@@ -53,7 +53,7 @@ def sum_weights(
 
 
 def clipping_norm(strategy: Strategy, server: ServerState) -> float | None:
-    """Return the norm to which the mixing wants updates clipped before they are added, if any."""
+    """Return the norm to which the aggregation rule clips updates before adding them, if any."""
     mixing = strategy.mixing
     return cast(ReadsClippedSum, mixing).clipping_norm(server.mixing) if _clips(strategy) else None
 

@@ -42,7 +42,7 @@ class UploadSums:
             state: Its state before the round.
             plan: Plan of the round.
             members: Ids of the clients whose uploads are added, [S].
-            choice: Row of the anchor that each of them has chosen, [S]; () unless clients choose.
+            choice: Index of the global model that each has chosen, [S]; () unless clients choose.
             max_norm: Longer updates are scaled down to this norm; None scales none.
         """
         self._sim, self._server, self._max_norm = sim, state.server, max_norm

@@ -1,7 +1,7 @@
 """Clients on several processes, GPUs or machines that `torchrun` started.
 
 Every process runs the same rounds. Each trains its share of the cohort, and all receive the results
-of the others, so that every process goes on with the same state. Only rank 0 writes files.
+of the others, so that every process continues with the same state. Only rank 0 writes files.
 Processes may share a GPU; they then divide its memory, and exchange results through the host.
 """
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class KeepsLocalModel(ABC):
-    """A mixing whose clients continue from their local models, and merge the broadcast into them.
+    """An aggregation rule whose clients keep their local models and merge the broadcast into them.
 
     Attributes:
         delay: Local steps that a client takes after it has sent its update.
@@ -41,7 +41,7 @@ class KeepsLocalModel(ABC):
 
 
 class EncodesMessages(ABC):
-    """A mixing that encodes its messages itself; their bytes count in place of the uplink's."""
+    """An aggregation rule that encodes its own messages, whose bytes replace the uplink's."""
 
     @abstractmethod
     def layout(self, size: int) -> Tree:

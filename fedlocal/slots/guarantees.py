@@ -14,7 +14,7 @@ class Guarantee(Enum):
 
     PLAIN_MEAN = "the next anchor is the weighted mean of the clients' models"
     FRESH_PUBLIC_COPY = "the server's copy of a client starts every round at the broadcast model"
-    FRESH_BELIEF = FRESH_PUBLIC_COPY  # its former name
+    FRESH_BELIEF = FRESH_PUBLIC_COPY  # its legacy name
     LOSSLESS_UPLINK = "the server reads every upload exactly"
     LOSSLESS_DOWNLINK = "every client receives the anchor exactly"
     EQUAL_STEPS = "all clients take the same number of local steps in a round"
@@ -103,8 +103,8 @@ class Round(NamedTuple):
             examples, [S]. It is set only if `Mixing.reads_losses` is true.
         own: Update of the server's own model after the same local steps as a client takes, [P]. It
             is set only if `Mixing.learns_from` gives the server examples.
-        choices: Row of the anchor (the stack of global models) that each client has chosen, [S]. It
-            is set only if `Mixing.clients_choose` is true.
+        choices: Index of the global model that each client has chosen, [S]. It is set only if
+            `Mixing.clients_choose` is true.
         clip_norm: Maximum norm of the mean gradient if the aggregation rule has
             `Switches.takes_gradients`; None means no clipping.
         batch_sizes: Mini-batch size of each client, [S]. It is not set if clients run their own

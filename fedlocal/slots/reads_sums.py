@@ -40,11 +40,11 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
 
 
 class ReadsClippedSum(ABC):
-    """A screening mixing that reads only the sum of the clipped updates, and their norms.
+    """A screening aggregation rule that reads only the sum of the clipped updates, and their norms.
 
     It holds for the classes that name it among their own bases, and not for their subclasses.
     """
 
     @abstractmethod
     def clipping_norm(self, state: Tree) -> float:
-        """Return the norm to which longer updates are scaled down, given the mixing's state."""
+        """Return the norm to which updates are clipped, given the aggregation rule's state."""

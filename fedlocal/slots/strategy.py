@@ -238,7 +238,7 @@ def check_links(strategy: Strategy, x: Tensor) -> None:
 
 
 def check_density(strategy: Strategy, x: Tensor) -> None:
-    """Raise ValueError if the mixing takes ranks of coordinates of which most are not sent.
+    """Raise ValueError if the aggregation rule ranks coordinates of which most are not sent.
 
     The uplink sends a vector of normal numbers, of which those count that do not arrive as 0.
 

@@ -16,7 +16,7 @@ ENDS = (1, 4)
 
 
 def earlier_rows(folder: Path, resumed: int) -> list[dict[str, Any]]:
-    """Return the rows of metrics.csv of the rounds before a resumed run goes on."""
+    """Return the rows of metrics.csv for the rounds before a run was resumed."""
     return read_rows(folder)[:resumed] if resumed and (folder / "metrics.csv").exists() else []
 
 

@@ -63,7 +63,7 @@ NOTICES = Notices()
 
 
 def keep_outputs() -> None:
-    """Let the process go on where its outputs end: a run is worth more than its display."""
+    """Let the process continue if its outputs close: a run is worth more than its display."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         # Other programs, such as notebooks, put streams of their own in these places.

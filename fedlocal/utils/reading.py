@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Values may take this many times the bytes of their file. Published data sets take up to 30 times;
+# Values may take this many times the bytes of their file. Published datasets take up to 30 times;
 # what is made to fill a memory takes 1000 times.
 MAX_TIMES = 100
 # Limits of small files, in bytes: of text, and of an array.

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-# Methods whose step size is not that of the top level. Runs of 0.3 and before do not store `used`.
+# Methods whose learning rate is not the top-level one. Runs of 0.3 and before do not store `used`.
 OWN_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 

@@ -1,6 +1,6 @@
 """Random numbers as a function of (seed, purpose, client, round).
 
-There is no global generator, so batches, cohorts and quantisation noise are the same in every
+There is no global generator, so batches, cohorts and quantization noise are the same in every
 runtime, for any grouping of clients, and after a resume.
 """
 

@@ -137,7 +137,7 @@ def heart_disease(
 
 
 def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
-    """Return the preparation by public knowledge."""
+    """Return the preprocessing by public knowledge."""
     if per_hospital:
         raise ValueError(
             "dataset heart_disease: per_hospital fits the statistics that preparation already"

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 # The 80 characters of LEAF's Shakespeare, by code point: a part of its users has as many classes.
 _CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
-# Of CelebA, in the folder `data` of the data set; LEAF trains on pictures of this size.
+# Of CelebA, in the folder `data` of the dataset; LEAF trains on images of this size.
 _PICTURES, _SIZE = "raw/img_align_celeba", 84
 # Place of the text among the fields of a tweet, and the number of words that LEAF takes.
 _TWEET, _WORDS = 4, 25

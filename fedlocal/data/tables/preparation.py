@@ -144,13 +144,13 @@ class Preparation:
         return pd.DataFrame({self.target.name: names[shares.argmax(axis=1)], **columns}, index)
 
     def to_json(self) -> str:
-        """Return the preparation as text, which `from_json` reads."""
+        """Return the preprocessing as text, which `from_json` reads."""
         stored = {"format": FORMAT} | {key: vars(self)[key] for key in self.__dataclass_fields__}
         return json.dumps(stored, indent=1, ensure_ascii=False, default=vars) + "\n"
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> "Preparation":
-        """Return the preparation that `to_json` has stored."""
+        """Return the preprocessing that `to_json` has stored."""
         classes = stored["target"]["classes"]
         columns = tuple(map(kind_of, stored["columns"]))
         kept = None if classes is None else tuple(classes)
@@ -218,7 +218,7 @@ def say_left_out(reasons: Mapping[str, str]) -> list[str]:
 
 
 def learnt_for(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
-    """Return what rows tell a preparation that is fitted on them; see `Dataset.learnt`."""
+    """Return what rows reveal to preprocessing fitted on them; see `Dataset.learnt`."""
     scaled = any(isinstance(each, Number) and each.scale != 1 for each in columns)
     said = {
         "means, deviations and medians of numbers": scaled,
@@ -231,17 +231,17 @@ def learnt_for(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
 
 
 def read_preparation(path: Path) -> Preparation:
-    """Read a preparation from a JSON file.
+    """Read the preprocessing from a JSON file.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
-        ValueError: No preparation.
+        ValueError: The file holds no preprocessing.
     """
     return preparation_in(path, read_json(path))
 
 
 def preparation_in(path: Path, stored: Mapping[str, Any]) -> Preparation:
-    """Return the preparation that is the content of this file; see `read_preparation`."""
+    """Return the preprocessing that is the content of this file; see `read_preparation`."""
     with parsing(path, "the preparation of a table"):
         check_format(path, stored["format"])
         if "rows" in stored:

@@ -30,7 +30,7 @@ class Public:
     Attributes:
         name: Of the file, for messages.
         columns: Inputs. `pixel*` stands for all columns of such names.
-        target: Column to predict; None where the data set knows it.
+        target: Column to predict; None where the dataset knows it.
         empty: Columns that the file names without saying more.
         learnt: What was taken from the rows of `source`; nothing if it was written by hand.
         source: Table of these rows.
@@ -68,14 +68,14 @@ class Public:
         return self.target
 
     def alone(self) -> Preparation:
-        """Return the preparation for a table that is on another machine."""
+        """Return the preprocessing for a table that is on another machine."""
         made = Preparation(self.target_for(), self.columns, {}, self.name)
         return replace(made, notation=self.notation, marked=self.marked, group=self.group)
 
     def prepares(
         self, path: Path, names: Sequence[str], free: Sequence[str], indicators: bool = False
     ) -> Preparation:
-        """Return the preparation of a table, for which no row is read.
+        """Return the preprocessing of a table, for which no row is read.
 
         Args:
             path: The table.

@@ -40,7 +40,7 @@ class Source:
     Attributes:
         reading: `header`, `encoding` and `decimal`.
         public: Knowledge in place of what the rows tell.
-        stored: The preparation of a run that goes on, in place of all guesses.
+        stored: The preprocessing of a resumed run, which replaces all guesses.
         joins_files: Whether files of a folder that have the same name are one client.
     """
 
@@ -69,7 +69,7 @@ class Source:
                 notation=notation,
                 inputs=names,
                 chosen_by=PREPARATION if self.public is None else self.public.name,
-                # A run that goes on types its cells as it did.
+                # A resumed run gives its cells the same types as before.
                 texts=() if self.public is None else self.public.texts,
             )
         return read_rows(self.path, roles, self._owned_sheets)
@@ -97,7 +97,7 @@ class Source:
         ]
 
     def draft(self, rows: Rows) -> Draft:
-        """Return what is known of the preparation but for its target, which `with_target` adds."""
+        """Return the known preprocessing, except for its target, which `with_target` adds."""
         if self.public is not None:
             self.public.target_for(rows.target)
             names = rows.frame.columns.tolist()
@@ -157,6 +157,6 @@ class Source:
         return replace(draft, rows=rows, known=replace(known, layouts=layouts)), tests
 
     def say_lost(self, rows: Rows) -> None:
-        """Name the rows that are no examples, whose number a public preparation does not store."""
+        """Name the rows that are no examples, whose number public preprocessing does not store."""
         for line in say_left_out(rows.lost) if self.public is not None else ():
             log.warning("%s: %s", self.path, line)

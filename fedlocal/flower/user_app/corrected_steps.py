@@ -26,7 +26,7 @@ class StepLog:
     """Steps that were taken in one round.
 
     Attributes:
-        rates: Step size of each.
+        rates: Learning rate of each.
         reaches: Distance that each step moves a model along a constant gradient of 1. With momentum
             it grows from step to step.
         length: Distance of all steps along such a gradient with the method's proximal term.
@@ -42,15 +42,15 @@ class StepLog:
         self.reaches: list[float] = []
         self.length = 0.0
         self._mu = mu
-        # The optimisers themselves, since the id of a deleted one is used again.
+        # The optimizers themselves, since the id of a deleted one is used again.
         self._velocities: dict[int, tuple[Optimizer, list[float]]] = {}
 
     def knows(self, optimiser: Optimizer) -> bool:
-        """Return whether the optimiser has taken a step in this round."""
+        """Return whether the optimizer has taken a step in this round."""
         return id(optimiser) in self._velocities
 
     def add(self, optimiser: Optimizer) -> None:
-        """Add the next step of an optimiser, with its present settings."""
+        """Add the next step of an optimizer, with its present settings."""
         group = optimiser.param_groups[0]
         rate, momentum = float(group["lr"]), float(group.get("momentum", 0.0))
         # Without and with the proximal term.
@@ -69,10 +69,10 @@ class StepLog:
 
 
 class CorrectedSteps:
-    """Hooks that every optimiser runs before and after its steps, for one round of a model.
+    """Hooks that every optimizer runs before and after its steps, for one round of a model.
 
-    Before each step an optimiser gets a hook of its own, which comes after those of the user: they
-    may clip gradients or set the step size.
+    Before each step an optimizer gets a hook of its own, which comes after those of the user: they
+    may clip gradients or set the learning rate.
 
     Attributes:
         taken: The steps of the round.
@@ -95,7 +95,7 @@ class CorrectedSteps:
         self._method, self._model, self._spec = method, model, spec
         self._start, self._control = start, control
         self._linear = requires(method, Guarantee.LINEAR_STEPS)
-        # Trained tensor whose optimiser counts the steps, where several have a part of the model.
+        # Trained tensor whose optimizer counts the steps, where several have a part of the model.
         self._counted = ""
         # Parameters and the user's gradients, while a step takes the corrected ones.
         self._own: list[tuple[Tensor, Tensor | None]] = []
@@ -108,7 +108,7 @@ class CorrectedSteps:
         self._last: dict[int, RemovableHandle] = {}
 
     def remove_hooks(self) -> None:
-        """End the round for all optimisers."""
+        """End the round for all optimizers."""
         for hook in (*self._hooks, *self._last.values()):
             hook.remove()
 
@@ -146,7 +146,7 @@ class CorrectedSteps:
     def _put_hook_last(
         self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """Let the optimiser call `_before_step` after all other hooks."""
+        """Let the optimizer call `_before_step` after all other hooks."""
         if id(optimiser) in self._last:
             self._last[id(optimiser)].remove()
         self._last[id(optimiser)] = optimiser.register_step_pre_hook(self._before_step)
@@ -154,7 +154,7 @@ class CorrectedSteps:
     def _before_step(
         self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        """Correct the gradients of the model before a step of its optimiser."""
+        """Correct the gradients of the model before a step of its optimizer."""
         named, held = self._held(optimiser)
         if not held:
             return None
@@ -178,14 +178,14 @@ class CorrectedSteps:
         return args[:1], {**kwargs, "closure": corrected}
 
     def _held(self, optimiser: Optimizer) -> tuple[dict[str, Tensor], set[str]]:
-        """Return the model's parameters, and the names of the trained ones in an optimiser."""
+        """Return the model's parameters, and the names of the trained ones in an optimizer."""
         theirs = {id(p) for group in optimiser.param_groups for p in group["params"]}
         named = self._named()
         return named, {name for name in self._spec.names if id(named[name]) in theirs}
 
     def _correct(self, optimiser: Optimizer, named: dict[str, Tensor], held: set[str]) -> None:
         """Count the next step, and exchange the gradients that it holds for the corrected ones."""
-        # A GradScaler skips a step if gradients are infinite, within the step of some optimisers.
+        # A GradScaler skips a step if gradients are infinite, within the step of some optimizers.
         infinite = getattr(optimiser, "found_inf", None)
         if infinite is not None and float(infinite):
             return
@@ -244,7 +244,7 @@ class CorrectedSteps:
     def _check_unchanged(self, x: Tensor) -> None:
         """Raise ValueError if the parameters x [P] differ from those after the last step.
 
-        Methods that need linear steps know only what an optimiser changes.
+        Methods that need linear steps know only what an optimizer changes.
         """
         if not self._linear or self._after is None or torch.equal(x, self._after):
             return

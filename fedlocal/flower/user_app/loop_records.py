@@ -65,8 +65,8 @@ class Task(NamedTuple):
 class Work(NamedTuple):
     """Report of a client besides its update, with a checksum.
 
-    examples: Number of examples. steps: Local steps. lr: Their mean step size. step_sum: Length of
-    a round along a constant gradient of 1. length: The same with the method's proximal term.
+    examples: Number of examples. steps: Local steps. lr: Their mean learning rate. step_sum: Length
+    of a round along a constant gradient of 1. length: The same with the method's proximal term.
     trained, buffers: Names of the model's trained parameters and of its buffers. tied: Further
     names of trained parameters, as "name=trained name". arrays: Digest of the update if the
     client's state belongs to it; "" if Flower's mods may change it.

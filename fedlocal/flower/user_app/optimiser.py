@@ -19,7 +19,7 @@ from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import leaves
 
-# Stands for the optimiser of the user's loop before its first step.
+# Stands for the optimizer of the user's loop before its first step.
 PLAIN = SGD(1.0, "reset")
 
 
@@ -113,7 +113,7 @@ def check_method(method: Strategy) -> None:
 
 
 def digest_of(method: Strategy) -> str:
-    """Return the digest of what server and clients must agree on: all but steps and optimiser."""
+    """Return the digest of what server and clients must agree on: all but steps and optimizer."""
     agreed = replace(method, inner=PLAIN, period=ConstantPeriod(1))
     return sha256(repr(agreed).encode()).hexdigest()
 
@@ -132,11 +132,11 @@ def requires(method: Strategy, guarantee: Guarantee) -> bool:
 
 
 def check_optimiser(method: Strategy, optimiser: Optimizer, is_new: bool) -> None:
-    """Raise ValueError if the next step of an optimiser is none that the method can use.
+    """Raise ValueError if the method cannot use the optimizer's next step.
 
     Args:
         method: The method.
-        optimiser: Optimiser of the user's loop, with its present settings.
+        optimiser: Optimizer of the user's loop, with its present settings.
         is_new: Whether it has taken no step in this round.
     """
     reason, groups = "", optimiser.param_groups

@@ -16,7 +16,7 @@ from fedlocal.utils.checks import check_number, check_whole
 from fedlocal.vectors.rng import Purpose, client_keys
 from fedlocal.vectors.trees import Tree
 
-# Share of dishonest clients where neither they nor a share is given.
+# Default fraction of Byzantine clients, if neither their ids nor a fraction is given.
 USUAL_SHARE = 0.2
 # Clients that a message names.
 NAMED = 5
@@ -224,8 +224,8 @@ def rank_of(ids: IntArray, client: int) -> int | None:
 class NoAttack(Attack):
     """All clients are honest, and columns over clients leave some out.
 
-    They are those that would be dishonest in an attack with the same settings, so the columns of
-    both runs compare. A run without any attack counts all clients.
+    They are the clients that would be Byzantine in an attack with the same settings, so the metrics
+    of both runs are comparable. A run without any attack counts all clients.
     """
 
     def __post_init__(self) -> None:

@@ -32,7 +32,7 @@ def progress_display(name: str = "", console: Console | None = None) -> Callback
 
 
 class Display(Callback):
-    """Passes a run to a callback that shows it, and goes on without one that fails."""
+    """Forwards a run to a display callback, and continues without the callback if it fails."""
 
     def __init__(self, shown: Callback) -> None:
         self._shown = shown
@@ -93,7 +93,7 @@ class ProgressBar(Callback):
 class Log(Callback):
     """Prints a line as a round ends, unless the last one has just been printed.
 
-    Of the runs that go on together, as in a stacked sweep, the first one prints for all.
+    Of concurrent runs, as in a stacked sweep, the first one prints for all.
     """
 
     _going: ClassVar[list["Log"]] = []

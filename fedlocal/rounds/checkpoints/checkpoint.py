@@ -89,7 +89,7 @@ def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
 
     The file is a zip archive with a checksum of every member, and holds plain values only.
     """
-    # Not its parents: a run whose folder was removed must end, and not go on in half of one.
+    # Not its parents: a run whose folder was removed must end, not continue in a partial one.
     folder.mkdir(exist_ok=True)
     identity, progress = checkpoint
     plain = {
@@ -107,7 +107,7 @@ def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
 def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
     """Load the folder's checkpoint, None if there is none. No code of the file is run.
 
-    Spilled states of clients stay mapped from the file while they are in use.
+    Client states that were offloaded to disk stay memory-mapped while they are in use.
 
     Raises:
         ValueError: The file is damaged, or a later version of the package has written it.

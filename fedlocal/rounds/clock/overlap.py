@@ -1,8 +1,8 @@
 """Time a method as a barrier if its communication cannot overlap with the local steps.
 
 Messages overlap with the local steps where a round begins without the result of the one before.
-Most mixings of fedlocal apply the updates of a round at its end, and the next one waits for them.
-Mixings that users wrote have the timing that they are given, unless their `switches` say more.
+Most built-in aggregation rules apply a round's updates at its end, and the next round waits.
+Custom rules have the timing that they are given, unless their `switches` say more.
 """
 
 import logging

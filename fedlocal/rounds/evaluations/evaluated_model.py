@@ -23,8 +23,8 @@ from fedlocal.vectors.trees import Tree, take, tree_map
 def consensus(sim: Simulation, state: RunState) -> Tensor:
     """Return the model [P] that is evaluated.
 
-    It is the mixing's own, if there is one; else the shared anchor, or the mean of the
-    honest clients' models.
+    This is the aggregation rule's own model, if it has one; otherwise the shared global model, or
+    the mean of the honest clients' models.
     """
     named = sim.strategy.mixing.consensus(state.server.mixing, state.server.anchor)
     if named is not None and not sim.strategy.inner.averages:
@@ -47,7 +47,7 @@ def of_honest(sim: Simulation, rows: Tree) -> Tree:
 
 
 def client_models(sim: Simulation, state: RunState) -> Tensor:
-    """Return each client's model after the last synchronisation, [K, P].
+    """Return each client's model after the last synchronization, [K, P].
 
     In an asynchronous run it is the model that each client would read next.
     """
@@ -71,7 +71,7 @@ def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
 
 
 def _anchor_rows(sim: Simulation, state: RunState) -> Tensor:
-    """Return the row of the anchor that each client would receive or choose, [K]."""
+    """Return the index of the global model that each client would receive or choose, [K]."""
     everyone = np.arange(len(sim.clients))
     if not sim.hooks.clients_choose:
         return torch.from_numpy(everyone).to(sim.start.device)

@@ -20,7 +20,7 @@ from fedlocal.utils.threads import run_in_threads
 from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import Tree, leaves
 
-# Pictures that a core evaluates at once, with the channels last: more leave its
+# Images that a core evaluates at once, with the channels last: more leave its
 # caches. Convolutions and pooling take half of the time that they take with the channels first.
 PICTURES = 128
 
@@ -98,7 +98,7 @@ def _in_parts(
 def _channels_last(
     objective: Objective, x: Tensor, parts: LocalParts, cores: int, batches: Sequence[Tensor]
 ) -> list[Tensor]:
-    """Compute the outputs of each batch of pictures, with the channels last."""
+    """Compute the outputs of each batch of images, with the channels last."""
     copies = [replace(objective, evaluated=deepcopy(objective.evaluated)) for _ in range(cores)]
     laid_out: dict[int, Tensor] = {}
 
@@ -125,7 +125,7 @@ def is_thread_safe(model: nn.Module) -> bool:
 class _ViewsAsCopies(TorchFunctionMode):
     """Lets `view` copy where it must, as `reshape` does.
 
-    Models flatten pictures by `view`, which fails where the channels lie last.
+    Models flatten images by `view`, which fails where the channels lie last.
     """
 
     def __torch_function__(

@@ -12,7 +12,7 @@ DISTANCE = "distance_to_minimum"
 
 @dataclass(frozen=True, repr=False)
 class KnownMinimum(Extension):
-    """Measures how far the evaluated model is from the `optimum` of a data set."""
+    """Measures how far the evaluated model is from the `optimum` of a dataset."""
 
     problem: Dataset
 

@@ -81,7 +81,7 @@ class Observes(Extension):
 
 @dataclass(frozen=True)
 class EnoughUpdates(Extension):
-    """Drops updates that are too few for the mixing; their senders return to their state before."""
+    """Drops updates that are too few to aggregate; their senders revert to their earlier state."""
 
     def is_in(self, sim: Simulation) -> bool:
         return sim.hooks.mixing_overrides("combines")

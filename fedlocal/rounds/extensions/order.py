@@ -24,13 +24,13 @@ from fedlocal.rounds.simulation import Simulation
 ORDER = (
     # It corrects the simulated seconds, which others read.
     RegionLinks,
-    # A client that is busy with the round before is not invited, and so cannot fail.
+    # A client that is busy with the previous round is not sampled, and so cannot fail.
     StillBusy,
     # A client that fails has no deadline to meet.
     Failures,
     # Forged messages are what all below see.
     Dishonest,
-    # It corrects the bytes of the invited clients, before others join them.
+    # It corrects the bytes of the sampled clients, before others join them.
     SentStacks,
     # The deadline looks at all messages, also at those before the choice.
     Polls,

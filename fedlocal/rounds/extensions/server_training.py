@@ -38,7 +38,7 @@ def split_root(count: int, valid: Examples | None, seed: int) -> tuple[Examples,
 
 @dataclass(frozen=True, eq=False)
 class ServerTrains(Extension):
-    """Tells the mixing how the server's model changes on examples of its own: `Round.own`.
+    """Gives the aggregation rule `Round.own`: the model's change on the server's own examples.
 
     Attributes:
         root: The examples.

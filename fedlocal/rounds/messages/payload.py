@@ -61,7 +61,7 @@ def unpack_upload(form: Format, data: bytes, client: int, plan: RoundPlan, like:
 
 
 def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> bytes:
-    """Pack the broadcast of one anchor row: the row itself, or its change since the last round."""
+    """Pack the broadcast of one global model: in full, or as its change since the last round."""
     server, form = state.server, sim.messages
     controls = server_controls(server, row)
     header = Header(row, state.round_index)
@@ -76,12 +76,12 @@ def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> b
 def unpack_broadcast(
     sim: Simulation, data: bytes, row: int, round_index: int, held: Tree | None
 ) -> Broadcast:
-    """Return what a client receives; its model is `held_of` this row of the anchor, [P].
+    """Return what a client receives; its model is `held_of` the global model `row`, [P].
 
     Args:
         sim: The run.
         data: What `pack_broadcast` packed.
-        row: The anchor row.
+        row: Index of the global model.
         round_index: The round that begins.
         held: The row as it was a round ago, [P], if the message is a change; None if it is whole.
     """

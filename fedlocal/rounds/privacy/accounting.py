@@ -1,8 +1,8 @@
 """Privacy accounting: compute epsilon after a number of rounds with `dp-accounting`.
 
-Each class of cohorts is one assumption about what an observer knows of them. Its neighbouring data
-sets differ by a client that is added or removed, replaced or emptied. To replace one moves the sum
-by up to 2 C and not C, so that numbers of two relations cannot be compared.
+Each class of cohorts is one assumption about what an observer knows of them. Its neighboring
+datasets differ by a client that is added or removed, replaced or emptied. Replacing one moves the
+sum by up to 2 C and not C, so that numbers of two relations cannot be compared.
 """
 
 from abc import ABC, abstractmethod
@@ -49,7 +49,7 @@ class Cohorts(ABC):
     @property
     @abstractmethod
     def relation(self) -> str:
-        """The difference between two neighbouring data sets."""
+        """The difference between two neighboring datasets."""
 
     @property
     @abstractmethod
@@ -193,7 +193,7 @@ class KnownCohorts(CohortsOfOneSize):
 class Learnt(NamedTuple):
     """Something that a run learns from the clients' examples besides its rounds.
 
-    what: In a few words. epsilon: Its price; infinite for what was taken exactly, None for what is
+    what: In a few words. epsilon: Its cost; infinite for what was taken exactly, None for what is
     not counted. instead: What costs nothing. delta: Its part of the account's delta.
     """
 
@@ -224,7 +224,7 @@ class Account:
     budget: float | None = None
 
     def epsilon(self, rounds: int) -> float | None:
-        """Return epsilon of all that was learnt after so many rounds; None without noise."""
+        """Return the total epsilon after this number of rounds; None without noise."""
         spent = self.of_rounds(rounds)
         return None if spent is None else spent + sum(self._prices)
 
@@ -237,7 +237,7 @@ class Account:
     def rounds_within(self, epsilon: float, most: int) -> int:
         """Return the largest number of rounds, at most `most`, that costs no more than epsilon.
 
-        What has an infinite price is left out, as it would allow no round.
+        An infinite privacy cost is left out, as it would allow no round.
         """
         if self.noise == 0:
             return 0
@@ -245,7 +245,7 @@ class Account:
         return bisect_left(range(1, most + 1), True, key=lambda n: (self.of_rounds(n) or 0) > left)
 
     def left_for_rounds(self, epsilon: float) -> float:
-        """Return epsilon less the finite prices of what is learnt besides the rounds."""
+        """Return epsilon minus the finite privacy costs incurred outside the training rounds."""
         return epsilon - sum(filter(isfinite, self._prices))
 
     @property

@@ -266,7 +266,7 @@ def is_on_nodes(sim: "Simulation") -> bool:
 
 
 def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = False) -> str:
-    """Return why a private run cannot go on from a checkpoint; "" if it can.
+    """Return why a private run cannot resume from a checkpoint; "" if it can.
 
     The round after the checkpoint may be repeated. It must give the same result, or be restarted
     with new noise (`restarts.py`).
@@ -274,7 +274,7 @@ def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = F
     Args:
         sim: The run.
         before: Version of fedlocal that began it.
-        now: Version that goes on.
+        now: Version that resumes it.
         restarts: Whether its mechanism can be restarted.
     """
     if sim.account is None or restarts:

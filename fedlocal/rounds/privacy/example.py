@@ -108,7 +108,7 @@ def most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, in
 def local_batches(sim: "Simulation") -> LocalBatches:
     """Return what is known of a run's mini-batches.
 
-    Clients that were invited count as if they had taken all of their steps. Where clients come and
+    Clients that were sampled count as if they had taken all of their steps. Where clients come and
     go, or the sampling is the user's own, all of them count in every round. A server with private
     examples is one more client, which is always there.
     """

@@ -1,7 +1,7 @@
 """Account for privacy loss outside training: preprocessing, class weights, model selection.
 
 What was taken from them to prepare the run passes `learnt_before`, and what is chosen by results on
-them `learnt_by_choice`. The account adds these prices to that of the rounds.
+them `learnt_by_choice`. The account adds these privacy costs to that of the rounds.
 """
 
 import logging
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 def taken_exactly(what: Sequence[str]) -> Learnt:
-    """Return what the preparation of data has taken from the clients' examples; see `Dataset`."""
+    """Return what the preprocessing of data has taken from the clients' examples; see `Dataset`."""
     mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     return Learnt(", ".join(what), inf, mend)
 
@@ -80,7 +80,7 @@ def charged(sim: "Simulation", parts: Iterable[Learnt]) -> "Simulation":
 
 
 def say_learnt(sim: "Simulation") -> None:
-    """Name what the price of the rounds leaves out, a line for each part."""
+    """Name what the privacy cost of the rounds leaves out, a line for each part."""
     account = sim.account
     if account is None or account.noise == 0:
         return

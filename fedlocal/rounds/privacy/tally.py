@@ -20,7 +20,7 @@ class Tally:
         self, num_clients: int, of_round: Callable[[int], tuple[IntArray, IntArray | int]]
     ) -> None:
         self._of_round = of_round
-        # After the last number of rounds that was asked for, from which larger ones go on.
+        # Counts after the last requested number of rounds; larger requests continue from there.
         self._rounds, self._counts = 0, np.zeros(num_clients, dtype=np.int64)
 
     def after(self, rounds: int) -> IntArray:

@@ -58,7 +58,7 @@ def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
 
 
 def read_divergence(folder: Path) -> str:
-    """Return why the guard ended the run in this folder; "" if it did not, or goes on.
+    """Return why the guard ended the run in this folder; "" if it did not, or the run continues.
 
     Raises:
         ValueError: The summary is damaged.
@@ -79,7 +79,7 @@ def last_defined(history: Sequence[Row], key: str) -> Any:
 def last(history: Sequence[Row], key: str) -> float | None:
     """Return the last value of a column for a search, None unless it is finite.
 
-    Optuna ends at a trial with NaN, and goes on after one without a value.
+    Optuna stops at a trial with NaN, but continues after a trial without a value.
     """
     value = last_defined(history, key)
     return value if value is not None and isfinite(value) else None

@@ -137,7 +137,7 @@ class SweepBatcher:
             self._not_stacked(members, str(error))
             return nothing
         except Exception as error:
-            # For every run to end with; runs of other groups go on.
+            # Every run of this group ends with the error; runs of other groups continue.
             return [error] * len(trainings)
         for member in members:
             member.stacked = True
@@ -207,7 +207,7 @@ def _differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
 def _same_data(a: Objective, b: Objective) -> bool:
     """Return whether both have the same examples, and models with the same fixed tensors.
 
-    Frozen parameters of a random initialisation differ between seeds.
+    Frozen parameters of a random initialization differ between seeds.
     """
     if a.constants.keys() != b.constants.keys():
         return False
@@ -253,5 +253,5 @@ def _plan(plans: list[CohortWork]) -> CohortWork:
 
 
 def _as_long(rows: np.ndarray, length: int) -> np.ndarray:
-    """Pad step sizes or keys [S, h] with unused columns; none stay none."""
+    """Pad learning rates or keys [S, h] with unused columns; none stay none."""
     return np.pad(rows, ((0, 0), (0, length - rows.shape[1]))) if rows.size else rows

@@ -136,7 +136,7 @@ class Stacks(FactorLink, ForwardsUpdates):
 
 @dataclass(frozen=True)
 class BesideMerged(Around):
-    """The steps of another optimiser, which has no buffers for W and does not decay it."""
+    """A wrapper of a client optimizer that keeps no state for W and applies no decay to W."""
 
     spec: ParamSpec | None = field(default=None, repr=False)
 
@@ -146,7 +146,7 @@ class BesideMerged(Around):
         return replace(self, inner=self.inner.bind(stepped), spec=spec)
 
     def init(self, x: Tensor) -> Tree:
-        # Personal parameters begin with the optimiser of the shared ones.
+        # The optimizer of the shared parameters also initializes the state of personal ones.
         is_shared = self.spec is not None and len(x) == self.spec.size
         return self.inner.init(self._stepped(x) if is_shared else x)
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedlocal.utils.threads import run_in_threads
 
-# In scalars. For blocks this small torch starts no threads, which would synchronise per operation.
+# In scalars. For blocks this small torch starts no threads, which would synchronize per operation.
 BLOCK = 1 << 15
 LONG = 1 << 17
 

@@ -16,7 +16,7 @@ class TriggerState(NamedTuple):
     """State of `Triggered`.
 
     steps: t, local steps so far, [].
-    lr: eta_t, mean step size of the last round, [].
+    lr: eta_t, mean learning rate of the last round, [].
     inner: State of the compressor; it changes only with a message.
     """
 

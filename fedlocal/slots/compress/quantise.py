@@ -19,7 +19,7 @@ from fedlocal.vectors.trees import Tree
 
 
 class Quantised(NamedTuple):
-    """Message of a quantiser.
+    """Message of a quantizer.
 
     scale: Scale of the values, [1], or of each of their blocks.
     codes: Integers of the smallest dtype that holds them, [P].

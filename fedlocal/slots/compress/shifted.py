@@ -1,7 +1,8 @@
 """Shifted compression: send C(v - h), and let both ends move h towards v.
 
-As v settles, the difference and with it the error vanish. v is the change per unit of step size,
-for one step of SGD the negative gradient, so a schedule of the step size leaves h valid.
+As v converges, the difference and the compression error vanish. v is the change divided by the
+summed learning rates (for one SGD step, the negative gradient), so h stays valid under a
+learning-rate schedule.
 """
 
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ class ShiftState(NamedTuple):
     """State of the sender.
 
     shift: h, [P]; () where the link keeps none.
-    step_sum: Sum of the step sizes of the round, [].
+    step_sum: Sum of the learning rates of the round, [].
     inner: State of the compressor.
     """
 
@@ -33,7 +34,7 @@ class ShiftState(NamedTuple):
     inner: Tree
 
     def per_step(self, change: Tensor) -> Tensor:
-        """Return a change [P] per unit of step size; h where steps of size 0 tell nothing."""
+        """Return a change [P] divided by the summed learning rates, or h if that sum is 0."""
         return torch.where(
             self.step_sum > 0, change / self.step_sum, 0.0 if self.shift == () else self.shift
         )
@@ -60,7 +61,7 @@ class Shifted(Around):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Both ends see every message, and know the step sizes."""
+        """Full participation and equal steps: both ends need every message and learning rate."""
         return frozenset({Guarantee.FULL_PARTICIPATION, Guarantee.EQUAL_STEPS})
 
     def rate_of(self, size: int) -> float:
@@ -86,7 +87,7 @@ class Shifted(Around):
 class Stepped(NamedTuple):
     """Message of `ShiftedBroadcast`.
 
-    step_sum: Sum of the step sizes of the round, [1].
+    step_sum: Sum of the learning rates of the round, [1].
     body: Message of the compressor.
     """
 
@@ -97,7 +98,7 @@ class Stepped(NamedTuple):
 class Tracked(NamedTuple):
     """What the receiver of a `ShiftedBroadcast` holds, and is sent if it holds nothing.
 
-    model: Row of the anchor, [P].
+    model: One global model, [P].
     shift: h, [P], which is sent unless it is zero.
     """
 
@@ -107,7 +108,7 @@ class Tracked(NamedTuple):
 
 @dataclass(frozen=True)
 class ShiftedBroadcast(Shifted, TracksDirection):
-    """The shifted downlink: server and clients keep h, and the anchor steps along the new one."""
+    """The shifted downlink: server and clients keep h; the global model moves along the new h."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
         body, after = super().encode(v, state, noise)
@@ -127,7 +128,7 @@ class ShiftedBroadcast(Shifted, TracksDirection):
 
 
 def held_of(downlink: Compressor, anchor: Tensor, state: Tree) -> Tree:
-    """Return what receivers hold of the anchor [..., P], given the state of its sender."""
+    """Return the receivers' copy of the global models [..., P], given the sender's state."""
     return _tracked(anchor, state.shift) if isinstance(downlink, ShiftedBroadcast) else anchor
 
 
@@ -149,7 +150,7 @@ def held_after(downlink: Compressor, held: Tree, message: Tree, noise: Tensor) -
 
 
 def model_of(held: Tree) -> Tensor:
-    """Return the anchor of what receivers hold."""
+    """Return the global model in the receivers' copy."""
     return held.model if isinstance(held, Tracked) else held
 
 

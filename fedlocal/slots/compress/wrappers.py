@@ -173,7 +173,7 @@ class PerLayer(Compressor):
 class SparseCodes(NamedTuple):
     """Message of `QuantisedTopK`.
 
-    codes: The quantiser's message for the kept values.
+    codes: The quantizer's message for the kept values.
     indices: Positions of the kept values, int64 [k].
     """
 

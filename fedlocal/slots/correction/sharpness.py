@@ -88,7 +88,7 @@ def check_rho(rho: float) -> None:
 
 
 def gradient_away(view: View, x: Tensor, way: Tensor) -> Tensor:
-    """Return the gradient at x + way, [P], for an optimiser that adds its weight decay at x."""
+    """Return the gradient at x + way, [P], for an optimizer that adds its weight decay at x."""
     return add_weight_decay(view.gradient(x + way), way, view.weight_decay)
 
 

@@ -16,28 +16,28 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 @dataclass(frozen=True)
 class Around(InnerOptimiser, Delegates):
-    """An optimiser that does what another one does, but for what a subclass defines."""
+    """A wrapper that delegates to another client optimizer, except where a subclass overrides."""
 
     inner: InnerOptimiser
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """The guarantees that the other optimiser needs."""
+        """The guarantees that the wrapped optimizer requires."""
         return self.inner.requires
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The guarantees that the other optimiser breaks."""
+        """The guarantees that the wrapped optimizer breaks."""
         return self.inner.breaks
 
     @property
     def unstated(self) -> frozenset[Guarantee]:
-        """What the other optimiser leaves unstated."""
+        """The guarantees that the wrapped optimizer leaves unstated."""
         return ours(self.inner).unstated
 
     @property
     def decay_of_loss(self) -> float:
-        """The weight decay of the other optimiser."""
+        """The weight decay of the wrapped optimizer."""
         return ours(self.inner).decay_of_loss
 
     def delegates(self) -> tuple[InnerOptimiser]:
@@ -73,7 +73,7 @@ class Around(InnerOptimiser, Delegates):
 
 @dataclass(frozen=True)
 class Resized(Around):
-    """The steps of another optimiser with a constant step size of their own."""
+    """A wrapper that replaces an optimizer's learning rate with the constant `lr`."""
 
     lr: float
 

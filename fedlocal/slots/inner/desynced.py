@@ -18,7 +18,7 @@ from fedlocal.vectors.trees import Tree, leaves, like, weighted_mean
 class DesyncedState(NamedTuple):
     """State of `Desynced`.
 
-    inner: Buffers of the other optimiser.
+    inner: State of the wrapped optimizer.
     begun: Number of rounds that the client has begun, [].
     """
 
@@ -28,13 +28,13 @@ class DesyncedState(NamedTuple):
 
 @dataclass(frozen=True)
 class Desynced(Around, ReadsSums):
-    """An optimiser that keeps its buffers, of which each is averaged after every n-th round.
+    """A wrapper that keeps an optimizer's buffers and averages each one every n rounds.
 
     A buffer goes up with the update of such a round, and its mean comes down with the next
     broadcast. All other messages have a flag in its place.
 
     Attributes:
-        every: n of each tensor of the other optimiser's state, from left to right.
+        every: The period n of each tensor in the wrapped optimizer's state, from left to right.
     """
 
     every: tuple[int, ...]

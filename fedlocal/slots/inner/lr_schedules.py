@@ -1,6 +1,6 @@
 """Learning rate schedules.
 
-`by_round` keeps a round's first step size throughout the round, which some methods require.
+`by_round` keeps a round's first learning rate throughout the round, which some methods require.
 """
 
 from collections.abc import Sequence
@@ -117,7 +117,7 @@ class CosineRate(Rate):
         passed = round_index + step * inside
         # Rounds that the first steps take, at the mean period so far: exact when they end.
         before = self.after * passed / np.maximum(first_step + inside, 1)
-        # Stops before the end, where the step size may be zero.
+        # Stops before the end, where the learning rate may be zero.
         fallen = np.maximum(np.minimum(passed, self.rounds - step) - before, 0)
         share = fallen / np.maximum(self.rounds - before, step)
         return self.last + (self.lr - self.last) * (1 + np.cos(np.pi * share)) / 2

@@ -46,7 +46,7 @@ class Auxiliary(NamedTuple):
 class Cooperative(OwnModels):
     """Mixing by a matrix: X <- (X - lr G) W^T over the K clients' models and v auxiliary ones.
 
-    Each client has its own anchor row, the model from which it starts the next round. Neighbors do
+    Each client has its own row of `anchor`, the model from which it starts a round. Neighbors do
     not hold that row, so a message counts as a whole model. A lossy uplink is therefore not
     supported; use `CompressedGossip` for compression.
 

@@ -35,7 +35,7 @@ class OwnAndPublicCopy(NamedTuple):
     """A client's memory between rounds.
 
     own: x_i after its last local steps, [P].
-    public_copy: x-hat_i, the neighbours' copy of x_i, [P].
+    public_copy: x-hat_i, the neighbors' copy of x_i, [P].
     """
 
     own: Tensor

@@ -16,10 +16,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 @dataclass(frozen=True)
 class GradientStep(Mixing, ReadsSums):
-    """One step of an optimiser along the gradient of the cohort's joined batch, clipped as a whole.
+    """One optimizer step along the gradient of the cohort's combined batch, clipped as a whole.
 
     Attributes:
-        optimiser: Its state is the server's, and its step size that of the round's local step.
+        optimiser: The optimizer. The server keeps its state, and it uses the learning rate of the
+            round's local step.
     """
 
     optimiser: InnerOptimiser

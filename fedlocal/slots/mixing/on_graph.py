@@ -30,13 +30,13 @@ MESSAGES = 1
 
 @dataclass(frozen=True)
 class OnGraph(OwnModels):
-    """A rule on a graph. A row of the anchor is a node's model, and a message is one vector."""
+    """Aggregation on a graph. A row of `anchor` is a node's model, and a message is one vector."""
 
     graph: Graph
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """A lossless uplink as well: neighbours do not hold the previous model."""
+        """A lossless uplink as well: neighbors do not hold the previous model."""
         return super().requires | {Guarantee.LOSSLESS_UPLINK}
 
     def describe(self, num_clients: int) -> str:

@@ -9,7 +9,7 @@ from fedlocal.vectors.trees import Tree, repeat, tree_map
 
 
 class Own(NamedTuple):
-    """A part of a correction's control of which each client receives its own, with its anchor row.
+    """A per-client part of a correction's control, which is sent with the client's model.
 
     value: [...] in `Correction.control` and on a client; on the server a row for each, [K, ...].
     """

@@ -20,7 +20,9 @@ from fedlocal.vectors.trees import Tree, select, tree_map
 class OwnModel(NamedTuple):
     """A client's memory between rounds, each [P].
 
-    own: Its model after the last step. held: The anchor that it had. sent: 1 where it has sent.
+    own: Its model after the last step.
+    held: The global model that it had.
+    sent: 1 where it has sent.
     """
 
     own: Tensor
@@ -38,7 +40,7 @@ class PartialMean(WeightedMean, KeepsLocalModel):
         mask: That of both links.
         kept: Share of its own value that a client keeps in a merge.
         delay: Local steps that a client takes after it has sent, while the messages travel.
-        evaluates_anchor: Whether the anchor is evaluated, and not the mean of the clients' models.
+        evaluates_anchor: Whether to evaluate the global model instead of the clients' mean model.
     """
 
     _: KW_ONLY
@@ -57,7 +59,7 @@ class PartialMean(WeightedMean, KeepsLocalModel):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Also all that needs clients who start from the anchor."""
+        """Also the guarantees that hold only if clients start from the global model."""
         own = {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER, Guarantee.FRESH_PUBLIC_COPY}
         return super().breaks | own
 
@@ -117,7 +119,7 @@ class PartialStep(OuterOptimiser):
 
 
 def in_parts(strategy: Strategy, mixing: PartialMean) -> Strategy:
-    """Return a method whose links, server step and mixing act on the mask of each round."""
+    """Return a method whose links, server step and aggregation act on the mask of each round."""
     return replace(
         strategy,
         uplink=Masked(mixing.mask, strategy.uplink),

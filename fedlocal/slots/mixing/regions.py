@@ -15,7 +15,7 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class InRegions(Mixing):
-    """A mixing with G regions. The anchor has a row for each client: the model of its region.
+    """Aggregation in G regions. `anchor` has a row for each client: the model of its region.
 
     A message between a region and the global server is an uncompressed vector [P]. The run counts
     and times them from `sent`. With a barrier the global server waits for those of a round, and
@@ -71,7 +71,7 @@ class InRegions(Mixing):
 
 
 class MixesRegions(ABC):
-    """A mixing in regions that can also mix an anchor with one row for each region.
+    """Aggregation in regions that also accepts an `anchor` with one row for each region.
 
     A large run then stores each region's model once. This holds for the classes that name this one
     among their own bases, and not for their subclasses.
@@ -86,7 +86,7 @@ class MixesRegions(ABC):
 
 @dataclass(frozen=True)
 class AsynchronousRegions(InRegions):
-    """Regions that go on while their message, and then its answer, is on its way.
+    """Regions that continue training while their message and its reply are in transit.
 
     The state holds what travels. A region sends nothing more until it has the answer.
     """

@@ -1,6 +1,6 @@
 """The base class of rules that filter the updates before any other component reads them.
 
-Robust rules and private means are such mixings.
+Robust rules and private means are such aggregation rules.
 """
 
 from abc import abstractmethod

@@ -58,7 +58,7 @@ def complete(nodes: int) -> "csr_array":
 
 
 def ring(nodes: int) -> "csr_array":
-    """Link every node to both neighbours on a circle."""
+    """Link every node to both neighbors on a circle."""
     return circulant(nodes, [1, -1])
 
 

@@ -70,7 +70,7 @@ class OuterSGD(OuterOptimiser):
     nesterov: bool = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a momentum outside [0, 1) or a step size <= 0."""
+        """Raise ValueError for a momentum outside [0, 1) or a learning rate <= 0."""
         check_momentum("outer momentum", self.momentum)
         check_nesterov("outer momentum", self.momentum, self.nesterov)
         check_number("outer lr", self.lr, "; 1.0 takes the mean", above=0)
@@ -127,7 +127,7 @@ class SlowMomentum(OuterOptimiser):
     slow_momentum: float = 0.5
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a momentum outside [0, 1) or a step size <= 0."""
+        """Raise ValueError for a momentum outside [0, 1) or a learning rate <= 0."""
         check_momentum("slow_momentum", self.slow_momentum)
         check_number("slow_lr", self.slow_lr, "; the paper uses 1", above=0)
 

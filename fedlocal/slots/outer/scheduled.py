@@ -12,7 +12,7 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Scheduled(OuterOptimiser):
-    """The move of another optimiser times a step size, whose schedule counts a round as a step."""
+    """Scales a server optimizer's update by a learning-rate schedule, with one step per round."""
 
     outer: OuterOptimiser
     rate: Rate
@@ -26,7 +26,7 @@ class Scheduled(OuterOptimiser):
 
 
 def outer_sgd(lr: float | Rate, momentum: float = 0.0, nesterov: bool = False) -> OuterOptimiser:
-    """Return `OuterSGD` with a step size, or with a schedule of it."""
+    """Return `OuterSGD` with a constant learning rate or a learning-rate schedule."""
     if isinstance(lr, Rate):
         return Scheduled(OuterSGD(1.0, momentum, nesterov), lr)
     return OuterSGD(lr, momentum, nesterov)

@@ -15,7 +15,7 @@ from fedlocal.utils.version import __version__
 
 # A change of anything stored gets the next number, and a step from this one.
 FORMAT = 5
-# How a data set reads files that versions of fedlocal take differently; docs/formats.md lists the
+# How a dataset reads files that versions of fedlocal take differently; docs/formats.md lists the
 # differences.
 READING = "dataset.reading"
 # Settings by the version that brought them and the `_target_` that takes them, each with the value
@@ -36,7 +36,7 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         "fedlocal.objective.metrics.R2": {"constant": True},
         # A loss had its context in any argument of this name.
         "loss": {"_context_by_name_": True},
-        # Momentum and step sizes weighed the features in class means.
+        # Momentum and learning rates weighed the features in class means.
         "strategies.fedproto": {"by_steps": True},
         # A backslash began no escape, an empty cell was a class, and splits had few names.
         "fedlocal.data.text_csv": {"reading": 2},

@@ -64,7 +64,7 @@ def read_local(
         path: One of
             a table, as `fedlocal.data.csv` reads one;
             `FILE.npz` with the arrays x [n, ...] and y [n]; bytes are pixels, divided by 255;
-            a folder with one subfolder of pictures per class, all pictures of one size.
+            a folder with one subfolder of images per class, all images of one size.
         classes: The names of all classes in the order of their indices, or a text file with a
             name per line. None takes `classes.txt` in the folder (of the file), or where there is
             none the sorted names found here, which agree only between machines that hold all
@@ -72,14 +72,14 @@ def read_local(
             whole numbers too.
         num_classes: Over all machines, where known. Without a list in `classes` this machine must
             hold all of them, as indices would differ from those of other machines otherwise.
-        columns: File with the preparation of the tables of all machines, which has the classes,
+        columns: File with the preprocessing of the tables of all machines, which has the classes,
             too; or public knowledge about them. None takes `columns.json` beside the table. Without
             one a table needs numbers in all cells, which stay as they are, and the target is the
             column `y`, or `label`, or else the last one.
         regression: Whether whole numbers in a table are numbers to predict, and no classes.
 
     Returns:
-        Training examples only: float32 inputs [n, ...] (pictures [n, 3, H, W], standardised like
+        Training examples only: float32 inputs [n, ...] (images [n, 3, H, W], standardized like
         the dataset imagefolder); class indices int64 [n], or for targets written with a decimal
         point regression targets float32 [n, 1]. `preparation` has the names of columns and classes.
 
@@ -217,7 +217,7 @@ def _read_pictures(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArr
             " images must have one size"
         )
     pixels = np.stack(images).transpose(0, 3, 1, 2)
-    # As for the dataset imagefolder: the same picture gives the same numbers.
+    # As for the dataset imagefolder: the same image gives the same numbers.
     return standardise(pixels, IMAGENET.mean, IMAGENET.std), np.array([name for _, name in listed])
 
 

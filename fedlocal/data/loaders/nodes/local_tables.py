@@ -29,7 +29,7 @@ from fedlocal.data.tables.target import Target
 
 log = logging.getLogger(__name__)
 
-# Names of the target in a table without a common preparation, in lower case.
+# Names of the target in a table without shared preprocessing, in lower case.
 _TARGETS = ("y", "label")
 # Names of a column that counts the rows.
 _COUNTERS = ("id", "index", "row")
@@ -42,7 +42,7 @@ _DESCRIBE = (
 def shared_columns(
     data: str | Path | None, columns: str | Path | Preparation | Public | None = None
 ) -> Preparation | Public | None:
-    """Return the preparation of all machines from a file, by default the one beside the data."""
+    """Return the preprocessing of all machines from a file, by default the one beside the data."""
     if isinstance(columns, Preparation | Public):
         return columns
     if columns is None:

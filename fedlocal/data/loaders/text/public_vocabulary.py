@@ -14,7 +14,7 @@ def public_words(path: str | Path, name: str, max_words: int, reading: int) -> l
 
     Args:
         path: The text, plain or gzipped.
-        name: Of the data set, for messages.
+        name: Of the dataset, for messages.
         max_words: Most words.
         reading: See `fedlocal.data.loaders.text.vocabulary.words_of`.
 

@@ -27,17 +27,17 @@ log = logging.getLogger(__name__)
 # By content, whatever the name ends in. Pillow would run another program for PostScript.
 _FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 
-# Red, green and blue, 0..255. An empty one leaves transparent pixels the colour that they hide.
+# Red, green and blue, 0..255. An empty one leaves transparent pixels the color that they hide.
 Colour = tuple[int, int, int] | tuple[()]
 
 
 def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]":
-    """Read one picture as RGB, and say in which mode the file has it.
+    """Read one image as RGB, and say in which mode the file has it.
 
     It stays as it is stored: a rotation that a camera has noted (EXIF) is not applied.
 
     Args:
-        file: Of the picture.
+        file: Of the image.
         background: What transparent pixels lie on; None refuses them.
 
     Raises:
@@ -55,9 +55,9 @@ def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]
 
 
 def is_deep(picture: "Image") -> bool:
-    """Return whether a picture that is opened, and not yet loaded, has more than 8 bits a channel.
+    """Return whether an image that is opened, and not yet loaded, has more than 8 bits a channel.
 
-    Pillow cuts such channels off: grey at white, and colours at their high byte.
+    Pillow cuts such channels off: gray at white, and colors at their high byte.
     """
     return picture.mode[0] in "IF" or ";16" in str(getattr(picture, "tile", ""))
 
@@ -75,7 +75,7 @@ def _check_lossless(file: Path, picture: "Image") -> None:
 
 
 def _on(file: Path, picture: "Image", background: Colour | None) -> "Image":
-    """Return the picture without transparent pixels."""
+    """Return the image without transparent pixels."""
     from PIL import Image
 
     if background == () or not picture.has_transparency_data:
@@ -92,12 +92,12 @@ def _on(file: Path, picture: "Image", background: Colour | None) -> "Image":
 
 
 def stretch(picture: "Image", size: int) -> "Image":
-    """Resize the whole picture to a square, whatever its shape."""
+    """Resize the whole image to a square, whatever its shape."""
     return picture.resize((size, size))
 
 
 def crop(picture: "Image", size: int) -> "Image":
-    """Resize the shorter side to `size` and cut the middle of the picture as a square."""
+    """Resize the shorter side to `size` and cut the middle of the image as a square."""
     from PIL import Image, ImageOps
 
     return ImageOps.fit(picture, (size, size), Image.Resampling.BILINEAR)
@@ -111,11 +111,11 @@ def read_pictures(
     cache: str | Path | None = None,
     background: Colour | None = None,
 ) -> Tensor:
-    """Picture as RGB, uint8 [n, 3, size, size], decoded on all cores.
+    """Return the images as RGB, uint8 [n, 3, size, size], decoded on all cores.
 
     Args:
         name: The dataset's name, for messages.
-        files: Of the pictures, in this order.
+        files: Of the images, in this order.
         size: Height and width in pixels.
         fit: `stretch` or `crop`.
         cache: A folder that keeps the bytes for the next run: an .npy file for these files, as long
@@ -124,7 +124,7 @@ def read_pictures(
         background: See `read_rgb`; not together with `cache`.
 
     Raises:
-        ValueError: A picture that `read_rgb` refuses, or more of them than fit into memory.
+        ValueError: An image that `read_rgb` refuses, or more of them than fit into memory.
     """
     shape = (len(files), 3, size, size)
     if cache is None:
@@ -171,14 +171,14 @@ def _decode(
 
     modes: list[str] = []
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        # A block at a time: a bad picture ends the work soon, and a million tasks take memory.
+        # A block at a time: a bad image ends the work soon, and a million tasks take memory.
         for first in range(0, len(files), 4096):
             modes += pool.map(one, range(first, min(first + 4096, len(files))))
     say_cmyk(name, files, modes)
 
 
 def say_cmyk(name: str, files: Sequence[Path], modes: Sequence[str]) -> None:
-    """Log how many pictures were printers' colours, whose conversion is approximate."""
+    """Log how many images were printers' colors, whose conversion is approximate."""
     if "CMYK" in modes:
         log.warning(
             "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"

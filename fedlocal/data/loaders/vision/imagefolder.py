@@ -21,7 +21,7 @@ from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.stratified_split import stratified_split
 
 log = logging.getLogger(__name__)
-# Usual names of the parts of a data set, in any case; the first one that is there is taken.
+# Usual names of the parts of a dataset, in any case; the first one that is there is taken.
 _TRAIN = ("train", "training")
 _TEST = ("test", "testing", "val", "valid", "validation")
 

@@ -72,7 +72,7 @@ def read_sheet(
         decimal: The decimal sign, "." or ",". By default the numbers decide.
         texts: Names or patterns of columns that stay text, whatever their cells mean. Here and
             below a name that no column has stands for one in other letter case.
-        target: Column of classes, by name or number. A line says how many words for missing values
+        target: Column of classes, by name or number. The log says how many words for missing values
             it has, such as None and NA.
         client: Column that names clients; as `target`, and 01234 is another one than 1234.
         keep: Of these two columns those where such words are names.

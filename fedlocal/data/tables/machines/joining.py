@@ -31,7 +31,7 @@ def join(
     positive: str | None = None,
     indicators: bool = False,
 ) -> Preparation:
-    """Return the preparation of all machines, and name how their columns differ.
+    """Return the preprocessing of all machines, and name how their columns differ.
 
     Mean and standard deviation are those of all rows together. Missing numbers become the mean of
     the machines' medians, weighted by their values. What one machine leaves out is no input. What

@@ -17,7 +17,7 @@ class Blend(ABC):
         return clients
 
     def most(self, clients: int) -> int:
-        """Return the largest number of dishonest clients that this step itself can stand."""
+        """Return the largest number of Byzantine clients that this step itself tolerates."""
         return clients
 
     @abstractmethod
@@ -27,6 +27,6 @@ class Blend(ABC):
         Args:
             rows: Changes of the clients, [S, P].
             weights: Their weights, [S].
-            f: Number of dishonest clients among them.
+            f: Number of Byzantine clients among them.
             info: Information about the round.
         """

@@ -4,8 +4,8 @@
     https://arxiv.org/abs/2012.10333
 
 Paper symbol -> name here: v -> centre, tau -> tau, m_i -> a client's change divided by its sum of
-step sizes. This is the server's half. The clients' half is momentum that they keep between rounds,
-as `local_sgd` with momentum=0.9 does; without it a dishonest client can hide in the noise of the
+learning rates. This is the server's half. The clients' half is momentum, kept between rounds, as in
+`local_sgd` with momentum=0.9; without it a Byzantine client can hide in the noise of the
 others' mini-batches. With one local step a round the two are the paper's algorithm. With more, m_i
 is the mean direction of the round. Momentum b makes changes up to 1 / (1 - b) as long, by which the
 authors multiply tau as well.
@@ -27,7 +27,7 @@ from fedlocal.vectors.trees import weighted_mean
 class Centre(NamedTuple):
     """State of `CenteredClipping`.
 
-    centre: v, the last result for a sum of step sizes of 1, [P].
+    centre: v, the last result for a sum of learning rates of 1, [P].
     """
 
     centre: Tensor

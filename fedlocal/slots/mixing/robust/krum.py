@@ -83,7 +83,7 @@ def krum_scores(apart: Tensor, f: int) -> Tensor:
 
     Args:
         apart: A power of the distance of each pair, [S, S].
-        f: Number of dishonest clients.
+        f: Number of Byzantine clients.
     """
     others = apart.sort(dim=1).values[:, 1:]
     return others[:, : max(1, len(apart) - f - 2)].sum(1)
