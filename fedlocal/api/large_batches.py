@@ -43,7 +43,7 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
         return replace(sim, objective=split)
     needed = _BYTES_PER_LOGIT * windows * context * vocabulary
     message = (
-        f"{cause} takes all {windows:,} windows of a client as one batch, which may run out of"
+        f"{cause} takes all {windows:,} windows of a client as one batch, which may not fit into"
         f" memory: its logits need {needed / 1e9:.3g} GB, and its activations can need many times"
         f" that. The batch is not split into micro-batches: {reason}"
     )

@@ -331,7 +331,7 @@ def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
     monkeypatch.setattr(large_batches, "free_memory", lambda: 10**6)
     monkeypatch.setattr(large_batches, "why_not_accumulated", lambda *_: "outputs are mixed")
     assert (
-        "a full gradient takes all 1,200 windows of a client as one batch, which may run out of"
+        "a full gradient takes all 1,200 windows of a client as one batch, which may not fit into"
         " memory: its logits need 0.00154 GB, and its activations can need many times"
         " that. The batch is not split into micro-batches: outputs are mixed"
     ) in cli(*RUN.split(), "strategy=mime", "runtime=loop").refused
