@@ -155,7 +155,7 @@ class LocalStep:
 
     @cached_property
     def _is_plain(self) -> bool:
-        """Whether neither a correction nor a companion changes the gradient."""
+        """True if neither a correction nor a companion changes the gradient."""
         correction = self.strategy.correction
         return self.strategy.companion is None and type(correction) is NoCorrection
 

@@ -54,7 +54,7 @@ class Muon(LayeredAdamW):
     nesterov: bool = True
     adjust_lr: Literal["match_rms_adamw", "original"] = "match_rms_adamw"
     exclude: Sequence[str] = ()
-    # Whether each tensor is orthogonalized; set by `bind`.
+    # One flag per tensor, true if it is orthogonalized; set by `bind`.
     chosen: tuple[bool, ...] = field(default=(), kw_only=True, repr=False)
 
     def __post_init__(self) -> None:

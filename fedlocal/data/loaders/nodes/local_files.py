@@ -217,7 +217,7 @@ def _read_pictures(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArr
             " images must have one size"
         )
     pixels = np.stack(images).transpose(0, 3, 1, 2)
-    # As for the dataset imagefolder: the same image gives the same numbers.
+    # Convert as the dataset imagefolder does, so that an image gives the same numbers.
     return standardise(pixels, IMAGENET.mean, IMAGENET.std), np.array([name for _, name in listed])
 
 
