@@ -27,10 +27,10 @@ def compared_names(path):
 
 
 def test_the_round_tests_for_no_concrete_component():
-    """Privacy checks exact types, and the fingerprint names what earlier releases did."""
+    """Only privacy checks exact types, since no class may opt into a guarantee."""
     found = set()
     for path in (PACKAGE / "rounds").rglob("*.py"):
-        if path.parent.name == "privacy" or path.name == "fingerprint.py":
+        if path.parent.name == "privacy":
             continue
         module = import_module(".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts))
         kinds = (getattr(module, name, None) for name in compared_names(path))

@@ -6,6 +6,7 @@ from dataclasses import replace
 import torch
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
+from fedlocal.objective.accumulation import is_split
 from fedlocal.objective.accumulation_check import why_not_accumulated
 from fedlocal.objective.target_weights import has_known_weights
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
@@ -34,13 +35,13 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
         return sim
     context, vocabulary = objective.y.shape[1], int(objective.y.max()) + 1
     size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
-    split, windows = replace(objective, micro_batch=size), int(sim.clients.sizes.max())
-    if not split.is_large(windows):
+    windows = int(sim.clients.sizes.max())
+    if not is_split(windows, size):
         return sim
-    if not (cause := _cause_of_large_batches(sim, split.is_large(EXAMPLES_AT_ONCE))):
+    if not (cause := _cause_of_large_batches(sim, is_split(EXAMPLES_AT_ONCE, size))):
         return sim
     if not (reason := _why_not_split(sim)):
-        return replace(sim, objective=split)
+        return replace(sim, objective=replace(objective, micro_batch=size))
     needed = _BYTES_PER_LOGIT * windows * context * vocabulary
     message = (
         f"{cause} takes all {windows:,} windows of a client as one batch, which may not fit into"

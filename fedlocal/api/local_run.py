@@ -8,11 +8,12 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
+from fedlocal.api.changed_draws import changed_draws
 from fedlocal.api.private_calls import from_checkpoint, mark_killed, without_checkpoint
 from fedlocal.rounds.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.rounds.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
 from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
+from fedlocal.rounds.checkpoints.fingerprint import identity_of
 from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.privacy.checks import why_not_resumed
@@ -123,7 +124,7 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
         compared = "and so are its method and privacy"
     print(
         f"fedlocal: {folder} was begun with fedlocal {saved.identity.version} and resumes with"
-        f" {now.version}; its data are the same, {compared}{other_draws(saved.identity, sim)}",
+        f" {now.version}; its data are the same, {compared}{changed_draws(saved.identity, sim)}",
         file=sys.stderr,
     )
     return progress

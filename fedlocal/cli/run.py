@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from fedlocal.api.changed_draws import changed_draws
 from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.cli.failures import own_settings
 from fedlocal.cli.private_runs import as_finished, charged_progress, first_progress
@@ -35,7 +36,7 @@ from fedlocal.rounds.callbacks.progress_checks import (
     snapshot_keepers,
 )
 from fedlocal.rounds.checkpoints.checkpoint import copied_to, has_checkpoint, load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import identity_of, other_draws
+from fedlocal.rounds.checkpoints.fingerprint import identity_of
 from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
@@ -242,16 +243,21 @@ def resumable_progress(
             reader += f" (now {'; '.join(job.preparation.lines()[:2])})"
         raise ConfigError(
             f"{folder} holds another run: settings and code are the same, and {difference} differ;"
-            f" a file that they name has changed{reader}. Restore it, or run in another folder"
+            f" a file that the settings name has changed{reader}. Restore it, or run in another"
+            " folder"
         )
     progress = continued(job.simulation, saved.progress)
     progress = charged_progress(folder, job, before, origin, progress, saved.identity.version)
     if saved.identity.version != now.version:
-        unknown = "" if saved.identity.data else "; whether both read the same examples is unknown"
+        unknown = (
+            ""
+            if saved.identity.data
+            else "; whether both versions read the same examples is unknown"
+        )
         print(
             f"fedlocal: {visible(str(folder))} was started with fedlocal {saved.identity.version}"
             " and is resumed with"
-            f" {now.version}{unknown}{other_draws(saved.identity, job.simulation)}",
+            f" {now.version}{unknown}{changed_draws(saved.identity, job.simulation)}",
             file=sys.stderr,
         )
     if saved.identity.threads != now.threads:

@@ -8,7 +8,12 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, StepGradient
 from fedlocal.objective.random_stream import Stream
-from fedlocal.vectors.trees import take, tree_map
+from fedlocal.vectors.trees import Tree, take, tree_map
+
+# Tokens of a batch above which gradient accumulation reads a token file part by part.
+_TOKENS_AT_ONCE = 1 << 20
+# A batch of up to this many times `micro_batch` examples is not split into micro-batches.
+_UNSPLIT = 16
 
 
 class Divisible(NamedTuple):
@@ -23,6 +28,30 @@ class Divisible(NamedTuple):
     size: int
     read: Callable[[slice], tuple[Tensor, Tensor]]
     weight: Callable[[slice], Tensor]
+
+
+def is_split(examples: int, micro_batch: int | None) -> bool:
+    """Return whether a batch of this size is split into parts of `micro_batch` examples."""
+    return micro_batch is not None and examples > _UNSPLIT * micro_batch
+
+
+def num_parts(examples: int, accumulate: int, micro_batch: int | None) -> int:
+    """Return the number of micro-batches of a batch, which is at least `accumulate`."""
+    if micro_batch is None or not is_split(examples, micro_batch):
+        return accumulate
+    return max(accumulate, -(-examples // micro_batch))
+
+
+def has_many_tokens(windows: int, context: int) -> bool:
+    """Return whether a batch of token windows is too large to be read at once."""
+    return windows > max(1, _TOKENS_AT_ONCE // context)
+
+
+def token_blocks(batch: Batch, rows: slice, context: int) -> Iterator[tuple[Tensor, Tree]]:
+    """Yield the indices and the mask of some rows of a batch, in blocks that are cheap to read."""
+    indices, mask = take((batch.indices, batch.mask), rows)
+    size = max(1, _TOKENS_AT_ONCE // 4 // context)
+    return (take((indices, mask), slice(at, at + size)) for at in range(0, len(indices), size))
 
 
 def accumulated(

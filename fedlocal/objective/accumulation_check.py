@@ -18,7 +18,6 @@ log = logging.getLogger(__name__)
 
 # Standard deviation of the change of the parameters: at the start all outputs may be equal.
 MOVED = 0.02
-_INSTEAD = "leave accumulate out, and lower batch_size for less memory"
 
 
 def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> None:
@@ -51,18 +50,20 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
             " place of BatchNorm, or buffers=frozen"
         )
+    remedy = "; leave accumulate out, and lower batch_size for less memory"
+    remedy *= objective.accumulate > 1
     if objective.in_context is not None:
-        return f"the loss reads more than outputs and targets; {_INSTEAD}"
+        return f"the loss reads more than outputs and targets{remedy}"
     if _smooths_weightless(objective):
-        return f"label_smoothing gives a loss to targets whose class has the weight 0; {_INSTEAD}"
+        return f"label_smoothing gives a loss to targets whose class has the weight 0{remedy}"
     if objective.random[1]:
         return ""
     if not objective.rowwise:
-        return f"an output depends on the other examples, as with BatchNorm; {_INSTEAD}"
+        return f"an output depends on the other examples, as with BatchNorm{remedy}"
     if not _parts_agree(objective, x, own, rows):
         return (
             "the loss is not a mean over the targets that are not ignored, or the model mixes"
-            f" examples in train mode; {_INSTEAD}"
+            f" examples in train mode{remedy}"
         )
     return ""
 

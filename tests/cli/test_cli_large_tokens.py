@@ -15,7 +15,7 @@ from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.windows import lazy_windows, scan_cache, token_stream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.data.windows.window_table import WindowTable
-from fedlocal.objective import objective
+from fedlocal.objective import accumulation, objective
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.checkpoints.fingerprint import identity_of, shared_digest
 from fedlocal.rounds.cohort import work_of
@@ -190,7 +190,7 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     write(here / "train.bin", 4000)
     rows, read = [], WindowSource.read
     monkeypatch.setattr(in_parts, "NUMBERS", 1 << 15)
-    monkeypatch.setattr(objective, "_TOKENS_AT_ONCE", 1 << 12)
+    monkeypatch.setattr(accumulation, "_TOKENS_AT_ONCE", 1 << 12)
     # Scans and digests read blocks of 256 windows.
     for module in (
         "data.windows.window_source.BLOCK",

@@ -12,8 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal import Clients
+from fedlocal.api.changed_draws import changed_draws
 from fedlocal.data.clients import LARGE_POOL
-from fedlocal.rounds.checkpoints.fingerprint import Identity, other_draws
+from fedlocal.rounds.checkpoints.fingerprint import Identity
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import PowerOfChoice
 from partitions.redundant import redundant
@@ -97,7 +98,7 @@ def test_a_run_of_an_earlier_version_is_told_that_its_batches_change():
         sim = SimpleNamespace(
             clients=holding([size]), strategy=strategy, hooks=hooks, batch_size=10
         )
-        return other_draws(Identity("", "", 1, version), sim)
+        return changed_draws(Identity("", "", 1, version), sim)
 
     assert told("0.2.0", LARGE_POOL).startswith("; clients that hold 65,536 examples or more")
     assert told("0.2.0", 40) == told("0.3.0", LARGE_POOL) == ""

@@ -54,3 +54,8 @@ def test_a_failed_allocation_is_found_behind_the_error_of_its_caller():
     assert not is_out_of_memory(error)
     error.__cause__ = MemoryError()
     assert is_out_of_memory(error)
+
+
+def test_a_refusal_that_mentions_memory_is_no_failed_allocation():
+    assert is_out_of_memory(RuntimeError("CUDA out of memory"))
+    assert not is_out_of_memory(ValueError("this batch would run out of memory"))

@@ -12,13 +12,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from fedlocal.data.clients import LARGE_POOL, Clients
+from fedlocal.data.clients import Clients
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
 from fedlocal.data.windows.scan_cache import cached
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.sampling import PowerOfChoice
 from fedlocal.utils.version import __version__
 from fedlocal.vectors.trees import leaves
 
@@ -55,31 +54,10 @@ class Identity(NamedTuple):
     version: str = "0.1.0"
 
     def difference(self, other: "Identity") -> str:
-        """Return what another run has different, apart from the threads; "" if it is the same."""
+        """Return what differs in another run, apart from the threads; "" if nothing does."""
         if self.version == other.version and self.run != other.run:
             return "an extension, the model, the loss, the method or its settings"
         return "the data" if self.data and self.data != other.data else ""
-
-
-def other_draws(saved: Identity, sim: Simulation) -> str:
-    """Return what a run is told that an earlier version began, and that draws otherwise; or "".
-
-    Before 0.3 clients shuffled all of their examples, however few a round uses. Before 0.4 the two
-    mini-batches of a step could have common examples, and of clients with equal losses those with
-    few examples were preferred.
-    """
-    sizes, sampling, who = sim.clients.sizes, sim.strategy.sampling, list[str]()
-    began = tuple(map(int, saved.version.split(".")[:2]))
-    if began < (0, 3) and sizes.max() >= LARGE_POOL:
-        who.append(f"that hold {LARGE_POOL:,} examples or more, and use few of them in a round,")
-    if began < (0, 4) and sim.strategy.draws_pairs:
-        batches = sizes // sim.clients.widths(sim.batch_size)
-        if (batches % 2 == 1).any():
-            who.append("whose two mini-batches of a step had common examples")
-    told = f"; clients {' and those '.join(who)} draw other mini-batches from here on" * bool(who)
-    if began < (0, 4) and isinstance(sampling, PowerOfChoice) and not sim.hooks.polls_losses:
-        told += "; clients that have no loss yet are sampled in a different order from here on"
-    return told
 
 
 def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
@@ -96,7 +74,7 @@ def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
 
 def settings_digest(sim: Simulation, version: str = __version__) -> str:
     """Return `Identity.run`; that of another version only if it described all parts alike."""
-    # The place of an object in memory is another one in each process.
+    # The default repr contains the address of the object, which differs between processes.
     plain = [describe_loss(e) if type(e).__repr__ is object.__repr__ else e for e in sim.extensions]
     around = (
         sim.participation,
