@@ -54,7 +54,7 @@ class Problem:
 
 @dataclass(frozen=True, eq=False)
 class Method:
-    """The algorithm, and how long and with which batches and cohorts it runs."""
+    """The federated algorithm, with its number of rounds, batch size and participation."""
 
     strategy: Strategy
     rounds: int = 50
@@ -68,7 +68,7 @@ class Method:
     companion: Companion | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for something that is not a strategy, or a number out of range."""
+        """Raise ValueError for an invalid strategy or a number out of range."""
         if not isinstance(self.strategy, Strategy):
             raise ValueError(_no_strategy(self.strategy))
         if isinstance(self.companion, Strategy):
@@ -91,23 +91,24 @@ class Method:
 
     @property
     def complete(self) -> Strategy:
-        """The strategy with the parts that are given beside it."""
+        """The strategy, completed with the components that are given as separate arguments."""
         whole = self.strategy.beside(self.mixing, self.sampling, self.companion)
         if self.privacy is None or self.sampling is not None:
             return whole
         return self.privacy.sampled(whole)
 
     def evaluates_clients(self, sizes: Iterable[int], away: bool) -> bool:
-        """Return whether clients are evaluated where the user leaves that to the method.
+        """Return whether clients are evaluated if the user leaves that choice to the method.
 
         Args:
             sizes: Number of examples of each client.
-            away: Whether these are on machines, which know themselves if they have one to spare.
+            away: Whether the examples are on remote machines, each of which decides whether it can
+                hold out a test example.
         """
         return self.complete.suits_clients and (away or any(size > 1 for size in sizes))
 
     def goal_column(self, of_clients: bool) -> str:
-        """Return the column of a goal that names none.
+        """Return the default metric column of a goal.
 
         Args:
             of_clients: Whether every client is evaluated.
@@ -119,7 +120,7 @@ class Method:
 
 @dataclass(frozen=True, eq=False)
 class Environment:
-    """Hardware of the run, and the simulated system: its clock, and the conduct of clients."""
+    """The hardware of the run, and the simulated system: its clock and the clients' behavior."""
 
     runtime: str | Runtime = "vmapped"
     device: str = "auto"
@@ -134,7 +135,7 @@ class Environment:
     extensions: Sequence[Extension] = ()
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a part of another type."""
+        """Raise ValueError for a field of the wrong type."""
         check_types(
             clock=(self.clock, Clock),
             faults=(self.faults, DropOut),
@@ -152,7 +153,7 @@ class Environment:
 
     @property
     def extended(self) -> list[Extension]:
-        """The extensions that these options are for, and those of the user."""
+        """The built-in extensions that implement these options, and the user's extensions."""
         return [
             Failures(self.faults or DropOut()),
             WithinDeadline(self.deadline or Deadline()),
@@ -173,7 +174,7 @@ class Observation:
     checkpoint: Checkpointing | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a part of another type."""
+        """Raise ValueError for a field of the wrong type."""
         check_types(
             evaluate=(self.evaluate, Evaluate),
             goal=(self.goal, Goal),

@@ -67,9 +67,7 @@ def run_to_result(
             with running:
                 run(sim, running.progress, running.after_round, not snapshot_keepers(callbacks))
         except Interrupted as stop:
-            print(
-                f"fedlocal: interrupted {stop}; the result is that of this round", file=sys.stderr
-            )
+            print(f"fedlocal: interrupted {stop}; returning the result so far", file=sys.stderr)
         state = running.progress.state
         if state.divergence:
             print(
@@ -121,7 +119,7 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
     compared = "its method and settings are not compared"
     if sim.account is not None:
         progress = from_checkpoint(sim, saved._replace(progress=progress), place, every)
-        compared = "and so are its method and privacy"
+        compared = "and so are its method and privacy settings"
     print(
         f"fedlocal: {folder} was begun with fedlocal {saved.identity.version} and resumes with"
         f" {now.version}; its data are the same, {compared}{changed_draws(saved.identity, sim)}",
@@ -132,7 +130,7 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
 
 @contextmanager
 def _alone_in(folder: Path, sim: Simulation) -> Iterator[bool]:
-    """Hold the folder of a run, and yield whether it existed."""
+    """Lock the folder of a run, and yield whether the folder already existed."""
     existed, was_killed = folder.exists(), has_lock_of_other_version(folder)
     folder.mkdir(parents=True, exist_ok=True)
     with lock_folder(folder):

@@ -46,7 +46,7 @@ def from_checkpoint(sim: Simulation, saved: Checkpoint, place: Path, every: int)
         every: Rounds between two checkpoints of this call, which an earlier call may have had too.
 
     Raises:
-        ValueError: Its settings may differ, which would make the account of its rounds wrong.
+        ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
     identity, progress = saved
     if identity.run != settings_digest(sim, identity.version):
@@ -100,7 +100,7 @@ def without_checkpoint(sim: Simulation, place: Path, intervals: Sequence[int]) -
 
 
 def _longest(sim: Simulation, most: int) -> int:
-    """Return the run's rounds, or up to `most` if its noise was found for more."""
+    """Return the run's rounds, or up to `most` if its noise was calibrated for more rounds."""
     account, last = sim.account, sim.rounds
     if account is None or account.budget is None:
         return last

@@ -207,7 +207,7 @@ def simulate(
 
 
 def _check_callback(on_round: Any) -> None:
-    """Raise ValueError unless it is None or can be called with a row."""
+    """Raise ValueError unless `on_round` is None or can be called with a row of metrics."""
     if on_round is None:
         return
     name = getattr(on_round, "__qualname__", repr(on_round))

@@ -17,7 +17,7 @@ from fedlocal.rounds.simulation import Simulation
 
 log = logging.getLogger(__name__)
 
-# Sequences that are read, evenly spaced; and targets from which one is no copy by chance.
+# Number of evenly spaced sequences to check, and the fewest targets that rule out a chance match.
 _SAMPLE, _FEWEST_TARGETS = 256, 4
 _ADVICE = "shift them to the next token: x = ids[:, :-1], y = labels[:, 1:]"
 

@@ -94,7 +94,7 @@ def statistics(larger: bool | None) -> Statistics:
 
 
 def tenth(values: Sequence[float], best: bool = False) -> float:
-    """Return the mean of the smallest tenth of the values, or of the largest; at least of one.
+    """Return the mean of the smallest (or largest) tenth of the values, at least one value.
 
     Reference: Li et al. Fair Resource Allocation in Federated Learning. 2020.
     https://arxiv.org/abs/1905.10497

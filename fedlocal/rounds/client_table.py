@@ -80,7 +80,7 @@ class ClientTable:
 
     @property
     def has_large_states(self) -> bool:
-        """Whether each state should be a block, so that none keeps another in memory."""
+        """Whether each state should be a separate block, so that it can be freed independently."""
         return self.state_nbytes >= LARGE_STATE
 
     @property

@@ -28,7 +28,7 @@ def check_mode(key: str, mode: str) -> None:
 
 
 class KeepBest(NamedTuple):
-    """Column whose best value decides which state is kept, and whether larger is better."""
+    """The metric column that selects the best round, and whether larger values are better."""
 
     column: str
     mode: Mode

@@ -101,7 +101,7 @@ class LocalStep:
     def _view(
         self, local: LocalState, at_start: RoundStart, drawn: Batch, control: Tree, lr: Tensor
     ) -> View:
-        """Return what the correction and the companion may read in a step."""
+        """Return what the correction and the personalization component may read in a step."""
         batch = drawn.half(0) if self._pairs else drawn
 
         def gradient(point: Tensor, batch: Batch = batch) -> Tensor:
@@ -116,14 +116,14 @@ class LocalStep:
     def _step_companion(
         self, grad: Tensor, local: LocalState, view: View, batch: Batch
     ) -> tuple[Tree, Tensor]:
-        """Return the companion after a step, and the gradient of the shared model, [P]."""
+        """Return the personalized model's next state, and the shared model's gradient, [P]."""
         companion, before = self.strategy.companion, local.companion
         if companion is None:
             return (), grad
         seen = [before.buffers]
 
         def gradient(point: Tensor) -> Tensor:
-            # The buffers follow the last model that the companion looks at.
+            # The buffers come from the last model that the personalization component evaluates.
             step = self.gradients.step(point, local.own.parts._replace(buffers=seen[0]), batch)
             seen.append(step.buffers)
             return step.shared
@@ -134,7 +134,7 @@ class LocalStep:
         return CompanionState(state, seen[-1]), shared
 
     def _of_correction(self, view: View) -> View:
-        """Return the view without other gradients if the companion replaces that of the step."""
+        """Return the view without other gradients if personalization replaces the gradient."""
         companion = self.strategy.companion
         if companion is None or type(companion).shared_gradient is Companion.shared_gradient:
             return view
@@ -155,13 +155,13 @@ class LocalStep:
 
     @cached_property
     def _is_plain(self) -> bool:
-        """True if neither a correction nor a companion changes the gradient."""
+        """True if neither a correction nor personalization changes the gradient."""
         correction = self.strategy.correction
         return self.strategy.companion is None and type(correction) is NoCorrection
 
 
 def _replaced(point: Tensor) -> Tensor:
-    """Raise ValueError: the gradient that a correction asks for is not the one of the step."""
+    """Raise ValueError: a correction asks for a gradient at a point other than the step's."""
     raise ValueError(
         "the correction computes a gradient at a second point, but this method replaces only the"
         " gradient at the current model; leave the correction out, or use another method"
@@ -169,7 +169,7 @@ def _replaced(point: Tensor) -> Tensor:
 
 
 def _with_batch(before: MeanGradient, gradient: Tensor, targets: Tensor) -> MeanGradient:
-    """Return the mean gradient with that of one more batch [P], in which `targets` [] count."""
+    """Add one batch's gradient [P] to the mean gradient, weighted by its `targets` []."""
     total = before.targets + targets
     mean = before.gradient + targets / total * (gradient - before.gradient)
     return MeanGradient(torch.where(targets > 0, mean, before.gradient), total)

@@ -31,7 +31,7 @@ class Population(Protocol[Run]):
         Args:
             clients: State after the round.
             before: State before it.
-            ids: The clients that return to it.
+            ids: The clients whose states are restored from `before`.
         """
         ...
 
@@ -40,7 +40,7 @@ class Population(Protocol[Run]):
         ...
 
     def losses(self, sim: Run, state: RunState, ids: IntArray) -> FloatArray:
-        """Return the loss of the model that each client would receive, on all it trains on, [D]."""
+        """Return each client's training loss at the model that the client would receive, [D]."""
         ...
 
     def models(self, sim: Run, state: RunState) -> Tensor:
@@ -48,7 +48,7 @@ class Population(Protocol[Run]):
         ...
 
     def own(self, sim: Run, state: RunState) -> LocalParts | None:
-        """Return the clients' own parts of the model, every tensor [K, ...]; None if remote.
+        """Return the clients' personal model parts, every tensor [K, ...]; None if remote.
 
         Large parts are `LazyRows`, so read them with `take`.
         """

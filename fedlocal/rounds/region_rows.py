@@ -1,8 +1,9 @@
 """Store the server state once per region when one row per client would be too large.
 
-`anchor`, the outer optimizer's state and the last broadcast have a row for each client, but the
-clients of a region have equal rows. The loop over the rounds stores them as `SharedRows` while only
-fedlocal's own code reads them. Programs always see whole stacks, with the same bits.
+The global models (`anchor`), the outer optimizer's state and the last broadcast have a row for each
+client, but the clients of a region have equal rows. The loop over the rounds stores them as
+`SharedRows` while only fedlocal's own code reads them. Programs always see whole stacks, with the
+same bits.
 """
 
 from functools import partial

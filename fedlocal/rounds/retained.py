@@ -66,7 +66,7 @@ def _reads_updates(extension: Extension) -> bool:
 
 
 def _name(sim: Simulation, extension: Extension) -> str:
-    """Return the setting that an extension of fedlocal stands for; else the name of its class."""
+    """Return the setting that enables a built-in extension; else the extension's class name."""
     if type(extension) is LeavesOut:
         return f"guard={extension.options.mode}"
     settings = {

@@ -164,7 +164,7 @@ def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecor
 def best_of(keep: KeepBest | None, best: Best | None, state: RunState, row: Row) -> Best | None:
     """Return the better one of the best round so far and the one that has just finished.
 
-    Of equal ones the first stays. A round without a finite value is never the best.
+    On a tie the earlier round is kept. A round without a finite value is never the best.
     """
     value = None if keep is None else row[keep.column]
     if keep is None or value is None or not isfinite(value):

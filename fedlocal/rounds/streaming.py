@@ -69,7 +69,7 @@ def as_summed(
     """Return a large stack of updates added up as in `train_streamed`, where the method reads sums.
 
     Returns:
-        The updates, and the norm to which the server has yet to shorten them.
+        The updates, and the norm to which the server still has to clip them.
     """
     members, uploads = received.members, received.uploads
     if isinstance(uploads.message, SummedMessages) or not is_large(len(members), len(sim.start)):

@@ -43,7 +43,7 @@ class UploadSums:
             plan: Plan of the round.
             members: Ids of the clients whose uploads are added, [S].
             choice: Index of the global model that each has chosen, [S]; () unless clients choose.
-            max_norm: Longer updates are scaled down to this norm; None scales none.
+            max_norm: Updates are clipped to this norm; None disables clipping.
         """
         self._sim, self._server, self._max_norm = sim, state.server, max_norm
         self._info = round_info(sim, state, plan, members, choice, lazy=True)._replace(
@@ -59,12 +59,12 @@ class UploadSums:
         self._numbers: Tree = ()
 
     def put(self, places: IntArray, rows: tuple[Upload, Tensor]) -> None:
-        """Receive the uploads and the noise [n, ...] of the members with these places, [n]."""
+        """Receive the uploads and the noise [n, ...] of the members at these indices, [n]."""
         for block, (uploads, noise) in self._blocks.completed_by(places, rows):
             self._add(block, uploads, noise)
 
     def result(self) -> tuple[Upload, Tensor]:
-        """Return what stands for the uploads of all members, and for their noise."""
+        """Return the summed replacements for all members' uploads and for their noise."""
         changes, inner, correction, buffers = self._sums
         message = SummedMessages(changes, self._nbytes, self._finite)
         uploads = self._numbers._replace(

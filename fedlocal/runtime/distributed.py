@@ -135,7 +135,7 @@ def _card(device: torch.device) -> str:
 
 
 def _after_restart(timeout: timedelta) -> dict[str, Any]:
-    """Return a place to meet without the addresses of the processes that torchrun has ended.
+    """Return a rendezvous store without the addresses of processes that torchrun has ended.
 
     On one machine only: several need not count the same number of restarts.
     """

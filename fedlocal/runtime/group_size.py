@@ -53,10 +53,10 @@ def group_size(executor: Executor, clients: int, need: Callable[[], int], like: 
 
 
 def width_of_heavy(clients: int, flops: float) -> int | None:
-    """Return the size of groups that run side by side; None where one thread is faster.
+    """Return the size of groups that run in parallel threads; None if one thread is faster.
 
-    More clients at once save calls of operations, which matter where each does little. Threads take
-    turns in calling them.
+    Larger groups need fewer operator calls, whose overhead matters if each operation is small.
+    Threads cannot make these calls at the same time.
 
     Args:
         clients: Members of a cohort.

@@ -87,14 +87,18 @@ def test_where_the_clock_decided_it_is_said():
     for strategy, options, reason in [
         (local_sgd(0.1, 3), {}, ""),
         (local_sgd(0.1, AdaComm(4)), {}, ""),
-        (local_sgd(0.1, AdaComm(4, unit="seconds")), {}, "the period followed"),
-        (anytime_minibatch(), {}, "the period followed"),
+        (local_sgd(0.1, AdaComm(4, unit="seconds")), {}, "the number of local steps depended"),
+        (anytime_minibatch(), {}, "the number of local steps depended"),
         (async_local_sgd(0.1, 3), {}, "updates were applied in the order"),
         (local_sgd(0.1, 3), {"deadline": Deadline(0.1, "drop")}, "a deadline decided"),
         (local_sgd(0.1, 3), {"availability": Markov()}, ""),
-        (local_sgd(0.1, 3), {"availability": Day()}, "clients were available at simulated times"),
+        (
+            local_sgd(0.1, 3),
+            {"availability": Day()},
+            "client availability depended on the simulated",
+        ),
         (replace(local_sgd(0.1, 3), sampling=PowerOfChoice()), {}, ""),
-        (replace(local_sgd(0.1, 3), sampling=Oort()), {}, "the sampling knew the simulated"),
+        (replace(local_sgd(0.1, 3), sampling=Oort()), {}, "client selection used the simulated"),
     ]:
         said = clock_decided(ragged.with_options(ragged.simulation(strategy), **options))
         assert said.startswith(reason) and bool(said) == bool(reason)

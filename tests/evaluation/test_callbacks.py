@@ -145,7 +145,7 @@ def test_an_interrupted_run_returns_what_there_is_and_goes_on(strategy, tmp_path
     keep = observed | {"resume": tmp_path / "run"}
     first = simulate(strategy, callbacks=Impatient(), **keep)
     assert len(first.history) == 3 and not first.is_finished and "interrupted" in repr(first)
-    assert "interrupted after round 3 of 6; the result is that of this" in capsys.readouterr().err
+    assert "interrupted after round 3 of 6; returning the result so far" in capsys.readouterr().err
     second, whole = simulate(strategy, **keep), simulate(strategy, **observed)
     assert second.is_finished and torch.equal(second.params, whole.params)
     assert torch.equal(second.best.params, whole.best.params)

@@ -276,7 +276,10 @@ def test_a_known_order_hides_nobody():
         sampling=RoundRobin(),
     )  # fmt: skip
     assert result.history[-1]["epsilon"] == Account(PoissonCohorts(5, 1.0), 1.0, 1e-5).epsilon(2)
-    assert result.privacy["sampling"] == "RoundRobin, known to everybody"
+    assert (
+        result.privacy["sampling"]
+        == "RoundRobin, with public cohorts (no amplification by sampling)"
+    )
 
 
 def test_cohorts_of_fixed_size_cost_more():

@@ -200,7 +200,7 @@ def test_a_period_of_one_s_own_may_read_losses():
         2, device="cpu", privacy=ClientPrivacy(delta=DELTA),
     )  # fmt: skip
     (part,) = found.privacy["also_learnt"]
-    assert part["what"] == "what period=UntilGood reads of the metrics"
+    assert part["what"] == "the metrics that period=UntilGood reads"
 
 
 def test_python_does_not_know_whose_the_test_examples_are():

@@ -64,7 +64,10 @@ def privacy_of(sampling: Sampling, privacy: Any, **options: Any) -> dict[str, An
 def test_clients_are_not_hidden_by_a_sampling_that_draws_otherwise(sampling):
     found = privacy_of(sampling, ClientPrivacy(noise=1.0, delta=DELTA))
     assert found["epsilon"] == pytest.approx(gaussian_epsilon(1.0, ROUNDS, DELTA), rel=1e-6)
-    assert found["sampling"] == f"{type(sampling).__name__}, known to everybody"
+    assert (
+        found["sampling"]
+        == f"{type(sampling).__name__}, with public cohorts (no amplification by sampling)"
+    )
 
 
 @pytest.mark.parametrize("sampling", [WithOurSite(), Chosen(), Selected()])

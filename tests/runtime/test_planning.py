@@ -72,7 +72,7 @@ def test_a_small_model_with_a_large_step_is_traced_once_and_without_vmap(counts)
 def test_a_sequential_run_is_traced_once_and_without_vmap(monkeypatch, counts, settings):
     monkeypatch.setattr(execution_plan, "HEAVY", 0)
     about = planned(counts, perceptron(100), Vmapped(program="recorded", **settings), (1024,), 32)
-    assert about == "sequential: 6 clients, spread over threads; local steps recorded"
+    assert about == "sequential: 6 clients, in parallel threads; local steps recorded"
     assert counts == {"counted gradient": 1, "single trace": 1}
 
 
@@ -80,7 +80,7 @@ def test_vmap_is_not_tried_for_groups_of_one_that_run_side_by_side(monkeypatch, 
     monkeypatch.setattr(execution_plan, "HEAVY", 0)
     monkeypatch.setattr(group_size, "LEAST_FLOPS", 0)
     about = planned(counts, perceptron(8), Vmapped(program="recorded"), (1024,), clients=3)
-    assert about == "sequential: 3 clients, spread over threads; local steps recorded"
+    assert about == "sequential: 3 clients, in parallel threads; local steps recorded"
     assert "vmap trial" not in counts
 
 
@@ -97,7 +97,9 @@ def test_a_large_model_that_cannot_be_traced_is_counted_by_its_gradient(counts):
             return super().forward(x if x.sum() > 0 else -x)
 
     about = planned(counts, Branching(1024, 1100), Vmapped(program="recorded"), (1024,), clients=2)
-    assert about.startswith("sequential: 2 clients; local steps direct, as they cannot be recorded")
+    assert about.startswith(
+        "sequential: 2 clients; local steps run eagerly, as they cannot be recorded"
+    )
     assert counts == {"counted gradient": 1, "single trace": 2}
 
 

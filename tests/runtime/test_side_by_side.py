@@ -101,7 +101,7 @@ def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_t
     runtime = Vmapped(clients_per_batch=3, program="recorded")
     strategy = scaffold(0.1, Epochs(1))
     ours = trained(runtime, strategy)
-    assert "spread over threads" in ours.executor
+    assert "in parallel threads" in ours.executor
     assert threading.current_thread().name not in names
     monkeypatch.setattr(vmapped, "in_order", lambda tasks: [task() for task in tasks])
     assert torch.equal(ours.params, trained(runtime, strategy).params)
@@ -131,7 +131,7 @@ def test_models_that_cannot_be_traced_run_one_after_another(monkeypatch, two_thr
         )  # fmt: skip
 
     ours = run(Vmapped(program="recorded"))
-    assert "spread over threads" not in ours.executor
+    assert "in parallel threads" not in ours.executor
     assert torch.allclose(ours.params, run(Loop()).params, rtol=0, atol=1e-12)
 
 

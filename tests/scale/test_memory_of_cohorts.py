@@ -132,7 +132,9 @@ def test_the_guard_names_a_long_update():
         result = fedlocal.simulate(
             nn.Linear(5, 3), clients, strategies.fedavg(0.1, 1), 2, guard=Guard(factor=50)
         )
-    assert result.divergence.startswith("the update of client 1 is not finite or much longer")
+    assert result.divergence.startswith(
+        "the update of client 1 is not finite or much larger in norm"
+    )
 
 
 class Seen:

@@ -99,7 +99,9 @@ def test_the_guard_sees_the_models_of_the_regions():
 
     with as_if_large():
         stored_once = diverging()
-    assert stored_once.divergence.startswith("the updates are finite and the server's state is not")
+    assert stored_once.divergence.startswith(
+        "the updates are finite, but the server's state is not"
+    )
     assert len(stored_once.history) == len(diverging().history) == 1
 
 

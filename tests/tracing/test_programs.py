@@ -267,12 +267,12 @@ def test_a_run_says_how_it_was_run():
 
     assert said(Loop()) == "one client after another"
     assert said(Vmapped(executor="vectorised")) == (
-        "vectorised: 5 clients at once; local steps direct"
+        "vectorised: 5 clients at once; local steps run eagerly"
     )
     assert said(Vmapped(2, program="recorded")) == (
         "chunked: 3 groups of 2 clients; local steps recorded"
     )
-    assert said(Vmapped(executor="sequential")) == "sequential: 5 clients; local steps direct"
+    assert said(Vmapped(executor="sequential")) == "sequential: 5 clients; local steps run eagerly"
     # 170 rounds of 3 steps are worth recording, and what a small model needs is measured.
     assert said(Vmapped(), 170) == "vectorised: 5 clients at once; local steps recorded"
 
@@ -292,7 +292,7 @@ def test_clients_that_no_group_can_join_are_counted_apart(sizes, said):
         nn.Linear(4, 3), clients, local_sgd(0.1, 3), rounds=1, batch_size=6,
         loss=nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0])), device="cpu",
     )  # fmt: skip
-    assert result.executor == f"{said}; local steps direct"
+    assert result.executor == f"{said}; local steps run eagerly"
 
 
 def test_padding_is_not_tried_where_two_clients_do_not_fit_into_memory(monkeypatch):
@@ -304,8 +304,8 @@ def test_padding_is_not_tried_where_two_clients_do_not_fit_into_memory(monkeypat
     model = nn.Sequential(nn.Linear(4, 1500), nn.Linear(1500, 1500), nn.Linear(1500, 3))
     result = simulate(model, clients, local_sgd(0.1, 1), rounds=1, batch_size=6, device="cpu")
     assert result.executor == (
-        "sequential: 3 clients; local steps direct; one client at a time: two clients take more"
-        " than 32 MiB, the budget of a batch"
+        "sequential: 3 clients; local steps run eagerly; one client at a time: two clients take"
+        " more than 32 MiB, the budget of a batch"
     )
 
 

@@ -194,7 +194,7 @@ class UpdateAttack(Attack):
     reads_own: ClassVar[bool] = True
 
     def __init_subclass__(cls) -> None:
-        """Let a class that defines `forge` read them, unless it says that it does not."""
+        """Default `reads_own` to True in a subclass that defines `forge`."""
         super().__init_subclass__()
         if "forge" in vars(cls) and "reads_own" not in vars(cls):
             cls.reads_own = True
@@ -222,17 +222,17 @@ def rank_of(ids: IntArray, client: int) -> int | None:
 
 @dataclass(frozen=True)
 class NoAttack(Attack):
-    """All clients are honest, and columns over clients leave some out.
+    """No attack: all clients are honest, but metrics over clients exclude some clients.
 
-    They are the clients that would be Byzantine in an attack with the same settings, so the metrics
-    of both runs are comparable. A run without any attack counts all clients.
+    The excluded clients are those that would be Byzantine in an attack with the same settings, so
+    the metrics of both runs are comparable. A run without any attack counts all clients.
     """
 
     def __post_init__(self) -> None:
-        """Take settings that an attack refuses, too; `among` names them."""
+        """Accept even settings that an attack would reject; `among` reports them."""
 
     def among(self, num_clients: int, seed: int) -> Self:
-        """See `Attack`; without clients where an attack would be refused.
+        """See `Attack`; no client is excluded if an attack would reject the settings.
 
         >>> NoAttack(share=0.3).among(num_clients=10, seed=0).clients
         (1, 4, 7)

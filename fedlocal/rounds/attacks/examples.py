@@ -30,7 +30,7 @@ class LabelFlip(DataAttack):
     target: int | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for one of the two classes without the other."""
+        """Raise ValueError if only one of `source` and `target` is given, or both are equal."""
         super().__post_init__()
         if (self.source is None) != (self.target is None):
             raise ValueError(
@@ -151,7 +151,7 @@ class Backdoor(DataAttack, UpdateAttack):
         return known.own * (self.boost or 1 / known.weight), state
 
     def _marked(self, pictures: Tensor, x: Tensor) -> Tensor:
-        """Return copies with the square in the lower right corner; x [n, C, H, W] has the white."""
+        """Return copies with the trigger at the lower right; x [n, C, H, W] defines white."""
         marked = pictures.clone()
         white = x.amax((0, 2, 3)).view(-1, 1, 1) if x.is_floating_point() else 255
         marked[..., -self.size :, -self.size :] = white

@@ -54,7 +54,7 @@ class Gaussian(UpdateAttack):
     reads_own: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a deviation that is not a positive number."""
+        """Raise ValueError for a standard deviation that is not a positive number."""
         super().__post_init__()
         check_number("attack.mean", self.mean)
         check_number("attack.std", self.std, above=0)
@@ -118,7 +118,7 @@ class ALIE(UpdateAttack):
 
 
 def papers_z(honest: int, dishonest: int) -> float:
-    """Return the largest z at which a majority of the rows is still further out; at least 0.
+    """Return the paper's z: the largest at which most rows are still further out; at least 0.
 
     >>> round(papers_z(26, 24), 4), round(papers_z(20, 5), 4), papers_z(8, 2)
     (1.4261, 0.2533, 0.0)
@@ -215,7 +215,7 @@ class Mimic(UpdateAttack):
     reads_own: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless there is a round to learn from."""
+        """Raise ValueError unless there is at least one warm-up round."""
         super().__post_init__()
         check_whole("attack.warmup", self.warmup, 1)
 

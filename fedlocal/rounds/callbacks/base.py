@@ -132,7 +132,7 @@ class Callbacks:
         return self._progress
 
     def after_round(self, progress: Progress) -> None:
-        """Call those that are due."""
+        """Call the callbacks that are due after this round."""
         self._progress = progress
         done, last = progress.state.round_index, is_finished(self._sim, progress)
         if is_evaluated(self._sim, progress.state):
@@ -150,7 +150,7 @@ def check_callbacks(callbacks: Any) -> list[Any]:
     """Return the callbacks as a list.
 
     Raises:
-        ValueError: One is a class, has none of the methods, or an `every` below 1.
+        ValueError: A callback is a class, has none of the methods, or has `every` below 1.
     """
     given = [callbacks] if any(hasattr(callbacks, name) for name in METHODS) else [*callbacks]
     for each in given:

@@ -27,7 +27,7 @@ class MetricsFile(Callback):
             self._file.close()
 
     def on_start(self, run: Snapshot) -> None:
-        """Open the file, and write the rows of the rounds that a resumed run has behind it."""
+        """Open the file, and write the rows of the rounds that a resumed run has completed."""
         self.__enter__()
         for row in run.history:
             self.log(row)

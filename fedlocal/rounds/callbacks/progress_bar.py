@@ -24,7 +24,7 @@ LONGEST = 60
 
 
 def progress_display(name: str = "", console: Console | None = None) -> Callback:
-    """Return the callback that shows the progress where the output is seen."""
+    """Return the progress callback that suits the output: terminal, notebook or log."""
     console = console or Console()
     if console.is_jupyter:
         return Display(NotebookLine())
@@ -91,7 +91,7 @@ class ProgressBar(Callback):
 
 
 class Log(Callback):
-    """Prints a line as a round ends, unless the last one has just been printed.
+    """Prints a log line when a round ends, unless the previous line was printed recently.
 
     Of concurrent runs, as in a stacked sweep, the first one prints for all.
     """
@@ -147,9 +147,9 @@ class NotebookLine(Callback):
 
 
 def status(row: dict[str, Any]) -> str:
-    """Return a line with a round's loss and accuracy, or R2 of numbers, if defined, and bytes.
+    """Return a line with a round's loss, accuracy (R2 for regression) if defined, and bytes.
 
-    The accuracy is the mean of the clients' own where they are evaluated.
+    If clients are evaluated, the accuracy is the mean of the clients' accuracies.
     """
     moved = row["uplink_bytes"] + row["downlink_bytes"]
     is_own = row.get(CLIENT_ACCURACY) is not None
@@ -163,5 +163,10 @@ def status(row: dict[str, Any]) -> str:
 
 
 def rate(row: dict[str, Any]) -> str:
-    """Return the measured number of rounds per second."""
-    return f"{row['round'] / max(row['wall_seconds'], 1e-9):.1f} rounds/s"
+    """Return the measured speed: rounds per second, or seconds per round for a slow run.
+
+    >>> rate({"round": 5, "wall_seconds": 2.0}), rate({"round": 2, "wall_seconds": 90.0})
+    ('2.5 rounds/s', '45.0 s/round')
+    """
+    speed = row["round"] / max(row["wall_seconds"], 1e-9)
+    return f"{1 / speed:.1f} s/round" if 0 < speed < 1 else f"{speed:.1f} rounds/s"

@@ -14,7 +14,7 @@ from fedlocal.rounds.metrics import EPSILON
 LONG = 20.0
 # Seconds of rounds from which the others are estimated.
 ENOUGH = 1.0
-# Seconds of rounds that are waited for a first evaluation, at most a tenth of all rounds.
+# Longest wait for a first evaluation, in seconds; at most a tenth of all rounds.
 PATIENCE = 60.0
 UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
@@ -57,10 +57,10 @@ class LossCheck(Callback):
 
 
 class OwnModelCheck(Callback):
-    """Warns once on the terminal when the clients' models beside the shared one diverge.
+    """Warns once on the terminal when the clients' personalized models diverge.
 
     Attributes:
-        limit: Largest multiple of the shared model's loss on the same examples.
+        limit: Largest allowed multiple of the global model's loss on the same examples.
     """
 
     def __init__(self, limit: float) -> None:
@@ -86,8 +86,8 @@ class AnswerCheck(Callback):
     """Warns on the terminal when no client has answered in the first rounds.
 
     Attributes:
-        every: Number of those rounds. One round without an answer is no mistake where few clients
-            take part.
+        every: Number of those rounds. A single round without a reply is normal if few clients take
+            part.
     """
 
     every = 20
@@ -105,12 +105,12 @@ class AnswerCheck(Callback):
 
 
 def progress_checks(limit: float) -> list[Callback]:
-    """Return all of these warnings; `limit` is `Guard.loss`."""
+    """Return all callbacks that warn about a run's progress; `limit` is `Guard.loss`."""
     return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck()]
 
 
 class _Times(NamedTuple):
-    """These fields of a `RunState`, which itself would keep the models of its round in memory."""
+    """The timing fields of a `RunState`; the whole state would keep its models in memory."""
 
     round_index: int
     wall_seconds: float
@@ -118,10 +118,10 @@ class _Times(NamedTuple):
 
 
 class Duration(Callback):
-    """Tells once on the terminal how long all rounds take, if that is long.
+    """Prints the estimated duration of a long run once on the terminal.
 
-    Rounds with and without an evaluation are told apart. The first round of a process is left out,
-    since it prepares the others.
+    Rounds with and without an evaluation are timed separately. The first round of a process is left
+    out, since it prepares the others.
 
     Attributes:
         schedule: The rounds that are evaluated.
@@ -187,7 +187,7 @@ def duration(seconds: float) -> str:
 
 
 class ChangeCheck(Callback):
-    """Ends tracing and padding if another callback has changed what model or loss read."""
+    """Stops tracing and padding if another callback changed a value that model or loss reads."""
 
     def __init__(self, changes: Changes) -> None:
         self._changes = changes

@@ -155,10 +155,10 @@ def _read_pickled(path: Path) -> Checkpoint:
 
 
 def to_plain(value: Any) -> Any:
-    """Return a value without classes of its own.
+    """Convert a value to plain containers and tensors, without custom classes.
 
     Raises:
-        TypeError: A part of it is of another kind.
+        TypeError: A part of the value has an unsupported type.
 
     >>> to_plain((np.array([1]), ()))
     ['tuple', [['array', tensor([1])], ['tuple', []]]]

@@ -32,7 +32,7 @@ def restarts_of(progress: Progress) -> list[Restart]:
 
 
 def as_resumed(sim: Simulation, progress: Progress) -> Simulation:
-    """Return the run with the draws, the account and the length that its restarts give it."""
+    """Return the run with the random draws, accounting and length that follow from its restarts."""
     resumed = restarted(sim, restarts_of(progress))
     # Callbacks and the final report hold the runner of the run as it was built.
     return sim if resumed is sim else resumed.with_runner_of(sim)
@@ -48,8 +48,8 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
         folder: Folder of the checkpoint.
 
     Raises:
-        ValueError: The stored epsilon is larger than that of these settings, or the budget allows
-            no round of a run that has none.
+        ValueError: The stored epsilon is larger than that of these settings, or the run has
+            completed no round and the budget allows none.
     """
     state, done, earlier = progress.state, len(progress.history), restarts_of(progress)
     _check_stored_epsilon(restarted(sim, earlier), progress.history)
@@ -72,7 +72,7 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
 
 
 def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
-    """Raise ValueError if the earlier version spent more than the present account says."""
+    """Raise ValueError if the earlier version stored a larger epsilon than is computed now."""
     assert sim.account is not None
     stored = [row for row in history if row.get(EPSILON) is not None]
     for row in stored[-1:]:
@@ -85,7 +85,7 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
 
 
 def _charged_row(sim: Simulation, progress: Progress) -> Row:
-    """Return the checkpoint's row with the charge, and evaluated if the run ends with it."""
+    """Return the checkpoint's row with the new epsilon; evaluated if the run ends there."""
     assert sim.account is not None
     done, row = len(progress.history), progress.history[-1]
     if done == sim.rounds:

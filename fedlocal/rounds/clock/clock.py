@@ -28,7 +28,7 @@ class Law(ABC):
     """
 
     def __init_subclass__(cls) -> None:
-        """Leave names to the class that came later here."""
+        """Protect a subclass's attributes from members that were added to this class later."""
         free_names(cls)
 
     @abstractmethod
@@ -96,7 +96,7 @@ class Pareto(Law):
     shape: float = 2.5
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a law without a mean."""
+        """Raise ValueError for a distribution without a finite mean."""
         advice = ": the mean is infinite for a shape <= 1, the variance for a shape <= 2"
         check_number("clock.law.shape", self.shape, advice, above=1)
 

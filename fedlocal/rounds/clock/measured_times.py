@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Trace(Law):
-    """Measured law: steps of client i in round t take entry (t, i); rows and columns repeat.
+    """Measured step times: client i in round t uses entry (t, i); rows and columns repeat.
 
     Attributes:
         rows: A row per round with a number per client.
@@ -28,7 +28,7 @@ class Trace(Law):
         return np.full(count, row[client % len(row)])
 
     def check(self, num_clients: int) -> None:
-        """Warn of columns that are not the clients, such as the rounds of a table turned round."""
+        """Warn if the columns do not match the clients, as in a transposed table."""
         columns = len(self.rows[0])
         if columns != num_clients:
             log.warning(

@@ -27,7 +27,7 @@ class RegionClock(Clock):
     region_bandwidth_bytes: float | Sequence[float] = 1.25e6
 
     def __post_init__(self) -> None:
-        """Raise ValueError for negative times, or a link that carries nothing."""
+        """Raise ValueError for a negative latency, or a bandwidth that is not positive."""
         super().__post_init__()
         try:
             _link(self)
@@ -40,7 +40,7 @@ class RegionClock(Clock):
 
 
 def _link(clock: Clock) -> Clock:
-    """Return the clock whose clients are the regions."""
+    """Return a clock for the regions' links, which treats each region as a client."""
     given = clock if isinstance(clock, RegionClock) else RegionClock
     return Clock(
         latency_seconds=given.region_latency_seconds, bandwidth_bytes=given.region_bandwidth_bytes

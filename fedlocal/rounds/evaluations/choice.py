@@ -15,7 +15,7 @@ def chosen_rows(sim: Simulation, anchor: Tensor, plan: RoundPlan, parts: LocalPa
 
     Args:
         sim: The run.
-        anchor: The models, [J, P]. Of equal ones the first is chosen.
+        anchor: The models, [J, P]. Ties go to the first model.
         plan: Plan with the members.
         parts: Other parts of the members' models, every tensor [S, ...].
     """

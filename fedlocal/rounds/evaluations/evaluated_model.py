@@ -23,8 +23,8 @@ from fedlocal.vectors.trees import Tree, take, tree_map
 def consensus(sim: Simulation, state: RunState) -> Tensor:
     """Return the model [P] that is evaluated.
 
-    This is the aggregation rule's own model, if it has one; otherwise the shared global model, or
-    the mean of the honest clients' models.
+    This is the aggregation rule's output model, if the rule defines one; otherwise the shared
+    global model, or the mean of the honest clients' models.
     """
     named = sim.strategy.mixing.consensus(state.server.mixing, state.server.anchor)
     if named is not None and not sim.strategy.inner.averages:
@@ -58,7 +58,7 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
 
 
 def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
-    """See `client_models`; large ones that follow from the clients' states are made when read."""
+    """See `client_models`; large models that depend on client states are computed lazily."""
     strategy, count = sim.strategy, len(sim.clients)
     if isinstance(anchor := state.server.anchor, SharedRows) and not has_own_models(sim):
         return LazyRows(np.arange(count), anchor.__getitem__)
@@ -98,7 +98,7 @@ def evaluation_plan(state: RunState, ids: IntArray, scores: bool = False) -> Rou
 
 
 def models_of(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:
-    """Return the models [S, P] that clients with these states make of those they receive, [S, P].
+    """Return the models [S, P] that clients derive from their states and received models [S, P].
 
     Each is the start of the client's next round, unless the inner optimizer has another output.
     """
@@ -109,10 +109,10 @@ def models_of(strategy: Strategy, states: ClientState, received: Tensor) -> Tens
 def companion_models(
     companion: Companion | None, states: ClientState, received: Tensor, parts: LocalParts
 ) -> tuple[Tensor, LocalParts] | None:
-    """Return the clients' models beside the shared one, [S, P], and their other parts.
+    """Return the clients' personalized models, [S, P], and the other parts of these models.
 
     Args:
-        companion: That of the strategy; None has no such models.
+        companion: The strategy's personalization component; None if it has none.
         states: States of the clients, every tensor [S, ...].
         received: Shared model that each would receive, [S, P].
         parts: Other parts of the shared model, every tensor [S, ...].
@@ -125,12 +125,12 @@ def companion_models(
 
 
 def have_own_rows(sim: Simulation, state: RunState) -> bool:
-    """Return whether the rows of `client_models` are not all the one broadcast."""
+    """Return whether any row of `client_models` may differ from a single broadcast model."""
     alone = sim.strategy.timing is not Timing.ASYNCHRONOUS and has_own_models(sim)
     return len(state.server.anchor) > 1 or alone
 
 
 def has_own_models(sim: Simulation) -> bool:
-    """Return whether clients evaluate models of their own, and not the broadcast."""
+    """Return whether clients evaluate per-client models instead of the broadcast model."""
     mixing, inner = sim.strategy.mixing, sim.strategy.inner
     return sim.hooks.clients_choose or mixing.memory(sim.start) != () or inner.averages

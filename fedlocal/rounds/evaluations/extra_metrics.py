@@ -34,7 +34,7 @@ class OwnMetrics:
         metrics: Objects of `fedlocal.objective.metrics`, functions (outputs [n, ...], targets
             [n, ...]) -> number, or objects like those of torchmetrics.
         strict: Whether a metric that fails ends the run. Otherwise its cell stays empty, as it
-            does where it is undefined, and the first time of each metric is logged.
+            does where it is undefined, and the first failure of each metric is logged.
     """
 
     metrics: Mapping[str, Any] = field(default_factory=dict)
@@ -116,7 +116,7 @@ class OwnMetrics:
         return None if isnan(value) and finite else value
 
     def _sums(self, name: str, metric: Any, outputs: Tensor, targets: Tensor) -> bool:
-        """Return whether the state of a set is the sum of those of its halves, tried once."""
+        """Return whether a metric's state on a set is the sum over its halves; tested once."""
         if name in self._summable:
             return self._summable[name]
         if alone := len(targets) == 1:
@@ -209,7 +209,7 @@ def _state(metric: Any, outputs: Tensor, targets: Tensor) -> dict[str, Any]:
 
 
 def _is_sum(whole: dict[str, Any], halves: list[dict[str, Any]]) -> bool:
-    """Return whether all entries are tensors of one shape, and those of the whole set the sum."""
+    """Return whether the states are tensors of one shape that add up to the whole set's state."""
     for key, total in whole.items():
         parts = [half[key] for half in halves]
         if not all(isinstance(t, Tensor) and t.shape == total.shape for t in (total, *parts)):

@@ -1,6 +1,7 @@
 """Compute metrics batch by batch, for sets whose outputs would not fit into memory.
 
-A language model has a score for every word at every place: 200 MB for a text of 1024 tokens.
+A language model has a score for every vocabulary entry at every position: 200 MB for a text of 1024
+tokens.
 """
 
 from torch import Tensor

@@ -74,8 +74,8 @@ def _in_parts(
 ) -> Tensor | None:
     """Compute outputs in batches of `size`, by `each`.
 
-    None where one batch is enough, or where `usual` gives others for the first examples by
-    themselves.
+    Return None if one batch is enough, or if `usual` gives different outputs for the first examples
+    alone.
     """
     if len(inputs) <= size:
         return None

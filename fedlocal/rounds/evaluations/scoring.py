@@ -57,7 +57,7 @@ class Evaluate:
     strict: bool = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError for values that evaluate nothing."""
+        """Raise ValueError for a setting out of range."""
         if self.every < 1 or self.batch_size < 1 or self.train_examples < 0:
             raise ValueError(
                 "evaluate.every and evaluate.batch_size must be >= 1 and train_examples >= 0, got"
@@ -111,7 +111,7 @@ def score(
     metrics: OwnMetrics = NO_METRICS,
     place: str = "",
 ) -> Scores:
-    """Evaluate a model on a whole set of examples: loss, accuracy, `metrics`, and r2 of numbers.
+    """Evaluate a model on a whole set of examples: loss, accuracy, `metrics`, r2 for regression.
 
     The loss is computed once on all outputs, without the l2 term, so it does not depend on
     `batch_size` for any loss. The same holds for the metrics. Very many outputs, and padded
@@ -176,7 +176,7 @@ def score_in_parts(
 
 
 class _Part(NamedTuple):
-    """Loss and accuracy of a part of a set, and the number by which its loss is a mean."""
+    """Loss and accuracy of a part of a set, and the denominator of its mean loss."""
 
     values: Scores
     accuracy: Count
@@ -230,7 +230,7 @@ def _r2(evaluated: Evaluated) -> float | None:
 def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
     """Return outputs and targets of a set with the rule of the predictions."""
     if isinstance(targets, LazyWindows):
-        # Metrics receive an ordinary tensor, which is small beside the outputs.
+        # Metrics receive an ordinary tensor, which is small compared with the outputs.
         targets = targets.clone()
     return Evaluated(output, targets, rule_of(output, targets, objective.loss))
 
@@ -238,7 +238,7 @@ def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evalu
 def score_outputs(
     objective: Objective, evaluated: Evaluated, metrics: OwnMetrics, place: str, seed: int
 ) -> tuple[Scores, Count]:
-    """Compute loss, accuracy and the run's own metrics on a set; see `score`.
+    """Compute loss, accuracy and the run's custom metrics on a set; see `score`.
 
     All are NaN where the model has no prediction for an element: `accuracy.has_predictions`. The
     loss is None if it leaves out all elements.

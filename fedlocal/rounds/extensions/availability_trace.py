@@ -30,7 +30,7 @@ TOLERANCE = 1e-6
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Trace(Availability):
-    """Clients that are there in the intervals of a trace, on the simulated clock.
+    """Availability during the intervals of a trace, on the simulated clock.
 
     Attributes:
         name: Name of the file, for messages.
@@ -48,7 +48,7 @@ class Trace(Availability):
     count: int | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for intervals that do not exist."""
+        """Raise ValueError for an empty trace or invalid intervals."""
         super().__post_init__()
         bad = ~((self.starts >= 0) & (self.ends > self.starts) & (self.ends < inf))
         late = self.ends > self.periods
@@ -107,7 +107,7 @@ class Trace(Availability):
         return clients[np.isin(entries, there)]
 
     def wait(self, num_clients: int, seconds: float) -> float:
-        """Return the time until the next of the clients comes."""
+        """Return the time until the next client becomes available."""
         used = slice(np.searchsorted(self.entries, num_clients))
         pauses = np.mod(self.starts[used] - seconds, self.periods[used])
         pause = pauses[pauses > TOLERANCE].min(initial=inf)
@@ -119,7 +119,7 @@ class Trace(Availability):
         if seconds < last or (self.periods[used] < inf).any():
             return ""
         return (
-            f"{self.name} ends at second {last:g}, and no client is there any more;"
+            f"{self.name} ends at second {last:g}, and no client is available after that;"
             f" availability.repeat_seconds={last:g} repeats it"
         )
 
@@ -199,7 +199,7 @@ def _of_table(file: Path) -> tuple[Columns, int | None]:
 
 
 def _of_fedscale(file: Path, stored: Any) -> tuple[Columns, int]:
-    """Return the intervals of lists of times at which clients come and go, and their number."""
+    """Return the intervals of a trace in FedScale's format, and its number of clients."""
     entries: list[int] = []
     times: list[tuple[float, float, float]] = []
     advice = "it needs for each client the lists active and inactive, and finish_time"

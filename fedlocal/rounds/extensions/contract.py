@@ -34,7 +34,7 @@ def points_of(sim: Simulation) -> Points:
 
 @dataclass(frozen=True)
 class Checked:
-    """One point of an extension. It gets copies of small arrays, and raises ValueError."""
+    """Wraps one hook of an extension: copies small arrays, raises ValueError for bad results."""
 
     extension: Extension
     point: str
@@ -50,7 +50,7 @@ class Checked:
             self._refuse(f"returned {steps.size} steps for {len(members)} members")
         if (steps != np.floor(steps)).any() or (steps <= sim.personal_steps).any():
             least = sim.personal_steps + 1
-            self._refuse(f"returned the steps {steps}, not whole numbers from {least}")
+            self._refuse(f"returned the steps {steps}, not whole numbers >= {least}")
         order = np.argsort(members)
         return plan._replace(members=members[order], steps=steps[order].astype(np.int64))
 
@@ -106,7 +106,7 @@ class Checked:
         return self._columns(sim, made)
 
     def _call(self, sim: Simulation, state: RunState | None, *arguments: Any) -> Any:
-        """Call the extension, which must leave the server's model in this state as it is."""
+        """Call the extension, and check that it has not modified the server's model."""
         model = sim.start if state is None else state.server.anchor
         copy, made = model.clone(), getattr(self.extension, self.point)(sim, *arguments)
         if not model.allclose(copy, rtol=0, atol=0, equal_nan=True):
@@ -151,7 +151,7 @@ class Checked:
         ids = np.asarray([*made] if isinstance(made, set) else made)
         is_part = ids.ndim == 1 and ids.dtype != bool and np.isin(ids, before).all()
         if not is_part or len(np.unique(ids)) < len(ids):
-            self._refuse(f"returned the clients {ids}, not some of {before}, each once")
+            self._refuse(f"returned the clients {ids}, not a subset of {before} without repeats")
         return ids.astype(np.int64)
 
     def _refuse(self, what: str) -> NoReturn:

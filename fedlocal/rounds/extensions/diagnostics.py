@@ -28,9 +28,9 @@ NAMES = {
     "gradient_diversity": "sum |g_i|^2 / |sum g_i|^2 (Yin et al. 2018, arXiv 1706.05699)",
     "gradient_variance": "zeta^2 = mean |g_i - mean g|^2",
     "consensus_distance": "mean |x_i - mean x|^2",
-    "drift_norm": "mean |u_i| of the members",
-    "update_cosine": "mean cosine of the members' u_i with the mean of u_i",
-    "staleness": "rounds since the members were asked, on average",
+    "drift_norm": "mean |u_i| of the participating clients",
+    "update_cosine": "mean cosine of the participating clients' u_i with the mean of u_i",
+    "staleness": "mean number of rounds since the clients of the aggregated updates were sampled",
 }
 # Rows per block of distances; bounds the memory.
 ROWS_AT_ONCE = 64

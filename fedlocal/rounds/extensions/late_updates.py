@@ -12,7 +12,7 @@ from fedlocal.vectors.trees import Tree, concatenate, take
 
 
 def with_late(sim: Simulation, now: Outcome) -> Outcome:
-    """Return the round with the late updates of the one before, and with its own kept."""
+    """Add the previous round's late updates to this round, and store this round's late updates."""
     before, plan, received = now.before.late, now.plan, now.received
     counted, kept = [] if before == () else [before.received], ()
     if received is not None:

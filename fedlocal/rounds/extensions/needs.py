@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Polls(Extension):
-    """Counts the model to, and the loss from, each client that was asked before the round."""
+    """Counts the bytes of polling clients before a round: the model down, and the loss up."""
 
     def is_in(self, sim: Simulation) -> bool:
         return sim.hooks.polls_losses and has_cohorts(sim)
@@ -50,7 +50,7 @@ class Polls(Extension):
 
 @dataclass(frozen=True)
 class Observes(Extension):
-    """Tells a sampling with a state what became of the clients of the round."""
+    """Reports the outcome for each client of the round to a stateful sampling rule."""
 
     def is_in(self, sim: Simulation) -> bool:
         first = sim.hooks.init_sampling(len(sim.clients))
@@ -100,7 +100,7 @@ class EnoughUpdates(Extension):
 
 @dataclass(frozen=True)
 class Epsilon(Extension):
-    """States what the rounds so far have cost in privacy."""
+    """Reports the epsilon that the rounds so far have spent."""
 
     def columns(self, sim: Simulation) -> dict[str, bool | None]:
         return {} if sim.account is None else {EPSILON: False}

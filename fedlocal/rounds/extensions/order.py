@@ -28,15 +28,15 @@ ORDER = (
     StillBusy,
     # A client that fails has no deadline to meet.
     Failures,
-    # Forged messages are what all below see.
+    # All extensions below see the forged messages.
     Dishonest,
     # It corrects the bytes of the sampled clients, before others join them.
     SentStacks,
     # The deadline looks at all messages, also at those before the choice.
     Polls,
-    # A bad update is not kept for the next round, and is not among those that are enough.
+    # A bad update is not kept for the next round, and does not count for `EnoughUpdates`.
     Guarded,
-    # Those of users see what the guard has left, and their plans must meet the deadline.
+    # Users' extensions see what the guard has left, and their plans must meet the deadline.
     Extension,
     # Late updates take the server's own change along.
     ServerTrains,
@@ -66,10 +66,10 @@ IMPLIED = (
 
 
 def extended(sim: Simulation, users: Sequence[Extension]) -> Simulation:
-    """Return the run with those of these extensions that have something to do, in their order.
+    """Return the run with the active extensions among these, in their fixed order.
 
     Raises:
-        ValueError: One does not fit the run.
+        ValueError: An extension is incompatible with the run.
     """
     sim = replace(sim, extensions=tuple(sorted([*users, *IMPLIED], key=_place)))
     for extension in sim.extensions:

@@ -19,7 +19,7 @@ from fedlocal.slots.period.around import layer_of
 
 @dataclass(frozen=True)
 class AtQuorum(Extension):
-    """Applies a period's `Quorum`: stops the members that are still at work when it says."""
+    """Applies a period's `Quorum`: stops the clients that still train when the round ends."""
 
     def is_in(self, sim: Simulation) -> bool:
         return layer_of(sim.strategy.period, EndsAtQuorum) is not None

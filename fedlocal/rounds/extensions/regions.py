@@ -120,7 +120,7 @@ class RegionLinks(Extension):
 
 
 def _first(arrives: FloatArray) -> int:
-    """Return the region of the next arrival; of simultaneous ones the first."""
+    """Return the region of the next arrival; ties go to the first region."""
     return int(np.argmax(arrives <= arrives.min() * SAME))
 
 
@@ -129,7 +129,7 @@ def _sent(sim: Simulation, state: RunState) -> IntArray:
 
 
 def _answered(sim: Simulation, server: ServerState, region: int) -> ServerState:
-    """Return the server after a region has received the answer of the global one."""
+    """Return the server state after a region has received the global server's reply."""
     mixing = cast(AsynchronousRegions, sim.strategy.mixing)
     inside = torch.as_tensor(sim.once(regions_of) == region, device=sim.start.device)
     model, state = mixing.at_region(server.mixing, region, server.anchor[inside][0])

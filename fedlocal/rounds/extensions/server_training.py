@@ -19,7 +19,7 @@ def split_root(count: int, valid: Examples | None, seed: int) -> tuple[Examples,
     """Return examples for the server, drawn from the validation set, and the rest of that set.
 
     Raises:
-        ValueError: It has fewer.
+        ValueError: The validation set has too few examples.
     """
     at_hand = 0 if valid is None else len(valid.x)
     if valid is None or at_hand < count:
@@ -70,7 +70,7 @@ def of_server(sim: Simulation) -> Simulation:
     alone = sim.alone_on(server.root, sim.strategy.period)
     if not server.is_private:
         return alone
-    # With the noise of client 0 the difference of both would have none.
+    # If the server reused client 0's noise, the difference of their updates would be noise-free.
     seed = int(generator(sim.private_seed, Purpose.PRIVACY).integers(1 << 63))
     objective = replace(alone.objective, private=sim.objective.private)
     return replace(alone, objective=objective, seed=seed, restart_seed=None)

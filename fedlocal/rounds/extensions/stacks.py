@@ -14,7 +14,7 @@ from fedlocal.vectors.trees import repeat
 
 @dataclass(frozen=True)
 class SentStacks(Extension):
-    """Counts a stack without the parts of absent clients. The first is empty: all have the base."""
+    """Counts a stack's bytes without absent clients. The first is empty: all have the base."""
 
     def is_in(self, sim: Simulation) -> bool:
         return isinstance(sim.strategy.downlink, ForwardsUpdates) and sim.messages.has_changes

@@ -15,7 +15,7 @@ from fedlocal.vectors.trees import leaves
 
 @dataclass(frozen=True, eq=False)
 class SummedMessages:
-    """Stands for the messages of a cohort in its `Upload`, whose reports are running sums too.
+    """Replaces the messages of a cohort in its `Upload`, whose reports are running sums too.
 
     Attributes:
         changes: The decoded messages.
@@ -43,7 +43,7 @@ def upload_nbytes(formats: MessageFormats, uploads: Upload) -> IntArray:
 
 
 def finite_reports(uploads: Upload) -> Tensor:
-    """Return whether all that each client reports next to its message is finite, [S]."""
+    """Return whether all values that each client reports with its message are finite, [S]."""
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.finite
     finite = torch.ones_like(uploads.loss, dtype=torch.bool)

@@ -1,8 +1,8 @@
 """Differential privacy: mechanisms, accounting, and checks that the guarantee holds.
 
-`client`, `ftrl` and `example` have an option each, by its name on the command line. `accounting`
-computes epsilon, `calibration` the noise for a given one. `refusals` names the parts of a run that
-release more. The noise is that of `slots/mixing/private.py` for clients, and of
+`client`, `ftrl` and `example` each implement the command-line option of that name. `accounting`
+computes epsilon, and calibrates the noise to a given epsilon. `checks` rejects the parts of a run
+that would leak more. The noise is that of `slots/mixing/private.py` for clients, and of
 `objective/private_gradients.py` for examples.
 """
 

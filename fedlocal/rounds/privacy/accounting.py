@@ -1,8 +1,9 @@
 """Privacy accounting: compute epsilon after a number of rounds with `dp-accounting`.
 
-Each class of cohorts is one assumption about what an observer knows of them. Its neighboring
-datasets differ by a client that is added or removed, replaced or emptied. Replacing one moves the
-sum by up to 2 C and not C, so that numbers of two relations cannot be compared.
+Each `Cohorts` class is one assumption about what an observer knows of the cohorts. Its neighboring
+datasets differ by a client that is added or removed, replaced, or zeroed out. Replacing a client
+has sensitivity 2 C instead of C, so epsilons under different neighboring relations cannot be
+compared.
 """
 
 from abc import ABC, abstractmethod
@@ -27,16 +28,16 @@ REPLACING = "a client's whole data are replaced by others"
 EMPTYING = "a client's whole data are replaced by none, and its invitations stay"
 
 LOSSES = "privacy loss distributions"
-RENYI = "Renyi divergences, or exact without the sampling where that is less"
+RENYI = "Renyi DP, or the exact epsilon without amplification by sampling if that is smaller"
 EXACT = "exact for the Gaussian mechanism"
-# Noise multipliers between which the search looks: less hides nobody, and more hides every model.
+# Search range of the noise multiplier: less noise protects nobody, and more drowns every model.
 LEAST, MOST = 1 / 32, 4.0**5
 DIGITS = 4
 
 
 @dataclass(frozen=True)
 class Cohorts(ABC):
-    """What is known of the cohorts, and so which account of the Gaussian mechanism holds.
+    """What an observer knows about the cohorts, which determines the privacy accountant.
 
     Attributes:
         num_clients: K, number of clients of the run.
@@ -96,7 +97,7 @@ class PoissonCohorts(Cohorts):
 
     @property
     def _most(self) -> int | None:
-        """The bound where a cohort may exceed it."""
+        """The maximum cohort size, if a cohort could otherwise exceed it."""
         return self.bound if (self.bound or self.num_clients) < self.num_clients else None
 
     def curve(self, noise: float, delta: float) -> Curve:
@@ -184,17 +185,18 @@ class KnownCohorts(CohortsOfOneSize):
 
     @property
     def text(self) -> str:
-        return f"{self.name}, known to everybody"
+        return f"{self.name}, with public cohorts (no amplification by sampling)"
 
     def curve(self, noise: float, delta: float) -> Curve:
         return without_sampling(noise, delta)
 
 
 class Learnt(NamedTuple):
-    """Something that a run learns from the clients' examples besides its rounds.
+    """A privacy cost outside training: something that a run learns from the clients' examples.
 
-    what: In a few words. epsilon: Its cost; infinite for what was taken exactly, None for what is
-    not counted. instead: What costs nothing. delta: Its part of the account's delta.
+    what: A short description. epsilon: Its cost; infinite for a release without noise, None if it
+    is not counted. instead: An alternative without privacy cost. delta: Its part of the account's
+    delta.
     """
 
     what: str
@@ -205,13 +207,13 @@ class Learnt(NamedTuple):
 
 @dataclass(frozen=True)
 class Account:
-    """What the rounds of a run cost.
+    """The privacy accounting of a run.
 
     Attributes:
         cohorts: What is known of the cohorts.
-        noise: z, the deviation of the sum's noise in multiples of the clipping norm.
+        noise: Noise multiplier z: the noise's standard deviation divided by the clipping norm.
         delta: The probability for which epsilon need not hold.
-        facts: What else a reader must know, by name.
+        facts: Additional entries of the privacy report, by name.
         learnt: What the run learns from the clients' examples besides the rounds.
         budget: Epsilon that the user allows for the rounds alone; None for no limit.
     """
@@ -253,7 +255,7 @@ class Account:
         return [part.epsilon for part in self.learnt if part.epsilon is not None]
 
     def report(self, rounds: int) -> dict[str, Any]:
-        """Return what a reader must know of the guarantee after so many rounds."""
+        """Return the privacy report after this number of rounds: the guarantee and assumptions."""
         return {
             **self.facts,
             "epsilon": self.epsilon(rounds),
@@ -285,10 +287,10 @@ def _curve(cohorts: Cohorts, noise: float, delta: float) -> Curve:
 
 
 def _composed(one: Any) -> Callable[[int], Any]:
-    """Return the privacy loss of a number of rounds as a function, given that of one.
+    """Return a function from the number of rounds to the privacy loss, given one round's loss.
 
-    It composes those of 1, 2, 4, ... rounds, which is several times as fast as `self_compose` where
-    a run asks for many numbers of rounds.
+    The function composes the losses of 1, 2, 4, ... rounds, which is several times as fast as
+    `self_compose` where a run asks for many numbers of rounds.
     """
     powers = [one]
 
@@ -302,19 +304,19 @@ def _composed(one: Any) -> Callable[[int], Any]:
 
 
 def without_sampling(noise: float, delta: float) -> Curve:
-    """Return the epsilon of a client that is in every round, which bounds that of any sampling."""
+    """Return epsilon without amplification by sampling, an upper bound for any sampling."""
     return lambda rounds: gaussian(noise, rounds, delta)
 
 
 def gaussian(noise: float, releases: int, delta: float) -> float:
-    """Return epsilon of some releases that a client moves by 1 and noise by `noise`."""
+    """Return epsilon of Gaussian releases with sensitivity 1 and standard deviation `noise`."""
     from dp_accounting import get_epsilon_gaussian
 
     return get_epsilon_gaussian(noise / sqrt(releases), delta)
 
 
 def check_installed() -> None:
-    """Raise ValueError without the extra."""
+    """Raise ValueError if dp-accounting (the extra `privacy`) is not installed."""
     try:
         import dp_accounting  # noqa: F401
     except ImportError as error:

@@ -19,7 +19,7 @@ RELEASED = (
 
 
 class PrivateMethod(NamedTuple):
-    """The private form of a method, and the account of its rounds unless `applied` makes it."""
+    """The private version of a method, and its accounting unless `applied` creates that later."""
 
     strategy: Strategy
     account: Account | None

@@ -9,7 +9,7 @@ from fedlocal.rounds.simulation import Simulation
 
 
 def within_budget(sim: Simulation) -> Simulation:
-    """Return the run without the rounds that would exceed an epsilon that is its goal.
+    """Return the run without the rounds that would exceed the goal's target epsilon.
 
     Raises:
         ValueError: The first round exceeds it.

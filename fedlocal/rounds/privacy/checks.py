@@ -43,7 +43,7 @@ PUBLIC = ("test_", "validation_", "epsilon")
 
 
 def check_strategy(strategy: Strategy) -> None:
-    """Raise ValueError for parts of a method that read more of the clients than their changes."""
+    """Raise ValueError for components that read more from the clients than their updates."""
     if isinstance(strategy.mixing, Screening):
         raise ValueError(
             "privacy calibrates its noise to the sensitivity of a mean of clipped updates, and"
@@ -63,14 +63,14 @@ def check_reports(strategy: Strategy) -> None:
     if correction.needs_gradient_exchange:
         _refuse(f"correction={correction}", "the clients' gradients", "strategy=local_sgd")
     if period.column is not None:
-        _refuse(f"period={period}", f"the clients' {period.column}", "a period without a loss")
+        _refuse(f"period={period}", f"the clients' {period.column}", "a period that reads no loss")
     hooks = Hooks(strategy)
     if hooks.polls_losses or _any(hooks.init_sampling(1)):
         _refuse(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
 def check_other_releases(sim: "Simulation") -> None:
-    """Raise ValueError if anything but the changes leaves the clients, or decides what counts."""
+    """Raise ValueError if anything but the updates leaves the clients or affects aggregation."""
     strategy = sim.strategy
     _, (inner, correction, buffers, loss, *_) = sim.messages.upload.sample
     if _any(inner):
@@ -138,7 +138,7 @@ def check_gradients(sim: "Simulation") -> None:
         alone = replace(sim, strategy=replace(strategy, companion=None))
         part = "correction" if _gradients_in_a_step(alone) > 1 else "companion"
         what = f"{part}={getattr(strategy, part)}"
-        _refuse(what, "a second gradient in a step", "strategy=local_sgd", "the private one")
+        _refuse(what, "a second gradient in a step", "strategy=local_sgd", "the private gradient")
     if strategy.timing is Timing.ASYNCHRONOUS:
         raise ValueError(
             "timing=asynchronous has no rounds in which privacy=example could count the steps of"
@@ -165,7 +165,7 @@ def _gradients_in_a_step(sim: "Simulation") -> int:
 
 
 def check_examples(sim: "Simulation") -> None:
-    """Raise ValueError if model, loss or data have no gradient of a single example."""
+    """Raise ValueError if the model, loss or data do not allow per-example gradients."""
     objective, clients = sim.objective, sim.clients
     mend = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
     if names := objective.layout.buffers.names:
@@ -201,9 +201,10 @@ def check_examples(sim: "Simulation") -> None:
 @comparable()
 @torch.no_grad()
 def _check_loss(sim: "Simulation") -> None:
-    """Raise ValueError if the loss of a batch is no mean or sum over its examples, each alone.
+    """Raise ValueError unless the batch loss is a mean or sum of independent per-example losses.
 
-    The private gradient is made of these, so that another loss would train another objective.
+    The private gradient is built from per-example losses, so any other loss would silently optimize
+    a different objective.
     """
     objective, rows = sim.objective, _of_every_kind(sim.objective.y)
     targets = objective.y[rows]
@@ -250,7 +251,8 @@ def _of_every_kind(targets: Tensor) -> Tensor:
 def check_repeats(strict: bool) -> None:
     """Raise ValueError if a resumed run may repeat a round with another result.
 
-    The same result tells nothing new. Another one has the same noise, which their difference lacks.
+    An identical result reveals nothing new. A different result has the same noise, so the
+    difference of the two results would be noise-free.
     """
     if not strict:
         raise ValueError(
@@ -261,7 +263,7 @@ def check_repeats(strict: bool) -> None:
 
 
 def is_on_nodes(sim: "Simulation") -> bool:
-    """Return whether the clients are on nodes, of which others may answer in a repeated round."""
+    """Return whether the clients are remote nodes, so a repeated round may get other replies."""
     return not isinstance(sim.population, InProcess)
 
 

@@ -56,7 +56,7 @@ class LocalBatches(Cohorts):
     expected_clients: float
 
     def __eq__(self, other: object) -> bool:
-        """Differ from `Cohorts`, for which runs with equally many clients would be one."""
+        """Override `Cohorts.__eq__`, under which runs with equally many clients are equal."""
         return self is other
 
     def __hash__(self) -> int:
@@ -93,7 +93,7 @@ class LocalBatches(Cohorts):
 
 
 def most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
-    """Yield rate and steps of the clients that no other one exceeds in both.
+    """Yield sampling rate and steps of each client that no other client exceeds in both.
 
     >>> list(most_exposed(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
     [(0.5, 3), (0.1, 9)]
@@ -108,9 +108,9 @@ def most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, in
 def local_batches(sim: "Simulation") -> LocalBatches:
     """Return what is known of a run's mini-batches.
 
-    Clients that were sampled count as if they had taken all of their steps. Where clients come and
-    go, or the sampling is the user's own, all of them count in every round. A server with private
-    examples is one more client, which is always there.
+    Clients that were sampled count as if they had taken all of their steps. With varying
+    availability or a custom sampling rule, all clients count in every round. A server with private
+    examples counts as one more client, which takes part in every round.
     """
     sampling, period = sim.strategy.sampling, sim.strategy.period
     everyone, sizes = np.arange(len(sim.clients)), sizes_of(sim)

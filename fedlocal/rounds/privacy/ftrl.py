@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class EpochsOfCohorts(CohortsOfOneSize):
-    """Known cohorts, with noise of a tree over `epoch` rounds in which nobody comes twice.
+    """Public cohorts, with tree-aggregated noise over `epoch` rounds in which no client repeats.
 
     Attributes:
-        other: Name of a sampling with turns of its own, in which anybody may come in every round;
+        other: Name of a custom sampling rule, which may select any client in every round;
             "" for none.
     """
 
@@ -39,7 +39,7 @@ class EpochsOfCohorts(CohortsOfOneSize):
     @property
     def text(self) -> str:
         if self.other:
-            return f"{self.other}, which may invite a client in every round"
+            return f"{self.other}, which may select the same client in every round"
         return f"{self.size} clients in turn, each at most once in {self.epoch} rounds"
 
     def curve(self, noise: float, delta: float) -> Curve:
@@ -47,12 +47,13 @@ class EpochsOfCohorts(CohortsOfOneSize):
 
     @cached_property
     def sums(self) -> Tally:
-        """Numbers of noisy sums that have one change of each client in them.
+        """Numbers of noisy sums that each contain one update of each client.
 
-        One with r changes of a client tells as much of it as r * r with a single one.
+        A sum with r updates of a client reveals as much as r * r sums with a single update.
 
-        The model's noise tells as much as all nodes of the tree that have been complete, each with
-        a draw of its own: a round completes one, the sum of its own changes and of some before.
+        The noisy model reveals as much as all completed nodes of the tree, each with independent
+        noise. Each round completes one node: the sum of that round's updates and of some earlier
+        updates.
         """
 
         def completed(round_index: int) -> tuple[IntArray, int]:

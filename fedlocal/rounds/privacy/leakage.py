@@ -1,7 +1,8 @@
 """Account for privacy loss outside training: preprocessing, class weights, model selection.
 
-What was taken from them to prepare the run passes `learnt_before`, and what is chosen by results on
-them `learnt_by_choice`. The account adds these privacy costs to that of the rounds.
+`learnt_before` lists the statistics of the clients' examples that were used to prepare the run, and
+`learnt_by_choice` the decisions based on metrics of these examples. The account adds these privacy
+costs to that of the rounds.
 """
 
 import logging
@@ -22,29 +23,29 @@ log = logging.getLogger(__name__)
 
 
 def taken_exactly(what: Sequence[str]) -> Learnt:
-    """Return what the preprocessing of data has taken from the clients' examples; see `Dataset`."""
+    """Return the infinite privacy cost of noise-free preprocessing statistics; see `Dataset`."""
     mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     return Learnt(", ".join(what), inf, mend)
 
 
 def learnt_before(sim: "Simulation") -> Iterator[Learnt]:
-    """Yield what was taken from the clients' examples to prepare them and the loss."""
+    """Yield the privacy costs of preprocessing statistics and of the loss's class weights."""
     if sim.clients.learnt:
         yield taken_exactly(sim.clients.learnt)
     loss = sim.objective.loss
     parts = loss.modules() if isinstance(loss, nn.Module) else ()
     if any(getattr(part, "class_weights", None) == "balanced" for part in parts):
         mend = "loss.class_weights as a list of public numbers has no privacy cost"
-        yield Learnt("the number of examples of each class, by which the loss weighs", inf, mend)
+        yield Learnt("the number of examples of each class, used as class weights", inf, mend)
 
 
 def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iterator[Learnt]:
-    """Yield what is chosen by results on examples of the clients: a round, or its length.
+    """Yield the privacy costs of choosing a round, or its length, by metrics on client data.
 
     Args:
         sim: The run.
         set_aside: Which of the sets `test` and `validation` were set aside from the clients'
-            examples; None where nobody has said whose they are.
+            examples; None if the origin of these sets is unknown.
     """
     goal, best = sim.goal, sim.keep_best
     chosen = {} if best is None else {best.column: "checkpoint.best"}
@@ -57,30 +58,30 @@ def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iter
             mend = "there is no privacy cost if none of these examples belongs to a client"
             yield Learnt(f"the choice of a round by {key}={column}, on the {examples}", None, mend)
         elif column.startswith(tuple(set_aside)):
-            mend = "examples of other people have no privacy cost, such as dataset.test=FILE"
+            mend = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
             yield Learnt(
                 f"the choice of a round by {key}={column}, on {examples} of the clients", None, mend
             )
 
 
 def _of_period(period: Period) -> Iterator[Learnt]:
-    """Yield what a period of the user's own may read, which does not name a column."""
+    """Yield the possible privacy cost of a custom period that does not name its metric column."""
     if type(period).observe is not Period.observe and period.column is None:
         mend = (
             "there is no privacy cost if the period reads neither losses nor accuracies of clients"
         )
-        yield Learnt(f"what period={type(period).__name__} reads of the metrics", None, mend)
+        yield Learnt(f"the metrics that period={type(period).__name__} reads", None, mend)
 
 
 def charged(sim: "Simulation", parts: Iterable[Learnt]) -> "Simulation":
-    """Return the run whose account has these parts as well."""
+    """Return the run with these privacy costs added to its accounting."""
     if sim.account is None:
         return sim
     return replace(sim, account=replace(sim.account, learnt=(*sim.account.learnt, *parts)))
 
 
 def say_learnt(sim: "Simulation") -> None:
-    """Name what the privacy cost of the rounds leaves out, a line for each part."""
+    """Log a warning for each privacy cost outside the training rounds."""
     account = sim.account
     if account is None or account.noise == 0:
         return

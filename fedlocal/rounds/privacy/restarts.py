@@ -1,9 +1,9 @@
 """Restart a private run with new random draws, and account for the rounds computed twice.
 
 The interrupted process may have computed rounds after its last checkpoint. Another version, or
-other nodes, may give other results, and with the same noise their difference would have none.
-So each restart begins a new attempt with its own noise, cohorts and mini-batches, and the account
-composes the rounds of all attempts.
+other nodes, may give other results, and with the same noise the difference of the results would be
+noise-free. So each restart begins a new attempt with its own noise, cohorts and mini-batches, and
+the account composes the rounds of all attempts.
 """
 
 import hashlib
@@ -108,7 +108,7 @@ def restarted(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
 
 
 def _seed(seed: int, restarts: Sequence[Restart]) -> int:
-    """Return the seed of the attempt after these restarts, which is as secret as the run's."""
+    """Return the seed of the attempt after these restarts; it is as secret as the run's seed."""
     text = repr((int(seed), [tuple(each) for each in restarts]))
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
 

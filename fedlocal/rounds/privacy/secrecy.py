@@ -10,8 +10,8 @@ DRAWING = "cohort", "select", "choose"
 def draws_as(sampling: Sampling, *kinds: type[Sampling]) -> bool:
     """Return whether a sampling draws its cohorts as one of these classes does.
 
-    One that inherits from them and draws by a rule of its own may invite some clients more often,
-    or let others know who is there.
+    A subclass with its own selection rule may sample some clients more often, or reveal which
+    clients take part.
     """
     own = type(sampling)
     return any(

@@ -1,6 +1,7 @@
 """The file coefficients.csv: odds ratios of the logistic regression on all clients' examples.
 
-It is fitted to the end, without a penalty, from sums that each client takes over its examples.
+The regression is fitted to convergence, without a penalty, from sums that each client computes over
+its examples.
 """
 
 import logging
@@ -34,7 +35,7 @@ SEPARATES = "separates the classes: no finite estimate"
 
 
 class Shares(NamedTuple):
-    """Examples of all clients, and the columns of their inputs behind a 1."""
+    """Examples of all clients, and the selected input columns after a constant 1 (intercept)."""
 
     clients: Clients
     columns: list[int]
@@ -62,7 +63,8 @@ class Shares(NamedTuple):
 def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, Any]]:
     """Return a row for the intercept and for each input; none for data beyond the limits.
 
-    Numbers count per unit of their column, and levels against the commonest one.
+    Coefficients of numeric columns are per unit; categorical levels are compared with the most
+    common level.
 
     Args:
         clients: With the classes 0 and 1.
@@ -87,13 +89,13 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
     too_few = 0 < groups < max(FEWEST_GROUPS, 2 * len(shares.columns))
     for place in others:
         term, numbers = terms[place], dict.fromkeys(NUMBERS)
-        note = "is constant, or follows from the columns above"
+        note = "is constant, or collinear with the columns above"
         if place in shares.columns:
             at = shares.columns.index(place)
             note = SEPARATES * bool(fit.separating[at])
             numbers = numbers if note else _numbers(fit.coefficients[at], fit.covariance[at, at])
             if too_few and not note:
-                note = f"{groups} groups are too few for an interval"
+                note = f"{groups} groups are too few for a confidence interval"
                 numbers |= dict.fromkeys(("low", "high", "p", "standard_error"))
         against = terms[commonest[term.column]].level if term.level is not None else None
         named = {"column": term.column, "level": term.level, "against": against}
@@ -104,7 +106,7 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
 
 
 def _independent(products: FloatArray, places: Sequence[int]) -> list[int]:
-    """Return those of some inputs that do not follow from the ones before them."""
+    """Return the inputs that are linearly independent of the inputs before them."""
     rest, kept = products.copy(), list[int]()
     for place in places:
         if rest[place, place] > DEPENDENT * products[place, place] > 0:
@@ -121,7 +123,7 @@ def _groups(clients: Clients) -> int:
 
 
 def _fitted(shares: Shares) -> Fit:
-    """Return the fit; where examples have groups, with the covariance that allows for them."""
+    """Return the fit, with a cluster-robust covariance if the examples have groups."""
     fit, ties = newton(shares.sums, len(shares.columns)), shares.clients.ties
     if ties is None or not (groups := _groups(shares.clients)):
         return fit

@@ -33,7 +33,7 @@ NEW = "the new client"
 def kept_with_result(sim: Simulation) -> Simulation:
     """Return a run that trains in this process.
 
-    It is without examples, unless clients adapt models of their own to theirs.
+    The run has no examples, unless clients fine-tune personalized models on their examples.
     """
     # A runtime of several processes would wait for the others.
     sim = replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
@@ -54,10 +54,10 @@ def own_models(
     parts: LocalParts,
     when: When,
 ) -> tuple[Tensor, LocalParts]:
-    """Return the clients' models beside the shared one, [S, P], as an evaluation takes them.
+    """Return the clients' personalized models, [S, P], as an evaluation uses them.
 
     Args:
-        companion: That of the strategy.
+        companion: The strategy's personalization component.
         sim: The run; None where it is in another process.
         ids: The clients, [S].
         states: Their states, every tensor [S, ...].
@@ -66,7 +66,7 @@ def own_models(
         when: End of the run.
 
     Raises:
-        ValueError: They follow from steps on examples that are in another process.
+        ValueError: The models need fine-tuning on examples that are in another process.
     """
     found = companion_models(companion, states, received, parts)
     assert found is not None

@@ -24,10 +24,10 @@ class Predictions(NamedTuple):
     that train alone.
 
     Attributes:
-        names: Of the places that test: the clients, or a single test set, [C].
-        client: Place of each example, [n].
+        names: Names of the test sets: one per client, or a single test set, [C].
+        client: Index in `names` of each example's test set, [n].
         target: Its class, [n].
-        owners: Whose each model is; "" for the first, [M].
+        owners: The client that owns each model; "" for the first model, [M].
         predicted: Classes, [M, n].
         logit: Of class 1 against class 0, [M, n]; [0, n] for more classes.
     """

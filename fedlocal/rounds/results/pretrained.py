@@ -19,7 +19,7 @@ from fedlocal.vectors.trees import ParamSpec
 log = logging.getLogger(__name__)
 
 ADAPTER = "adapter"
-# Folder within that of the adapters, with one for each client that has a model of its own.
+# Folder within that of the adapters, with a subfolder for each client's personalized model.
 CLIENTS = "clients"
 
 
@@ -29,7 +29,7 @@ def has_stored_base(model: nn.Module) -> bool:
 
 
 def has_adapters(model: nn.Module) -> bool:
-    """Return whether a model is or holds one of peft."""
+    """Return whether a model is or contains a peft model."""
     return any(hasattr(module, "peft_config") for module in model.modules())
 
 
@@ -43,7 +43,7 @@ def merged_changes(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Ten
 def save_pretrained(
     model: nn.Module, trained: Collection[str], changes: Mapping[str, Tensor], folder: Path
 ) -> None:
-    """Write the adapters of a model; without any, the model of Transformers in it.
+    """Save a model's adapters or, if it has no adapters, the Transformers model in it.
 
     Args:
         model: Is or holds a model of peft or Transformers.
@@ -52,7 +52,7 @@ def save_pretrained(
         folder: Created if there is none.
 
     Raises:
-        ValueError: It holds none, or several.
+        ValueError: The model contains no such model, or several.
     """
     model = _with_changes(model, changes) if changes else model
     inner = _pretrained(model)
@@ -71,13 +71,13 @@ def save_pretrained(
     if changes:
         size = sum(path.stat().st_size for path in folder.rglob("adapter_model.safetensors"))
         log.warning(
-            "%s holds the change of the base in %d layers, as adapters of full rank: %.3g MB",
+            "%s holds the change of the base model in %d layers, as adapters of full rank: %.3g MB",
             *(folder, len(changes), size / 1e6),
         )
 
 
 def _pretrained(model: nn.Module) -> Any:
-    """Return the outermost module that can write itself."""
+    """Return the outermost peft or Transformers module, which has `save_pretrained`."""
     found = [name for name, module in model.named_modules() if hasattr(module, "save_pretrained")]
     outer = [name for name in found[1:] if found[0] and not name.startswith(f"{found[0]}.")]
     if not found or outer:
@@ -136,6 +136,7 @@ def _check_whole(
     if lost := [n for n in trained if n in tensors and tensors[n].data_ptr() not in places]:
         log.warning(
             "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
-            " model; result.save(FOLDER) writes all, and peft those in modules_to_save",
+            " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"
+            " in modules_to_save",
             *(folder, len(lost), lost[0]),
         )

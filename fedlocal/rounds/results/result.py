@@ -137,7 +137,7 @@ class Result:
     merged: dict[str, Tensor] = field(default_factory=dict)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the run, whose functions and examples may not fit into another process."""
+        """Omit the simulation when pickling: its functions and examples may not transfer."""
         whole = {"client_params": self.client_params, "server_state": self.server_state}
         return self.__dict__ | whole | {"sim": None}
 
@@ -249,7 +249,8 @@ class Result:
     def _kept(self, clients: IntArray) -> tuple[Tree, LocalParts]:
         """Return what these clients' models do not share, every tensor [S, ...].
 
-        First the parameters of whole models of their own, [S, P]; () where there are none.
+        The first item is the parameters of complete personalized models, [S, P]; () where there are
+        none.
         """
         received = self._rows[torch.from_numpy(clients).to(self.params.device)]
         separate = received if self.separate else ()
@@ -369,7 +370,7 @@ class Result:
         return folder
 
     def _client_models(self) -> Iterator[nn.Module]:
-        """Yield one module with each client's own model in turn; nothing if they have none here."""
+        """Yield one module loaded with each client's model in turn; nothing if none is here."""
         if not self.own_models or not isinstance(self.clients, ClientTable):
             return
         model = deepcopy(self.model)

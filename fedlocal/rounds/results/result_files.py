@@ -96,7 +96,7 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
-    """Write tensors by name, tied ones under each of theirs, and complex128 as complex64."""
+    """Save tensors by name; tied tensors under each name, and complex128 as complex64."""
     write_atomically(path, partial(save_file, storable(tensors, path)))
 
 

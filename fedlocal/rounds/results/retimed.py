@@ -46,13 +46,13 @@ def clock_decided(sim: Simulation) -> str:
     if sim.strategy.timing is Timing.ASYNCHRONOUS:
         return "updates were applied in the order in which they arrived"
     if deadline_of(sim).seconds is not None:
-        return "a deadline decided which members answered, and after how many steps"
+        return "a deadline decided which clients replied, and after how many steps"
     if sim.strategy.period.reads_clock:
-        return "the period followed the simulated seconds"
+        return "the number of local steps depended on the simulated time"
     if type(availability_of(sim)) not in (Availability, Markov):
-        return "clients were available at simulated times"
+        return "client availability depended on the simulated time"
     if sim.hooks.sampling_reads_seconds:
-        return "the sampling knew the simulated seconds of each client"
+        return "client selection used the simulated seconds of each client"
     if any(defined(each, *Points._fields[:-1]) for each in of_users(sim)):
-        return "an extension knew the simulated seconds"
+        return "an extension could read the simulated time"
     return ""

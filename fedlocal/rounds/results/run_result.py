@@ -56,7 +56,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
 
 
 def _ledger(sim: Simulation, progress: Progress) -> Ledger:
-    """Return the ledger; that of a run with an earlier clock does not count examples."""
+    """Return the ledger; it has no example counts if the run uses an earlier version's clock."""
     records = tuple(progress.records)
     if not progress.state.present_clock:
         return Ledger(records)

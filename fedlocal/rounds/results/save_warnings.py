@@ -20,7 +20,7 @@ def warn_of_earlier_scores(history: Sequence[Row]) -> None:
     evaluated = (row for row in reversed(history) if any(row.get(k) is not None for k in _LOSSES))
     if (last := next(evaluated, None)) is not None and last is not history[-1]:
         log.warning(
-            "the model is that after round %d, but the last scores are those of round %d;"
+            "the saved model is from round %d, but the last scores are from round %d;"
             " evaluate.every=1 evaluates every round",
             *(history[-1]["round"], last["round"]),
         )
@@ -36,7 +36,7 @@ def warn_of_other_broadcast(received: Tensor, saved: Tensor) -> None:
 
 
 def warn_of_replaced_parts() -> None:
-    """Warn that a companion's models are saved in place of the shared model's personal parts."""
+    """Warn that personalized models are saved instead of the global model's personal parts."""
     log.warning(
         "the personalized models are saved, which give client_*; train_* and test_* are scores of"
         " the global model with each client's personal parts, and these parts are not saved"

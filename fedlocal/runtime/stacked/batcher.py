@@ -253,5 +253,5 @@ def _plan(plans: list[CohortWork]) -> CohortWork:
 
 
 def _as_long(rows: np.ndarray, length: int) -> np.ndarray:
-    """Pad learning rates or keys [S, h] with unused columns; none stay none."""
+    """Pad learning rates or keys [S, h] with unused columns; empty arrays stay empty."""
     return np.pad(rows, ((0, 0), (0, length - rows.shape[1]))) if rows.size else rows

@@ -57,7 +57,7 @@ class Recorder(OperationMode):
         arguments = args, kwargs or {}
         args, kwargs = map_aggregate(arguments, self._empty)
         if func is TO_COPY and not is_tensor(args[0]) and kwargs.get("dtype"):
-            # A number beside batched tensors, whose value torch would keep.
+            # A scalar combined with batched tensors, whose value torch would keep.
             result = torch.empty((), dtype=kwargs["dtype"], device=kwargs.get("device"))
         else:
             result = func(*args, **kwargs)
