@@ -51,7 +51,7 @@ def adamw(
     """
     reason = "AdamW's momentum is the first of betas. Set betas instead"
     check_without("adamw", reason, momentum=momentum, nesterov=nesterov)
-    # Clients step only what they keep for themselves with it.
+    # Clients use this optimizer only for their personal parameters.
     inner = decaying(AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed)
     server = GradientStep(replace(inner, lr=1.0))
     return Strategy(inner=inner, period=ConstantPeriod(1), mixing=server)

@@ -89,7 +89,7 @@ class WorstMixture(Mixing, ReadsSums):
 
 
 def _shares(weights: Tensor) -> Tensor:
-    """Return weights [S] that sum to 1; zeros where all are."""
+    """Return the weights [S] normalized to sum to 1; zeros if all weights are zero."""
     return weights / weights.sum().clamp(min=torch.finfo(weights.dtype).tiny)
 
 

@@ -66,7 +66,7 @@ class MeanGradient(Mixing, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean: gradients are averaged, not models."""
+        """Break `PLAIN_MEAN`: gradients are averaged, not models."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:

@@ -47,7 +47,7 @@ class EachArrival(WeightedMean):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the plain mean."""
+        """Break `PLAIN_MEAN`: each update is passed on without averaging."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
 
@@ -100,7 +100,7 @@ class DelayedNesterov(OuterOptimiser):
     def move(
         self, pseudo_grad: Tensor, state: DelayedState, senders: int = 1
     ) -> tuple[Tensor, DelayedState]:
-        """Return the move and the next state of a server with this number of senders.
+        """Return the update and the next state of a server with this number of senders.
 
         Raises:
             ValueError: The shares of the momentum would add up to more than 1.

@@ -56,7 +56,7 @@ class ExactDiffusion(OnGraph):
         return 1 - spread(self.graph, num_clients) <= LEAST_EIGENVALUE
 
     def describe(self, num_clients: int) -> str:
-        lazy = "; mixes by (W + I) / 2" if self.is_lazy(num_clients) else ""
+        lazy = "; gossip uses (W + I) / 2" if self.is_lazy(num_clients) else ""
         return super().describe(num_clients) + lazy
 
     def init(self, x: Tensor, num_clients: int) -> Diffused:

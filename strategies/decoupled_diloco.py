@@ -62,7 +62,7 @@ class MeanByTokens(PartialMean, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Also equal weights."""
+        """Also break `EQUAL_WEIGHTS`."""
         return super().breaks | {Guarantee.EQUAL_WEIGHTS}
 
     def init(self, x: Tensor, num_clients: int) -> Unmerged:

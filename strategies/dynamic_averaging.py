@@ -71,7 +71,7 @@ class AverageOnAlarm(OwnModels):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless uplink: models are sent exactly or not at all."""
+        """Require a lossless uplink: models are sent exactly or not at all."""
         return super().requires | {Guarantee.LOSSLESS_UPLINK}
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:

@@ -1,6 +1,6 @@
 """EASGD: elastic averaging, in which the clients' models and a center model attract each other.
 
-Every client keeps its own model. At a synchronization, the client's model moves toward the center
+Every client keeps a local model. At a synchronization, the client's model moves toward the center
 by the fraction alpha, and the center moves toward the clients' models. The clients can explore
 different regions without drifting far apart.
 
@@ -71,7 +71,7 @@ class ElasticAveraging(Mixing):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the lossless downlink: server and client both track the client's own model."""
+        """Require a lossless downlink: server and client both track the client's local model."""
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
     def memory(self, x: Tensor) -> OwnModel:
@@ -117,7 +117,7 @@ def easgd(
 ) -> Strategy:
     """Return elastic averaging SGD (EASGD), or EAMSGD if the clients use momentum.
 
-    Each client keeps its own model, which is coupled elastically to a center model on the server.
+    Each client keeps a local model, which is coupled elastically to a center model on the server.
 
     Args:
         lr: Learning rate of the clients. It may be a schedule.

@@ -58,7 +58,7 @@ class AMSGrad(OuterOptimiser):
         check_number("server_lr", self.server_lr, above=0)
         check_momentum("beta1", self.beta1)
         check_momentum("beta2", self.beta2)
-        check_number("eps", self.eps, "; the authors take 0.001", above=0)
+        check_number("eps", self.eps, "; the authors use 0.001", above=0)
 
     def init(self, anchor: Tensor) -> Moments:
         zeros = torch.zeros_like(anchor)

@@ -49,7 +49,7 @@ class ModelMixing(Mixing):
         """Raise ValueError for a value outside its range."""
         check_number("alpha", self.alpha, above=0)
         if self.alpha > 1:
-            raise ValueError(f"alpha must be at most 1, got {self.alpha}; the paper takes 0.6, 0.9")
+            raise ValueError(f"alpha must be at most 1, got {self.alpha}; the paper uses 0.6, 0.9")
         check_number("a", self.a, least=0)
         check_number("b", self.b, least=0)
 

@@ -54,7 +54,7 @@ class ClientLevelMomentum(Correction, ReadsSums):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless 0 < alpha <= 1."""
-        check_number("alpha", self.alpha, "; the paper takes 0.1, 1 is plain SGD", above=0)
+        check_number("alpha", self.alpha, "; the paper uses 0.1, and 1 is plain SGD", above=0)
         if self.alpha > 1:
             raise ValueError(f"alpha must be at most 1, got {self.alpha}; 1 is plain SGD")
 
@@ -75,7 +75,7 @@ class ClientLevelMomentum(Correction, ReadsSums):
     def combine(
         self, control: ServerDirection, reports: Tree, received: Tensor, info: Round
     ) -> ServerDirection:
-        # Steps of size 0 tell nothing, so their client repeats the last direction.
+        # A client with learning rate 0 reveals no direction, so it repeats the last direction.
         idle = torch.where(info.step_sums > 0, 0.0, info.weights).sum()
         per_step = Quotients.of(info.weights, info.step_sums).sum(received)
         return ServerDirection(idle * control.direction - per_step)

@@ -71,7 +71,7 @@ class RememberedMean(Mixing):
                 " let the server wait for all of them (min_available_nodes)"
             )
         last = state.last.take(ids)
-        # Steps of size 0 tell nothing.
+        # Steps at learning rate 0 reveal no gradient.
         latest = torch.where(info.lr > 0, received / info.lr, last)
         news = latest - last
         mean = state.mean + news.sum(0) / count

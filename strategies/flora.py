@@ -58,7 +58,7 @@ class NewAdapters(Adapters):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """A barrier, and links without compression, which those for factors replace."""
+        """Require a barrier, and uncompressed links, which FLoRA replaces to send factors."""
         links = {Guarantee.LOSSLESS_UPLINK, Guarantee.LOSSLESS_DOWNLINK}
         return frozenset({Guarantee.BARRIER, *links})
 
@@ -94,8 +94,8 @@ class NewAdapters(Adapters):
     def fitted(self, strategy: Strategy, spec: ParamSpec, num_clients: int) -> Strategy:
         if strategy.companion is not None or strategy.correction != NoCorrection():
             raise ValueError(
-                "flora keeps base layers in its vector, which a companion or a correction would"
-                " mistake for trained parameters; leave that component out, or use flex_lora"
+                "flora keeps base layers in its vector, which a personalized model or a correction"
+                " would mistake for trained parameters; leave that component out, or use flex_lora"
             )
         ranks = tuple(map(self._rank, range(num_clients)))
         stacks = Stacks(spec, ranks)

@@ -77,7 +77,7 @@ class Servers(NamedTuple):
     momentum: DelayedState
 
     def having(self, region: int, **fields: Any) -> "Servers":
-        """Return the state with these fields of a region's server."""
+        """Return the state with these fields of one regional server replaced."""
         servers = [*self.servers]
         servers[region] = servers[region]._replace(**fields)
         return self._replace(servers=tuple(servers))

@@ -57,7 +57,7 @@ class ClusterMeans(WeightedMean, ReadsSums):
     suits_clients: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Raise ValueError for less than one cluster, or a spread that separates nothing."""
+        """Raise ValueError for fewer than one cluster, or a spread that is not positive."""
         super().__post_init__()
         check_whole("clusters", self.clusters, 1, "; 1 is FedAvg")
         if self.spread is not None:
@@ -73,12 +73,12 @@ class ClusterMeans(WeightedMean, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return changes that start at the chosen model as well."""
+        """Also require updates that are relative to the chosen model."""
         return super().requires | {Guarantee.FRESH_PUBLIC_COPY}
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Return the single model that most other components need."""
+        """Break the guarantees of a single global model, which most other components need."""
         several = {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
         return super().breaks | several if self.clients_choose else super().breaks
 

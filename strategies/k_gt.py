@@ -64,7 +64,7 @@ class GradientTracking(Correction):
     def end(
         self, state: Tree, start: Tensor, public_copy: Tensor, step_sum: Tensor, control: Tree
     ) -> tuple[Tree, Tensor]:
-        # Steps of size 0 tell nothing.
+        # Steps at learning rate 0 reveal no gradient.
         return state, torch.where(step_sum > 0, (start - public_copy) / step_sum, 0.0)
 
     def combine(self, control: Own, reports: Tensor, received: Tensor, info: Round) -> Own:

@@ -1,7 +1,7 @@
 """Local-only training: the baseline in which every client trains alone and sends nothing.
 
 A federated method should beat this baseline. In each round in which a client participates, the
-client continues from its own model. The meaningful results are the metrics on the clients' own
+client continues from its local model. The meaningful results are the metrics on the clients' own
 examples (`evaluate.clients=true`). The test-set metrics describe the mean of all clients' models,
 which no client uses.
 

@@ -126,7 +126,7 @@ class GradientChange(Correction, ReadsSums):
     def end(
         self, state: Points, start: Tensor, public_copy: Tensor, step_sum: Tensor, control: Tree
     ) -> tuple[Points, Tree]:
-        # A step of size 0 has told the server nothing.
+        # A step at learning rate 0 gives the server no gradient.
         return Points(torch.where(step_sum > 0, start, state.previous)), ()
 
     def combine(self, control: Order, reports: Tree, received: Tensor, info: Round) -> Order:
@@ -158,7 +158,7 @@ def marina(
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    check_without("marina", "diana has one", momentum=momentum, nesterov=nesterov)
+    check_without("marina", "diana supports momentum", momentum=momentum, nesterov=nesterov)
     check_share("probability", probability)
     link = FullOrCompressed(unbiased("marina", uplink), 1.0)
     return Strategy(

@@ -56,7 +56,7 @@ class LookAhead(Tuned):
         super().__post_init__()
         if self.form not in get_args(Form):
             raise ValueError(f"form must be {' or '.join(get_args(Form))}, got {self.form!r}")
-        check_number("delta", self.delta, "; the length of the difference", above=0)
+        check_number("delta", self.delta, "; it is the step of the finite difference", above=0)
 
     def shared_gradient(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
         lr, decay = view.lr if self.lr is None else self.lr, self.weight_decay

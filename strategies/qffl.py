@@ -66,7 +66,7 @@ class FairMean(Mixing, ReadsSums):
     ) -> tuple[Tensor, Tree]:
         losses = info.losses + SMALLEST
         powers = self._powers(losses)
-        # Steps of size 0 move nobody.
+        # At learning rate 0 no client has moved.
         lengths = torch.where(info.lr > 0, length(received).square() / info.lr, 0.0)
         total = (powers * (1 + self.q * lengths / losses)).sum()
         return (weighted_mean(received, powers) / total).unsqueeze(0), state

@@ -97,7 +97,7 @@ def scaffnew(
         weights: Aggregation weights: `"examples"` weights each client by its number of training
             examples, and `"uniform"` weights all clients equally.
     """
-    check_without("scaffnew", "vrl_sgd has one", momentum=momentum, nesterov=nesterov)
+    check_without("scaffnew", "vrl_sgd supports momentum", momentum=momentum, nesterov=nesterov)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=GeometricPeriod(period, seed),

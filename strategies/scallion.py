@@ -72,7 +72,7 @@ class SentVariates(Correction, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the guarantees under which an update reveals the mean gradient."""
+        """Require the guarantees under which an update reveals the mean gradient."""
         return frozenset({Guarantee.BARRIER, Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS})
 
     def init(self, x: Tensor) -> Tensor:
@@ -119,7 +119,7 @@ def scallion(
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    check_without("scallion", "scaffold has one", momentum=momentum, nesterov=nesterov)
+    check_without("scallion", "scaffold supports momentum", momentum=momentum, nesterov=nesterov)
     link = Increments(unbiased("scallion", uplink), alpha)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),

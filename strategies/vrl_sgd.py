@@ -62,7 +62,7 @@ class DriftCorrection(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Return the guarantees under which the mean of Delta_i stays zero."""
+        """Require the guarantees under which the mean of Delta_i stays zero."""
         # A lossy uplink is harmless: drifts are computed from the decoded models. So are weights
         # and equal buffers: they occur on both sides of the difference to the mean.
         harmless = {Guarantee.LOSSLESS_UPLINK, Guarantee.EQUAL_WEIGHTS, Guarantee.FRESH_BUFFERS}

@@ -26,7 +26,7 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
     switches: ClassVar[Switches] = Switches()
 
     def __init_subclass__(cls) -> None:
-        """Take overrides under legacy names as present ones, and leave other names to the class."""
+        """Map overrides of legacy names to the current names, and allow fields of later names."""
         adopt_overrides(cls)
         free_names(cls)
 

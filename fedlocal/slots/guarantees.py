@@ -10,8 +10,12 @@ from fedlocal.vectors.trees import Tree
 
 
 class Guarantee(Enum):
-    """A property that a component may require; the value is its text in error messages."""
+    """A property that a component may require; the value is its text in error messages.
 
+    In these texts "anchor" is the global model, and "the mixing" is the aggregation rule.
+    """
+
+    # Do not reword the values: pickles and the fingerprints of users' components contain them.
     PLAIN_MEAN = "the next anchor is the weighted mean of the clients' models"
     FRESH_PUBLIC_COPY = "the server's copy of a client starts every round at the broadcast model"
     FRESH_BELIEF = FRESH_PUBLIC_COPY  # its legacy name
@@ -101,8 +105,8 @@ class Round(NamedTuple):
         staleness: Number of server steps since each client received its model, [S].
         losses: Loss of the model that each client received, on all of that client's training
             examples, [S]. It is set only if `Mixing.reads_losses` is true.
-        own: Update of the server's own model after the same local steps as a client takes, [P]. It
-            is set only if `Mixing.learns_from` gives the server examples.
+        own: Update that the server computes itself, by the same local steps as a client takes, [P].
+            It is set only if `Mixing.learns_from` gives the server examples.
         choices: Index of the global model that each client has chosen, [S]. It is set only if
             `Mixing.clients_choose` is true.
         clip_norm: Maximum norm of the mean gradient if the aggregation rule has
@@ -147,15 +151,15 @@ class Updates(NamedTuple):
 
 
 def _no_second_batch(point: Tensor) -> Tensor:
-    """Raise ValueError: there is one mini-batch in a step."""
+    """Raise ValueError, because a step draws only one mini-batch."""
     raise ValueError(
         "view.second_gradient reads a second mini-batch, and each step draws one; set"
-        " second_batch = True in the class of the companion"
+        " second_batch = True in your Companion subclass"
     )
 
 
 class View(NamedTuple):
-    """Information about a client's current local step, passed to a correction or companion.
+    """Information about a local step, passed to a correction or a personalized model.
 
     Attributes:
         start: Model that the client's round started from, [P].
@@ -166,7 +170,7 @@ class View(NamedTuple):
         weight_decay: Weight decay of the client optimizer. The optimizer adds the gradient of this
             term, taken at the current model, after the correction.
         second_gradient: Like `gradient`, but on a second, independent mini-batch. It is available
-            to a companion that sets `second_batch`.
+            to a `Companion` (personalized model) that sets `second_batch`.
     """
 
     start: Tensor

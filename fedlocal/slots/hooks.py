@@ -17,7 +17,7 @@ from fedlocal.slots.strategy import Strategy
 class Hooks:
     """Each attribute is the member of that name in `Mixing`, `Sampling` or `Correction`.
 
-    `delay` is that of `KeepsLocalModel`, or 0.
+    `delay` is `KeepsLocalModel.delay`, or 0 for other aggregation rules.
 
     >>> from strategies import fedavg
     >>> hooks = Hooks(fedavg())

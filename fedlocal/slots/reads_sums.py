@@ -42,7 +42,7 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
 class ReadsClippedSum(ABC):
     """A screening aggregation rule that reads only the sum of the clipped updates, and their norms.
 
-    It holds for the classes that name it among their own bases, and not for their subclasses.
+    This applies only to classes that list the mixin as a direct base, and not to their subclasses.
     """
 
     @abstractmethod

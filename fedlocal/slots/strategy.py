@@ -240,7 +240,7 @@ def check_links(strategy: Strategy, x: Tensor) -> None:
 def check_density(strategy: Strategy, x: Tensor) -> None:
     """Raise ValueError if the aggregation rule ranks coordinates of which most are not sent.
 
-    The uplink sends a vector of normal numbers, of which those count that do not arrive as 0.
+    The check sends a random normal vector over the uplink, and counts the nonzero decoded values.
 
     Args:
         strategy: Strategy, bound to the model's layers.

@@ -326,10 +326,13 @@ def test_link_composes_one_direction():
         (lambda: TopK(1.5), r"ratio must be in \(0, 1\], got 1.5"),
         (lambda: RandomK(-0.1), r"ratio must be in \(0, 1\], got -0.1"),
         (lambda: TopK(float("nan")), r"ratio must be in \(0, 1\], got nan"),
-        (lambda: QSGD(0), "levels must be a whole number >= 1, got 0; 16 takes 6 bits a scalar"),
+        (
+            lambda: QSGD(0),
+            "levels must be a whole number >= 1, got 0; 16 levels take 6 bits per scalar",
+        ),
         (
             lambda: TernGrad(0.0),
-            r"clip must be positive, got 0.0; the paper has 2.5, null \(None\) no limit",
+            r"clip must be positive, got 0.0; the paper uses 2.5, null \(None\) disables it",
         ),
         (lambda: TernGrad(float("nan")), "clip must be positive, got nan"),
     ],

@@ -128,7 +128,7 @@ def test_refusals():
         simulate(adapted().requires_grad_(), flora())
     with pytest.raises(ValueError, match="also beyond the rank of a client"):
         simulate(adapted(), flora(ranks=[2]), privacy=ExamplePrivacy(clip=1.0, noise=1.0))
-    with pytest.raises(ValueError, match="a companion or a correction would"):
+    with pytest.raises(ValueError, match="a personalized model or a correction would"):
         simulate(adapted(), flora(), companion=ditto().companion)
     with pytest.raises(ValueError, match="give the strategy a weight_decay instead"):
         simulate(adapted(), flora(), l2=0.1, clip_norm=1.0)

@@ -16,7 +16,7 @@ class MeanOfProducts(WeightedMean):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The mean of the vectors as well."""
+        """Also `PLAIN_MEAN` and `AVERAGING_SERVER`: products are averaged, not parameters."""
         return super().breaks | {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
 
     def bind(self, spec: ParamSpec) -> Self:

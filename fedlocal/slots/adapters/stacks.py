@@ -1,6 +1,6 @@
 """Compressors and local steps for methods that merge LoRA adapters into the base weights.
 
-Only factors and other trained parameters travel, and only they take steps.
+Only the factors and the other trained parameters are sent, and only they are updated locally.
 """
 
 from dataclasses import dataclass, field, replace
@@ -24,7 +24,7 @@ class Factors(NamedTuple):
     """A message of factors.
 
     parts: Optional fields, each with some rows of every A and the same columns of every B.
-    rest: Change of the trained parameters that are no factors.
+    rest: Change of the trained parameters that are not LoRA factors.
     """
 
     parts: tuple[OptionalField, ...]
@@ -40,7 +40,7 @@ class FactorLink(Compressor):
 
     @property
     def lossless(self) -> bool:
-        """True for all that clients train."""
+        """True: all parameters that clients train are sent exactly."""
         return True
 
     @cached_property
@@ -55,7 +55,7 @@ class FactorLink(Compressor):
 
 @dataclass(frozen=True)
 class OwnFactors(FactorLink):
-    """The uplink. Its parts lie between the clients' ranks; those that are all 0 are not sent."""
+    """The uplink. Its parts are split at the clients' ranks; all-zero parts are not sent."""
 
     @cached_property
     def _parts(self) -> list[IntArray]:
@@ -83,7 +83,8 @@ class OwnFactors(FactorLink):
 class Stacks(FactorLink, ForwardsUpdates):
     """The downlink. Its parts are the clients' weighted factors, whose product changes W.
 
-    No change of W tells its factors. So `encode` leaves the parts empty, and `filled` adds them.
+    The factors cannot be recovered from a change of W. So `encode` leaves the parts empty, and
+    `filled` adds them.
     """
 
     @cached_property

@@ -16,8 +16,8 @@ class Companion(Component):
     """A personalized model, which a client trains, is evaluated on, and never sends.
 
     By default the state is the personalized model itself, [P], which starts as the initial model; a
-    subclass then only has to define `step`. A companion that takes no steps is evaluated with the
-    buffers of the received model.
+    subclass then only has to define `step`. A personalized model that takes no steps is evaluated
+    with the buffers of the received model.
 
     Attributes:
         reads_all_data: Whether `begin` receives gradients over all of the client's examples.

@@ -52,8 +52,8 @@ class BinMeans(Compressor):
         """Raise ValueError unless bits is one of 2 to 8, and sigmas is positive."""
         check_whole("bits", self.bits, 2, "; for one bit use the compressor sign")
         if self.bits > 8:
-            raise ValueError(f"bits must be at most 8, got {self.bits}; bf16 and fp16 take 16")
-        check_number("sigmas", self.sigmas, "; the papers have 6", above=0)
+            raise ValueError(f"bits must be at most 8, got {self.bits}; bf16 and fp16 use 16")
+        check_number("sigmas", self.sigmas, "; the papers use 6", above=0)
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Binned, Tree]:
         bins = 2**self.bits

@@ -20,7 +20,7 @@ class Format(NamedTuple):
     bits, mantissa: Width of a number, and of its mantissa.
     lowest: Exponent of the smallest normal number.
     last: Number of the largest finite magnitude. Infinity and NaN follow.
-    top: That magnitude, if blocks are scaled to it; else None.
+    top: The largest finite magnitude, if blocks are scaled to it; else None.
     """
 
     bits: int

@@ -121,8 +121,8 @@ class ChunkedTopK(Compressor):
                 f"give one of ratio and k, got {self.ratio} and {self.k}; the other is null (None)"
             )
         if self.k is not None:
-            check_whole("k", self.k, 1, "; DeMo keeps 32 of a chunk")
-        check_whole("chunk", self.chunk, 1, "; the papers have 64")
+            check_whole("k", self.k, 1, "; DeMo keeps 32 values per chunk")
+        check_whole("chunk", self.chunk, 1, "; the papers use 64")
         self._kept(1)
 
     @property
@@ -184,7 +184,7 @@ class DCT(Around):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless chunk is a whole number >= 1 and error feedback is outside."""
-        check_whole("chunk", self.chunk, 1, "; the paper has 64")
+        check_whole("chunk", self.chunk, 1, "; the paper uses 64")
         if has_error_feedback(self.compressor):
             raise ValueError(
                 f"DCT cannot wrap {self.compressor}; put error feedback around the DCT"
@@ -228,7 +228,7 @@ def from_coefficients(dct: DCT, coefficients: Tensor) -> Tensor:
 
 
 def _basis(points: int, like: Tensor) -> Tensor:
-    """Return the waves of length 1 as columns, [points, points]."""
+    """Return the orthonormal DCT basis vectors as columns, [points, points]."""
     # Whole turns are taken off first: large angles would lose two digits.
     steps = torch.outer(2 * torch.arange(points) + 1, torch.arange(points)) % (4 * points)
     waves = torch.cos(pi / (2 * points) * steps.double())

@@ -139,7 +139,7 @@ class Masked(Compressor, SharesNoise):
     compressor: Compressor = Identity()
 
     def bind(self, spec: ParamSpec) -> Self:
-        """Raise ValueError for a stateful compressor, whose state would be of other coordinates."""
+        """Raise ValueError for a stateful compressor: its state would fit other coordinates."""
         kept = self.mask.kept(spec.size)
         compressor = self.compressor.bind(ParamSpec(("masked",), ((kept,),)))
         if compressor.init(torch.zeros(kept)) != ():
@@ -170,5 +170,5 @@ class Masked(Compressor, SharesNoise):
 
 
 def _spread(values: Tensor, indices: Tensor, size: int) -> Tensor:
-    """Return a vector [size] of zeros with the values at their indices, but for those of `size`."""
+    """Scatter the values into a zero vector [size]; values with the index `size` are dropped."""
     return values.new_zeros(size + 1).scatter(0, indices, values)[:size]

@@ -52,7 +52,8 @@ class QSGD(Compressor):
         """Raise ValueError unless levels is a whole number >= 1."""
         if self.levels != int(self.levels) or self.levels < 1:
             raise ValueError(
-                f"levels must be a whole number >= 1, got {self.levels}; 16 takes 6 bits a scalar"
+                f"levels must be a whole number >= 1, got {self.levels};"
+                " 16 levels take 6 bits per scalar"
             )
 
     def noise_size(self, size: int) -> int:
@@ -114,7 +115,9 @@ class TernGrad(Compressor):
     def __post_init__(self) -> None:
         """Raise ValueError unless clip is positive or None."""
         if self.clip is not None:
-            check_number("clip", self.clip, "; the paper has 2.5, null (None) no limit", above=0)
+            check_number(
+                "clip", self.clip, "; the paper uses 2.5, null (None) disables it", above=0
+            )
 
     def noise_size(self, size: int) -> int:
         return size

@@ -45,13 +45,14 @@ class Shifted(Around):
     """Send m = C(v - h), then h <- h + rate m. `ShiftedMean` receives it, and adds the mean h.
 
     Attributes:
-        rate: In (0, 1]; None takes 1 / (1 + omega), which is 1 for a biased compressor.
+        rate: Learning rate of the shift h, in (0, 1]; None uses 1 / (1 + omega), which is 1 for a
+            biased compressor.
     """
 
     rate: float | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a rate outside (0, 1], or error feedback inside."""
+        """Raise ValueError unless `rate` is in (0, 1] and the compressor has no error feedback."""
         check_share("alpha", self.rate)
         if has_error_feedback(self.compressor):
             raise ValueError(
@@ -65,7 +66,7 @@ class Shifted(Around):
         return frozenset({Guarantee.FULL_PARTICIPATION, Guarantee.EQUAL_STEPS})
 
     def rate_of(self, size: int) -> float:
-        """Return the share of a decoded message [size] that joins the shift."""
+        """Return the fraction of a decoded message [size] that is added to the shift."""
         return self.rate or 1 / (1 + self.compressor.variance(size))
 
     def init(self, x: Tensor) -> ShiftState:
@@ -96,7 +97,7 @@ class Stepped(NamedTuple):
 
 
 class Tracked(NamedTuple):
-    """What the receiver of a `ShiftedBroadcast` holds, and is sent if it holds nothing.
+    """The state of a `ShiftedBroadcast`'s receiver; sent in full to a receiver that lacks it.
 
     model: One global model, [P].
     shift: h, [P], which is sent unless it is zero.
@@ -159,7 +160,7 @@ def _tracked(model: Tensor, shift: Tensor) -> Tracked:
 
 
 def without_feedback(compressor: Compressor) -> Compressor:
-    """Return the compressor inside plain error feedback, whose place a shift takes."""
+    """Return the compressor without its plain error feedback, which the shift replaces."""
     return compressor.compressor if type(compressor) is ErrorFeedback else compressor
 
 

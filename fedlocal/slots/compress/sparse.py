@@ -145,8 +145,8 @@ class RandomK(Sparsifier):
 def largest(key: Key, v: Tensor, k: int) -> Tensor:
     """Return the positions of the k largest of key(v), [P], in descending order, [k].
 
-    `key` is elementwise. Ties are in order of position; NaN is larger than all numbers. Of a long
-    vector on a CPU the other entries are not sorted.
+    `key` is elementwise. Ties are in order of position; NaN is larger than all numbers. For a long
+    vector on a CPU, the remaining entries are not sorted.
 
     >>> largest(torch.abs, torch.tensor([1.0, -3.0, 0.0, 3.0]), 3)
     tensor([1, 3, 0])

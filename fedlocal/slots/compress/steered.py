@@ -11,7 +11,7 @@ from fedlocal.vectors.trees import Tree
 
 
 class Order(NamedTuple):
-    """A control of a correction that the uplink reads, too.
+    """A value that a correction broadcasts in its control, and that the uplink also reads.
 
     value: A tensor of any shape.
     """
@@ -23,7 +23,7 @@ class Order(NamedTuple):
 class Steered(Shifted):
     """A shifted uplink whose `encode` reads `order`, the value of the round's `Order`.
 
-    chains: Whether other corrections may stand beside the one that gives the order.
+    chains: Whether the correction that broadcasts the `Order` may be chained with others.
     """
 
     chains: ClassVar[bool] = True
@@ -34,7 +34,7 @@ def steered(uplink: Compressor, control: Tree) -> Compressor:
     """Return the uplink of a round in which the correction has broadcast this control.
 
     Raises:
-        ValueError: It needs an order, and there is none.
+        ValueError: The uplink needs an `Order`, and the control contains none.
     """
     if not isinstance(uplink, Steered):
         return uplink

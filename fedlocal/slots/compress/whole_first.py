@@ -15,7 +15,7 @@ FirstMessage = Literal["compressed", "whole"]
 
 @dataclass(frozen=True)
 class WholeFirstUplink(Shifted):
-    """Sends v as it is while the shift is zero, and C(v - h) from then on."""
+    """A shifted uplink that sends v uncompressed while the shift is zero, and then C(v - h)."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
         first, missing = (state.shift == 0).all(), state.per_step(v) - state.shift
@@ -37,7 +37,7 @@ class WholeFirstUplink(Shifted):
 
 @dataclass(frozen=True)
 class WholeFirstBroadcast(ShiftedBroadcast):
-    """Sets a shift of zero to v itself. No message holds that: see `sends_model`."""
+    """A shifted downlink that sets a zero shift to v; the full model is then sent instead."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
         message, after = super().encode(v, state, noise)
@@ -49,7 +49,7 @@ class WholeFirstBroadcast(ShiftedBroadcast):
 
 
 def is_whole(first_message: str) -> bool:
-    """Return whether the first message is whole; raise ValueError for an unknown value."""
+    """Return whether the first message is uncompressed; raise ValueError for an unknown value."""
     if first_message not in ("compressed", "whole"):
         raise ValueError(f"first_message must be compressed or whole, got {first_message!r}")
     return first_message == "whole"

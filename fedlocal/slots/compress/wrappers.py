@@ -288,7 +288,7 @@ def link(
 
 @dataclass(frozen=True)
 class Around(Compressor):
-    """A compressor that sends the message of another one, with that one's state and noise."""
+    """A wrapper that delegates its message, state and noise to another compressor."""
 
     compressor: Compressor
 

@@ -41,7 +41,7 @@ class Chain(Correction, Delegates):
     parts: tuple[Correction, ...]
 
     def __init__(self, *parts: Correction) -> None:
-        """Raise ValueError if a part is no correction, or two cannot be combined."""
+        """Raise ValueError if a part is not a correction, or two parts cannot be combined."""
         flat = [
             one for part in parts for one in (part.parts if isinstance(part, Chain) else [part])
         ]
@@ -171,7 +171,7 @@ class Chain(Correction, Delegates):
         )
 
     def _each(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:
-        """Yield each part with its own of the trees that `_joined` made."""
+        """Yield each correction with its entries of the trees that `_joined` made."""
         nothing = ((),) * len(self.parts)
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)
 
@@ -185,7 +185,7 @@ def _corrects_nothing(part: Correction) -> bool:
 
 
 def _kind(part: Correction) -> type[Correction]:
-    """Return the class that a chain has once; two sharpness-aware parts would climb twice."""
+    """Return the class that a chain allows once; two SAM corrections would perturb twice."""
     return SharpnessAware if isinstance(part, SharpnessAware) else type(part)
 
 

@@ -65,7 +65,7 @@ class AdaptivelySharpnessAware(SharpnessAware):
     def __post_init__(self) -> None:
         """Raise ValueError if a number is negative."""
         super().__post_init__()
-        check_number("eta", self.eta, "; the authors take 0.01 or 0.2", least=0)
+        check_number("eta", self.eta, "; the authors use 0.01 or 0.2", least=0)
 
     def bind(self, spec: ParamSpec) -> "AdaptivelySharpnessAware":
         return replace(self, spec=spec)

@@ -30,8 +30,8 @@ class DesyncedState(NamedTuple):
 class Desynced(Around, ReadsSums):
     """A wrapper that keeps an optimizer's buffers and averages each one every n rounds.
 
-    A buffer goes up with the update of such a round, and its mean comes down with the next
-    broadcast. All other messages have a flag in its place.
+    In such a round the buffer is uploaded with the update, and its mean is sent with the next
+    broadcast. All other messages carry a flag instead of the buffer.
 
     Attributes:
         every: The period n of each tensor in the wrapped optimizer's state, from left to right.
@@ -40,7 +40,7 @@ class Desynced(Around, ReadsSums):
     every: tuple[int, ...]
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless each buffer has a whole number of rounds, and is kept."""
+        """Raise ValueError unless each buffer has an integer period, and `buffers` is "keep"."""
         for rounds in self.every:
             check_whole("each of every", rounds, 1)
         if getattr(self.inner, "buffers", "keep") != "keep":
@@ -52,13 +52,13 @@ class Desynced(Around, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """An averaging server, and every client: one that is away would miss a mean."""
+        """An averaging server and full participation: an absent client would miss an average."""
         needed = {Guarantee.AVERAGING_SERVER, Guarantee.BARRIER, Guarantee.FULL_PARTICIPATION}
         return self.inner.requires | needed
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """What kept buffers break."""
+        """The guarantees that `buffers="keep"` breaks."""
         return self.inner.breaks | BROKEN_BY_BUFFERS["keep"]
 
     def init(self, x: Tensor) -> DesyncedState:
@@ -89,7 +89,7 @@ class Desynced(Around, ReadsSums):
 
 
 def rounds_between(inner: InnerOptimiser) -> tuple[int, ...]:
-    """Return the rounds between two journeys of each part of a report; () if all go every round."""
+    """Return the rounds between two transfers of each part of a report; () if always sent."""
     if isinstance(inner, Desynced):
         return inner.every
     return rounds_between(inner.inner) if isinstance(inner, Around) else ()

@@ -102,7 +102,7 @@ class Muon(LayeredAdamW):
     def _of_matrix(
         self, shape: tuple[int, ...], grad: Tensor, mean: Tensor, square: Tensor, lr: Tensor
     ) -> tuple[Tensor, Tensor, Tensor]:
-        """Return what a matrix's step subtracts, and its moments, of which the second rests."""
+        """Return the update that a matrix subtracts, and its moments; the second is unchanged."""
         mean = self.momentum * mean + (1 - self.momentum) * grad
         ahead = self.momentum * mean + (1 - self.momentum) * grad if self.nesterov else mean
         rows, columns = shape[0], len(grad) // shape[0]

@@ -122,7 +122,7 @@ def _check_equal_influence(graph: Graph, nodes: int, num_clients: int) -> None:
     """Raise ValueError unless all clients have equal weight in the limit of repeated mixing.
 
     Mixing preserves influence @ X, where influence @ W = influence. Columns that sum to 1 give
-    all nodes the same; only other matrices take a time of n^3.
+    all nodes the same influence; only other matrices need a computation of O(n^3) time.
     """
     turns = range(graph.rounds(nodes))
     if all(np.allclose(sparse_matrix_of(graph, t, nodes).sum(0), 1, 0, ROUNDING) for t in turns):

@@ -28,7 +28,7 @@ class GradientStep(Mixing, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Equal weights as well, since clients weigh by their targets."""
+        """Also `EQUAL_WEIGHTS`, since clients are weighted by their numbers of targets."""
         return super().breaks | {Guarantee.EQUAL_WEIGHTS}
 
     def bind(self, spec: ParamSpec) -> Self:

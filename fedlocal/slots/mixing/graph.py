@@ -1,9 +1,9 @@
 """Communication graphs: each round's links between clients, and their mixing weights.
 
-`as_graph` says what may be given for one; `check_graph` and `spectral_gap` look at its mixing
-matrices, in which row i holds the weights with which node i combines what it has and receives.
-`pull` mixes models with them. Time and memory grow with the number of links; where a function needs
-[K, K] numbers, it says so.
+`as_graph` lists the ways to specify a graph. `check_graph` and `spectral_gap` examine a graph's
+mixing matrices, in which row i holds the weights with which node i averages its model and the
+models that it receives. `pull` applies these matrices to models. Time and memory grow with the
+number of links; where a function needs [K, K] numbers, it says so.
 """
 
 from collections.abc import Callable, Sequence
@@ -80,14 +80,14 @@ def as_graph(graph: GraphLike) -> Graph:
             `ring:uniform`, the seed of random_pairs, and for erdos_renyi its p, its seed, and
             perhaps `directed`, as in `erdos_renyi:0.3:1:directed`.
             The path of a matrix in a .npy, .csv or .txt file.
-            A matrix [K, K], or several that take turns, [T, K, K]. A symmetric one of zeros and
-            ones has the links alone, and gets Metropolis weights.
+            A matrix [K, K], or several that take turns, [T, K, K]. A symmetric matrix of zeros and
+            ones is an adjacency matrix, and gets Metropolis weights.
             A networkx graph (client i is its i-th node).
             A Graph.
 
     Raises:
         FileNotFoundError: There is no such file.
-        ValueError: It is none of these.
+        ValueError: `graph` has none of these forms.
 
     >>> as_graph("ring").cycle(4).round(2).tolist()[0][0]
     [0.33, 0.33, 0.0, 0.33]
@@ -105,7 +105,7 @@ def as_graph(graph: GraphLike) -> Graph:
 
 
 def _weighed(matrix: Any) -> Given:
-    """Return the graph of a matrix; one of links alone gets the weights of a networkx graph."""
+    """Return the graph of a matrix; an adjacency matrix is weighted like a networkx graph."""
     given = Given.of(matrix)
     links = np.array(given.entries[0])
     weightless = np.isin(links, (0, 1)).all() and (links == links.T).all()
@@ -126,9 +126,9 @@ def _grid_of(graph: Graph, num_clients: int) -> tuple[int, ...] | None:
 
 
 def pull(graph: Graph, round_index: int, models: Tensor, step: float = 1.0) -> Tensor:
-    """Return the move of models X [n, P] by a round of mixing, step (W - I) X.
+    """Return the change of the models X [n, P] in one gossip round, step (W - I) X.
 
-    Of the move no digits are lost to cancellation, as they are of W X.
+    Computing the change directly avoids the loss of digits to cancellation that W X has.
     """
     from scipy.sparse import eye_array
 
@@ -151,7 +151,7 @@ def product(matrix: "csr_array", models: Tensor) -> Tensor:
 
 
 def links_of(graph: Graph, round_index: int, num_clients: int) -> "Links":
-    """Return `graph.links`; of a large graph as a sparse array, which sums and multiplies alike."""
+    """Return `graph.links`, as a sparse array if the graph is large."""
     if num_clients <= LARGE:
         return graph.links(round_index, num_clients)
     receivers, senders = sparse_matrix_of(graph, round_index, num_clients).nonzero()
@@ -200,7 +200,7 @@ def spread(graph: Graph, num_clients: int) -> float:
 
 
 def _eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | None:
-    """Return those of the matrices of one period, [T, K], that of the mean first; None if unknown.
+    """Return the eigenvalues of each matrix of a period, [T, K], the mean's first; or None.
 
     Matrices that a shift along a grid does not change share their eigenvectors, the waves on it. So
     the eigenvalues are the Fourier transform of any row, and their sizes the singular values.
@@ -274,7 +274,7 @@ def check_graph(
             f"graph={graph} is not connected: node {pair[1]} is not reachable from node {pair[0]};"
             " add links"
         )
-    # Means of connected nodes that always keep a share of their own do bring models together.
+    # Averaging on a connected graph always converges if every node has a positive self-weight.
     means = least >= 0 and min(matrix.diagonal().min() for matrix in matrices) > ROUNDING
     if not means and (gap := spectral_gap(graph, num_clients)) < ROUNDING:
         raise ValueError(

@@ -1,7 +1,7 @@
 """The kinds of communication graphs, as values that can be compared, hashed and pickled.
 
-Row i of a mixing matrix W holds the weights with which node i combines what it has and receives:
-x_i <- sum_j W[i, j] x_j. It is made when the number of nodes is known.
+Row i of a mixing matrix W holds the weights with which node i averages its own and the received
+models: x_i <- sum_j W[i, j] x_j. The matrix is built when the number of nodes is known.
 """
 
 from abc import ABC, abstractmethod
@@ -39,7 +39,7 @@ class Graph(ABC):
     """A communication graph: mixing matrices for any number of clients, or for a fixed number."""
 
     def __init_subclass__(cls) -> None:
-        """Leave names to the class that came later here."""
+        """Let the subclass have fields named like members that were added to `Graph` later."""
         free_names(cls)
 
     @abstractmethod
@@ -77,7 +77,7 @@ class Graph(ABC):
 
 @dataclass(frozen=True)
 class Linked(Graph):
-    """A graph that is known by its links, so that the memory for it grows with their number."""
+    """A graph that is stored as its links, so that its memory grows with the number of links."""
 
     @abstractmethod
     def weighed(self, turn: int, num_clients: int) -> "csr_array":

@@ -8,9 +8,9 @@ from fedlocal.utils.arrays import IntArray
 
 
 def groups_by_direction(changes: Tensor, count: int) -> Tensor:
-    """Return a group for each change, [S], numbers from 0; fewer than `count` if S is smaller.
+    """Return a cluster index from 0 for each update, [S]; there are at most `count` clusters.
 
-    Groups are joined from single changes upwards. Lengths do not count.
+    The clustering is agglomerative, and ignores the norms of the updates.
 
     Args:
         changes: Changes of the clients' models, [S, P].

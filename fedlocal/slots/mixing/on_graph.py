@@ -58,7 +58,7 @@ class OnGraph(OwnModels):
     def move(
         self, state: Tree, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        """Return the move of the models and the next state.
+        """Return the change of the nodes' models and the next state.
 
         Args:
             state: State of all nodes.
@@ -83,7 +83,7 @@ def check_constant(graph: Graph, num_clients: int, method: str) -> None:
 
 
 def as_direction(change: Tensor, lr: Tensor) -> Tensor:
-    """Return the direction along which a step of size lr [] makes a change; 0 for a size of 0."""
+    """Return the direction of a step that makes this change at learning rate lr []; 0 if lr = 0."""
     return torch.where(lr > 0, -change / lr, 0.0)
 
 
@@ -92,12 +92,12 @@ def check_gossip_step(step: float) -> None:
     check_number("gossip_step", step)
     if not 0 < step <= 1:
         raise ValueError(
-            f"gossip_step must be in (0, 1], got {step}; fewer bits need a smaller one"
+            f"gossip_step must be in (0, 1], got {step}; fewer bits need a smaller step"
         )
 
 
 def uniforms(shape: tuple[int, ...], info: Round, like: Tensor) -> Tensor:
-    """Return a round's uniforms in [0, 1), which all nodes derive from the seed."""
+    """Return a round's uniform random numbers in [0, 1), which all nodes derive from the seed."""
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
     rng = generator(info.seed, Purpose.NEIGHBOUR, MESSAGES, info.round_index)
     return torch.from_numpy(rng.random(shape, dtype=dtype)).to(like)

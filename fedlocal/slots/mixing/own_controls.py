@@ -11,7 +11,8 @@ from fedlocal.vectors.trees import Tree, repeat, tree_map
 class Own(NamedTuple):
     """A per-client part of a correction's control, which is sent with the client's model.
 
-    value: [...] in `Correction.control` and on a client; on the server a row for each, [K, ...].
+    value: [...] in `Correction.control` and on a client; on the server one row per client, [K,
+        ...].
     """
 
     value: Tensor
@@ -28,7 +29,7 @@ def map_own(
     *rest: Tree,
     common: Callable[[Tensor], Tensor] = lambda tensor: tensor,
 ) -> Tree:
-    """Apply `own` to the `Own` parts of all controls, and `common` to the first one's others."""
+    """Apply `own` to the controls' `Own` parts, and `common` to the first control's other parts."""
     if isinstance(control, Own):
         return tree_map(own, control, *rest)
     if not isinstance(control, tuple):
@@ -38,7 +39,7 @@ def map_own(
 
 
 def for_all(control: Tree, anchor: Tensor, num_clients: int) -> Tree:
-    """Return the server's first control; raise ValueError if clients have no rows of their own."""
+    """Return the server's first control; raise ValueError if all clients share one model."""
     if has_own(control) and len(anchor) != num_clients:
         raise ValueError(
             "the correction sends each client its own control variate, but all clients share one"

@@ -20,9 +20,9 @@ from fedlocal.vectors.trees import Tree, select, tree_map
 class OwnModel(NamedTuple):
     """A client's memory between rounds, each [P].
 
-    own: Its model after the last step.
-    held: The global model that it had.
-    sent: 1 where it has sent.
+    own: The client's model after its last step.
+    held: The global model that the client last received.
+    sent: 1 at the coordinates that the client has sent.
     """
 
     own: Tensor
@@ -32,14 +32,14 @@ class OwnModel(NamedTuple):
 
 @dataclass(frozen=True)
 class PartialMean(WeightedMean, KeepsLocalModel):
-    """The mean of the coordinates of a mask, which clients then merge into their own models.
+    """Average only the coordinates in a mask; clients merge the result into their local models.
 
     A client that was absent also merges what has changed in the meantime.
 
     Attributes:
-        mask: That of both links.
-        kept: Share of its own value that a client keeps in a merge.
-        delay: Local steps that a client takes after it has sent, while the messages travel.
+        mask: The mask of the uplink and the downlink.
+        kept: Weight of the client's local value in a merge.
+        delay: Local steps that a client takes after its upload, while the messages are in transit.
         evaluates_anchor: Whether to evaluate the global model instead of the clients' mean model.
     """
 
@@ -72,7 +72,7 @@ class PartialMean(WeightedMean, KeepsLocalModel):
         return torch.where(renewed, merged, memory.own), incoming
 
     def remember(self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor) -> OwnModel:
-        """Return the memory after a round, in place of `end`; ValueError for another mask."""
+        """Return the memory after a round, instead of `end`; raise ValueError if masks differ."""
         if not isinstance(uplink, Masked) or uplink.mask != self.mask:
             raise ValueError(
                 f"uplink={uplink} does not send {self.mask}, which this method averages; give the"
@@ -86,7 +86,7 @@ class PartialMean(WeightedMean, KeepsLocalModel):
 
 @dataclass(frozen=True)
 class PartialStep(OuterOptimiser):
-    """A step of the coordinates of a mask; the others neither move nor lose their momentum."""
+    """A server step on the masked coordinates; all others keep their values and momentum."""
 
     mask: Mask
     outer: OuterOptimiser
@@ -97,7 +97,7 @@ class PartialStep(OuterOptimiser):
         return frozenset()
 
     def init(self, anchor: Tensor) -> Tree:
-        """Raise ValueError for a state that is not one of coordinates, such as a count of steps."""
+        """Raise ValueError for optimizer state that is not per coordinate, such as a step count."""
         state = self.outer.init(anchor)
 
         def check(part: Tensor) -> None:

@@ -139,7 +139,7 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
     def rule(self, state: Tensor, changes: Tensor, info: Round) -> tuple[Tensor, Tensor]:
         clip = float(state)
         released = self.released(changes, info, clip, self.change_noise)
-        # Less one half each, a client changes the sum by one half and not by one.
+        # With 1/2 subtracted from each report, a client changes the sum by 1/2 instead of 1.
         short = int((length(changes) <= clip).sum()) - len(changes) / 2
         if self.noise:
             rng = generator(info.seed, Purpose.PRIVACY, COUNTS, info.round_index)
@@ -172,7 +172,7 @@ class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
         return clients >= self.least
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        # The sum of independent normal numbers is one: a draw for all is as good as one for each.
+        # A sum of independent normal numbers is normal, so one draw can stand for all clients.
         together = self.noise * sqrt(len(changes) / self.least)
         return self.released(changes, info, self.clip, together), state
 

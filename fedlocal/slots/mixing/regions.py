@@ -18,12 +18,12 @@ class InRegions(Mixing):
     """Aggregation in G regions. `anchor` has a row for each client: the model of its region.
 
     A message between a region and the global server is an uncompressed vector [P]. The run counts
-    and times them from `sent`. With a barrier the global server waits for those of a round, and
-    answers each.
+    and times these messages from `sent`. In synchronous rounds the global server waits for all
+    messages of a round, and answers each.
 
     Attributes:
-        regions: Their number, each a block of consecutive clients; or a list, of which client i
-            takes entry i modulo its length as its region.
+        regions: Number of regions, each a block of consecutive clients; or a list whose entry i
+            (modulo the list's length) is the region of client i.
     """
 
     regions: int | tuple[int, ...] = 2
@@ -44,7 +44,7 @@ class InRegions(Mixing):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Also that the clients of a region hold one model, at which their changes start."""
+        """Also that the clients of a region start their updates from the same model."""
         return super().requires | {Guarantee.LOSSLESS_DOWNLINK, Guarantee.FRESH_PUBLIC_COPY}
 
     def of_clients(self, num_clients: int) -> IntArray:
@@ -73,27 +73,27 @@ class InRegions(Mixing):
 class MixesRegions(ABC):
     """Aggregation in regions that also accepts an `anchor` with one row for each region.
 
-    A large run then stores each region's model once. This holds for the classes that name this one
-    among their own bases, and not for their subclasses.
+    A large run then stores each region's model once. This applies only to classes that list
+    `MixesRegions` as a direct base, and not to their subclasses.
     """
 
     @abstractmethod
     def mix_regions(
         self, state: Tree, models: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        """Return the moves of the regions' models [G, P], and the next state; see `Mixing.mix`."""
+        """Return the updates of the regions' models [G, P] and the next state; see `Mixing.mix`."""
 
 
 @dataclass(frozen=True)
 class AsynchronousRegions(InRegions):
     """Regions that continue training while their message and its reply are in transit.
 
-    The state holds what travels. A region sends nothing more until it has the answer.
+    The state holds the messages in transit. A region sends nothing more until it has the answer.
     """
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """No barrier."""
+        """The same guarantees as `InRegions`, except for `BARRIER`."""
         return super().requires - {Guarantee.BARRIER}
 
     @abstractmethod

@@ -69,8 +69,8 @@ class Screening(Mixing):
         return Updates(changes.expand_as(updates.changes), *others), state
 
     def screen_info(self, info: Round) -> Round:
-        # The result has no client. The distance of its steps is the result of the clients' ones, so
-        # that the quotient of the two is a gradient also where clients take unequal steps.
+        # The aggregate belongs to no client. Its step sum is the aggregate of the clients' step
+        # sums, so that the quotient of the two is a gradient also where clients take unequal steps.
         distance = self.rule_of_reports(info.step_sums.unsqueeze(1), info)
         return info._replace(step_sums=distance.expand_as(info.step_sums))
 

@@ -19,7 +19,7 @@ class MeanOverSenders(WeightedMean):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Also the plain mean and the averaging server."""
+        """Also `PLAIN_MEAN` and `AVERAGING_SERVER`."""
         return super().breaks | {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
 
     def mix(
@@ -39,6 +39,6 @@ def mean_over_senders(rows: Tensor, weights: Tensor) -> Tensor:
 
 
 def check_mean_over(mean_over: str) -> None:
-    """Raise ValueError unless it is clients or senders."""
+    """Raise ValueError unless mean_over is "clients" or "senders"."""
     if mean_over not in ("clients", "senders"):
         raise ValueError(f"mean_over must be clients or senders, got {mean_over!r}")

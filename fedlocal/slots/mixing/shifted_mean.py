@@ -20,8 +20,8 @@ class ShiftedMean(Mixing, ReadsSums):
     """Step along h + the mean of the messages. Its state is h, the mean of all shifts, [P].
 
     Attributes:
-        uplink: That of the strategy.
-        lr: Factor of the step.
+        uplink: The strategy's uplink compressor.
+        lr: Server learning rate, which scales the step.
     """
 
     uplink: Shifted
@@ -33,7 +33,7 @@ class ShiftedMean(Mixing, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """A fresh public copy as well: a message is no change of the received model."""
+        """Also `FRESH_PUBLIC_COPY`: a message is not a change of the received model."""
         return super().breaks | {Guarantee.FRESH_PUBLIC_COPY}
 
     def bind(self, spec: ParamSpec) -> Self:
@@ -64,7 +64,7 @@ def check_shifts(uplink: Compressor, downlink: Compressor, mixing: Mixing) -> No
         )
     if isinstance(downlink, Shifted) and not isinstance(mixing, ShiftedMean):
         raise ValueError(
-            f"downlink={downlink} is for the steps of ShiftedMean, got mixing={mixing}; take"
+            f"downlink={downlink} works only with ShiftedMean, got mixing={mixing}; take"
             " strategy=ef21_bc, or error feedback"
         )
     paired = isinstance(mixing, ShiftedMean) and mixing.uplink == uplink

@@ -1,7 +1,7 @@
 """Graph topologies as sparse SciPy arrays [n, n], True where the row's node sends to the column's.
 
 `weigh` turns links into a mixing matrix [n, n], in which a row holds the weights with which its
-node combines what it has and receives. Both take memory for the links, and not for all pairs.
+node averages its own and the received models. Both arrays store only the links, not all pairs.
 """
 
 from math import isqrt
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 Matrix = NDArray[np.float64]
 Weighing = Literal["metropolis", "uniform"]
 
-# A random graph that is not connected is drawn again, so often at most.
+# A random graph that is not connected is drawn again, at most this many times.
 DRAWS = 1000
 
 
 def linked(
     nodes: int, senders: IntArray, receivers: IntArray, both_ways: bool = False
 ) -> "csr_array":
-    """Link each of the senders to the receiver at its place, but none to itself."""
+    """Link each sender to the receiver at the same index, without self-loops."""
     from scipy.sparse import csr_array
 
     apart = senders != receivers
@@ -83,7 +83,7 @@ def torus(nodes: int) -> "csr_array":
 
 
 def star(nodes: int) -> "csr_array":
-    """Node 0 and everyone else."""
+    """Link node 0 to all other nodes."""
     others = np.arange(1, nodes)
     return linked(nodes, np.zeros_like(others), others, both_ways=True)
 
@@ -146,10 +146,10 @@ def random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array"
 
 
 def unheard(links: "csr_array") -> tuple[int, int] | None:
-    """Return two nodes without a path from the first to the second; None if all have one."""
+    """Return two nodes with no path from the first to the second; None if there are none."""
     from scipy.sparse.csgraph import breadth_first_order
 
-    # All have one if node 0 reaches all and all reach node 0.
+    # All pairs have a path if node 0 reaches all and all reach node 0.
     every = np.arange(links.diagonal().size)
     for ways in (links, links.T):
         reached = breadth_first_order(ways, 0, return_predecessors=False)
@@ -162,10 +162,10 @@ def unheard(links: "csr_array") -> tuple[int, int] | None:
 def weigh(links: "csr_array", weighing: Weighing = "metropolis") -> "csr_array":
     """Return the mixing matrix of these links, [n, n].
 
-    Metropolis-Hastings: 1 / (1 + the larger number of links of the two). Uniform: 1 / (1 + the
-    largest number of links of all). Where links go one way, the first cannot be: then every sender
-    splits its own evenly, and columns sum to 1 but rows perhaps not. What is left of a column is
-    the sender's own share.
+    Metropolis-Hastings: 1 / (1 + the larger degree of the two nodes). Uniform: 1 / (1 + the largest
+    degree of any node). Metropolis weights do not exist for directed links: every sender then
+    splits its weight evenly, so columns sum to 1 but rows may not. The remainder of a column is the
+    sender's weight for itself.
 
     >>> weigh(ring(4)).toarray().round(2).tolist()[0]
     [0.33, 0.33, 0.0, 0.33]

@@ -135,7 +135,7 @@ class SlowMomentum(OuterOptimiser):
         return SlowState(torch.zeros_like(anchor))
 
     def step(self, pseudo_grad: Tensor, state: SlowState, info: Round) -> tuple[Tensor, SlowState]:
-        # Steps of size 0 move nobody.
+        # At learning rate 0 no client has moved.
         along = torch.where(info.lr > 0, pseudo_grad / info.lr, 0.0)
         slow = self.slow_momentum * state.slow + along
         return -self.slow_lr * info.lr * slow, SlowState(slow)

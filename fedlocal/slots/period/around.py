@@ -1,6 +1,7 @@
 """Wrappers of a period whose steps or end depend on the simulated clock.
 
-A period does not see the clock. The round finds these by `layer_of`, and applies their rules.
+A period does not see the clock. The round finds these wrappers with `layer_of`, and applies their
+rules.
 """
 
 from collections.abc import Iterator
@@ -24,12 +25,12 @@ Kind = TypeVar("Kind")
 
 @dataclass(frozen=True)
 class Around(Period):
-    """The steps, state and guarantees of `period`, which may be given as a number."""
+    """A wrapper that delegates steps, state and guarantees to `period`, a `Period` or a number."""
 
     period: int | Period
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a number that is no period, or a rule that is given twice."""
+        """Raise ValueError for an invalid number of steps, or a wrapper that is applied twice."""
         object.__setattr__(self, "period", period_of(self.period))
         if (twice := layer_of(self.within, type(self))) is not None:
             raise ValueError(
@@ -39,7 +40,7 @@ class Around(Period):
 
     @property
     def within(self) -> Period:
-        """The period that this one is around."""
+        """The wrapped period."""
         return period_of(self.period)
 
     @property
@@ -175,7 +176,7 @@ class Quorum(Around, EndsAtQuorum):
 
 
 def layers(period: Period) -> Iterator[Period]:
-    """Yield a period and those within it, the outermost first."""
+    """Yield a period and the periods that it wraps, the outermost first."""
     yield period
     if isinstance(period, Around):
         yield from layers(period.within)

@@ -1,4 +1,4 @@
-"""A random period, which a coin flip shared by all clients ends."""
+"""A random period: a coin flip that all clients share ends each round."""
 
 from dataclasses import dataclass
 

@@ -93,7 +93,7 @@ class Sampling(Component):
         return False
 
     def __init_subclass__(cls) -> None:
-        """Let a subclass that defines a cohort have it, and not the choice that it inherits."""
+        """Make a subclass's own `cohort` take precedence over an inherited `choose`."""
         super().__init_subclass__()
         selects = "cohort" in vars(cls) or defines(cls, "select", Sampling.select)
         if selects and "choose" not in vars(cls) and is_meant(cls.choose, Sampling.choose):
@@ -235,9 +235,10 @@ def smallest(keys: NDArray[np.generic], clients: IntArray, count: int) -> IntArr
 
 
 def exponentials(clients: IntArray, candidates: Candidates) -> FloatArray:
-    """Return an exponential number of mean 1 for each client, in the order of its key.
+    """Return an exponential random number of mean 1 for each client, monotonic in its key.
 
-    Divided by weights, the smallest ones are a draw without replacement in proportion to these.
+    If the numbers are divided by weights, the clients with the smallest results are a weighted
+    sample without replacement.
 
     Reference: Efraimidis, Spirakis. 2006. https://doi.org/10.1016/j.ipl.2005.11.003
     """

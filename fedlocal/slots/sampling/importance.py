@@ -31,7 +31,7 @@ class Importance(Choice, IgnoresSeconds):
     floor: float = 0.1
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless every client has a chance."""
+        """Raise ValueError unless `floor` is in (0, 1], so that every client can be selected."""
         check_number("sampling.floor", self.floor, above=0)
         if self.floor > 1:
             raise ValueError(f"sampling.floor must be in (0, 1], got {self.floor}")
@@ -65,11 +65,11 @@ class Importance(Choice, IgnoresSeconds):
 
 
 def best_chances(lengths: FloatArray, size: int) -> FloatArray:
-    """Return the chances [K] with the least variance of the move, for `size` clients on average.
+    """Return the probabilities [K] that minimize the update's variance for `size` clients.
 
     Args:
-        lengths: Weight times length of the update of each client, [K].
-        size: Sum of the chances.
+        lengths: Aggregation weight times update norm of each client, [K].
+        size: Expected cohort size, which is the sum of the probabilities.
 
     >>> best_chances(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
     array([1.   , 0.167, 0.333, 0.5  ])

@@ -25,7 +25,7 @@ class Fixed(Sampling):
     clients: Sequence[int] | None = None
 
     def __post_init__(self) -> None:
-        """Raise ValueError for ids that are none, or for nobody."""
+        """Raise ValueError for invalid or repeated client ids, or an empty list."""
         if self.clients is None:
             return
         given = tuple(self.clients)

@@ -18,10 +18,10 @@ WINDOW, SLOWER = 20, 5.0
 class Known(NamedTuple):
     """What the server knows after some rounds.
 
-    utility: Of each client in its last round, [K]; NaN for one that has not taken part.
-    seconds: That it took, [K]. last: That round, counted from 1, [K].
+    utility: Each client's utility in its last round, [K]; NaN if it has not taken part.
+    seconds: Duration of that round, [K]. last: Number of that round, counted from 1, [K].
     means: Mean utility of the cohorts of the last rounds, [2 WINDOW].
-    percentile: Of all durations that is the preferred one.
+    percentile: Percentile of all durations that is the preferred duration.
     """
 
     utility: FloatArray
@@ -78,7 +78,7 @@ class Oort(Choice):
         new, known = clients[is_new], clients[~is_new]
         share = self.exploration * self.decay**candidates.round_index
         by_utility = int(wanted * (1 - max(share, self.least_exploration)) + 1e-9)
-        # Whoever is missing on one side is replaced from the other.
+        # If there are too few new clients or too few known clients, the other group fills up.
         by_utility = min(max(by_utility, wanted - len(new)), len(known))
         found = smallest(exponentials(new, candidates), new, wanted - by_utility)
         if by_utility:
@@ -113,7 +113,7 @@ class Oort(Choice):
 
 
 def statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:
-    """Return the number of examples times their loss, the root of the mean square in the paper."""
+    """Return examples times their mean loss; the paper uses the root mean square loss."""
     return examples * losses
 
 

@@ -38,7 +38,7 @@ class RobustRule(Screening):
     before: tuple[Any, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an f that is not a whole number, or an unknown step before."""
+        """Raise ValueError for a non-integer f, or an unknown pre-aggregation step."""
         super().__post_init__()
         if self.f is not None:
             check_whole("f", self.f, 0, "; it is the number of Byzantine clients")
@@ -106,7 +106,7 @@ class RobustRule(Screening):
 
 
 def as_blend(given: Any) -> Blend:
-    """Return the step before a rule of this name, or the step itself.
+    """Return the pre-aggregation step of this name; a step object is returned unchanged.
 
     >>> as_blend("bucketing:3")
     Bucketing(size=3)

@@ -10,10 +10,10 @@ from fedlocal.slots.guarantees import Round
 
 @dataclass(frozen=True)
 class Blend(ABC):
-    """A step before a robust rule. It makes rows more alike, so that the rule drops fewer."""
+    """A pre-aggregation step. It makes updates more alike, so that a robust rule drops fewer."""
 
     def rows(self, clients: int) -> int:
-        """Return the number of rows for the rule, given that of the clients."""
+        """Return the number of rows that the rule receives, given the number of clients."""
         return clients
 
     def most(self, clients: int) -> int:

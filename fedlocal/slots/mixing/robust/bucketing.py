@@ -1,7 +1,7 @@
 """Bucketing: the clients form random groups, and the rule combines the means of the groups.
 
-Clients with different data are less alike than the means of some of them. A robust rule, which
-drops or bounds what is unlike the rest, then loses less of the honest clients.
+On non-IID data, the means of groups are more alike than the updates of single clients. A robust
+rule, which drops or clips outliers, then discards less of the honest clients' updates.
 
     Karimireddy, He, Jaggi. Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing.
     2022. https://arxiv.org/abs/2006.09365

@@ -6,9 +6,9 @@
 Paper symbol -> name here: v -> centre, tau -> tau, m_i -> a client's change divided by its sum of
 learning rates. This is the server's half. The clients' half is momentum, kept between rounds, as in
 `local_sgd` with momentum=0.9; without it a Byzantine client can hide in the noise of the
-others' mini-batches. With one local step a round the two are the paper's algorithm. With more, m_i
-is the mean direction of the round. Momentum b makes changes up to 1 / (1 - b) as long, by which the
-authors multiply tau as well.
+others' mini-batches. With one local step per round, the two halves are the paper's algorithm. With
+more steps, m_i is the mean direction of the round. Momentum b makes updates up to 1 / (1 - b) times
+as long, and the authors multiply tau by that factor as well.
 """
 
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ from fedlocal.vectors.trees import weighted_mean
 class Centre(NamedTuple):
     """State of `CenteredClipping`.
 
-    centre: v, the last result for a sum of learning rates of 1, [P].
+    centre: v, the last aggregate divided by the sum of the learning rates, [P].
     """
 
     centre: Tensor

@@ -28,10 +28,10 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
 
 
 def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
-    """Return the weighted mean of each column of rows [S, P] without its ends, [P].
+    """Return the weighted trimmed mean of each column of rows [S, P], [P].
 
-    `cut` is the share of the weight that each end loses. A value that is cut in two counts with the
-    rest of its weight.
+    `cut` is the fraction of the total weight that is trimmed from each end. A value that is partly
+    trimmed counts with its remaining weight.
 
     >>> trimmed_mean(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4), 0.25)
     tensor([3.])

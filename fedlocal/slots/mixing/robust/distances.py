@@ -1,7 +1,7 @@
 """Distances between the rows of a matrix, and from its rows to a point.
 
-Both add over blocks of columns. A difference of whole rows of a large model would be a new array as
-large as all updates, and to get that memory takes longer than to compute.
+Both functions sum over blocks of columns. A difference of whole rows of a large model would be a
+new array as large as all updates, and allocating it would take longer than the computation.
 """
 
 import torch

@@ -40,9 +40,9 @@ class FLTrust(RobustRule):
     public: bool = False
 
     def __post_init__(self) -> None:
-        """Raise ValueError for weights, or a number of examples that is not whole and positive."""
+        """Raise ValueError for non-uniform weights, or unless root_examples is an integer >= 1."""
         super().__post_init__()
-        check_whole("root_examples", self.root_examples, 1, "; the paper takes 100")
+        check_whole("root_examples", self.root_examples, 1, "; the paper uses 100")
         if self.weights != "uniform":
             raise ValueError(
                 f"FLTrust computes its own weights, got weights={self.weights}; use weights=uniform"

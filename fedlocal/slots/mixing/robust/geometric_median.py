@@ -3,7 +3,8 @@
     Pillutla, Kakade, Harchaoui. Robust Aggregation for Federated Learning. 2019.
     https://arxiv.org/abs/1912.13445
 
-The authors' code takes 4 steps from the mean, which leave a very long row its influence.
+The authors' code takes 4 iterations from the mean, after which a very large update still has
+influence.
 """
 
 from dataclasses import dataclass
@@ -83,9 +84,10 @@ class GeometricMedian(RobustRule):
 
 
 def _beyond(at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor) -> Tensor:
-    """Return the next point from one at a row, which a plain step would hardly leave.
+    """Return the next iterate from a point at one of the rows, where a plain step would stall.
 
-    It stays `nearby` unless the other rows pull more than the weight `own` that lies there.
+    The iterate stays at `nearby` unless the other rows pull more than the weight `own` that lies
+    there.
 
     Reference: Vardi, Zhang. 2000. https://doi.org/10.1073/pnas.97.4.1423
     """
@@ -95,16 +97,16 @@ def _beyond(at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor
 
 
 def nearest_to_all(start: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0) -> Tensor:
-    """Return the point with the smallest sum of weighted distances, [P]; the start if it has it.
+    """Return the geometric median of the rows, [P]; `start` itself if it is already optimal.
 
-    It is exact to about eight digits. The distances of the rows from each other decide it. So the
-    search takes place in as many dimensions as there are rows, however long they are.
+    The result is exact to about eight digits. It depends only on the distances between the rows, so
+    the search has as many dimensions as there are rows, however long the rows are.
 
     Args:
         start: A point near most rows, [P].
         rows: [S, P]. Rows that are not finite are left out.
         weights: [S].
-        smoothing: Distances below this count as this.
+        smoothing: Smaller distances are raised to this value.
     """
     places = _places(start, rows)
     apart = places.norm(dim=1)
@@ -146,18 +148,18 @@ class _Total:
         return point
 
     def excess(self, point: Tensor) -> float:
-        """Return the sum at a point, less that at the origin, which long distances would hide."""
+        """Return the sum at a point minus the sum at the origin, exact even for long distances."""
         now = (self.places - point).norm(dim=1)
         longer = (point - 2 * self.places) @ point / (now + self.apart).clamp(min=self.least)
         return float(self.weights @ (longer + (self.least - now).relu().square() / 2 / self.least))
 
     def shares(self, point: Tensor) -> Tensor:
-        """Return the shares of the places in the nearest point, given that, [S]."""
+        """Return the weights of the places in the minimizer, given the minimizer, [S]."""
         pulls = self.weights / (self.places - point).norm(dim=1).clamp(min=self.least)
         return pulls / pulls.sum()
 
     def steps(self, point: Tensor) -> tuple[Tensor, ...]:
-        """Return where a step of Newton leads, one of Weiszfeld, and one to the nearest place."""
+        """Return the points after a Newton step, a Weiszfeld step, and at the nearest place."""
         away = self.places - point
         apart = away.norm(dim=1)
         pulls = self.weights / apart.clamp(min=self.least)

@@ -33,7 +33,7 @@ class Krum(RobustRule):
     power: Literal[2, 4] = 2
 
     def __post_init__(self) -> None:
-        """Raise ValueError for another power."""
+        """Raise ValueError unless power is 2 or 4."""
         super().__post_init__()
         if self.power not in (2, 4):
             raise ValueError(f"power must be 2, as in the paper, or 4, got {self.power!r}")
@@ -79,7 +79,7 @@ class MultiKrum(Krum):
 
 
 def krum_scores(apart: Tensor, f: int) -> Tensor:
-    """Return the sum of each row's S - f - 2 smallest distances to others, [S], at least of one.
+    """Return each row's sum of its S - f - 2 (at least 1) smallest distances to others, [S].
 
     Args:
         apart: A power of the distance of each pair, [S, S].
