@@ -131,7 +131,7 @@ def _reference(given: str) -> dict[str, str]:
 
 
 def _plain(key: str, value: Value) -> Value:
-    """Return the value as its built-in type: a subclass may have another text."""
+    """Return the value as its built-in type, since a subclass may be formatted differently."""
     match value:
         case bool():
             return value

@@ -75,7 +75,7 @@ def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
 
 
 def _for_the_server(error: Exception, data: str) -> str:
-    """Return why a run cannot be built; what may quote a cell of the node's table stays here."""
+    """Return why a run cannot be built, without text that may quote the node's private data."""
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, OwnTableError):
         cause = cause.__cause__
@@ -198,7 +198,7 @@ def _introduction(node: Node, node_request: NodeRequest) -> RecordDict:
 
 
 def _held(sim: Simulation, client: int) -> int:
-    """Count the examples of a client, those that it holds out included."""
+    """Count the examples of a client, including its held-out examples."""
     held_out = 0 if sim.client_test is None else len(sim.client_test.rows[client])
     return len(sim.clients.examples(client)) + held_out
 

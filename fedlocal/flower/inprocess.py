@@ -44,7 +44,7 @@ class Run(NamedTuple):
 
 
 def faultless(message: Message) -> Iterable[Message]:
-    """Deliver every message once and at once."""
+    """Deliver every message exactly once and without delay."""
     return (message,)
 
 
@@ -167,7 +167,7 @@ class InProcessGrid(Grid):
     ) -> list[Message]:
         """Push, then pull the replies of nodes that took at most `timeout` seconds.
 
-        Nodes work one after another, and count as if they worked at once.
+        Nodes work one after another, but are timed as if they worked in parallel.
         """
         sent, limit = self.push_messages(messages), inf if timeout is None else timeout
         slow = {one for one in sent if self._seconds.get(one, 0.0) > limit}

@@ -41,7 +41,7 @@ class Mailbox:
         return True
 
     def receive(self, reply: Message) -> None:
-        """Keep a reply; a late or second one, or one to no message, is logged and dropped."""
+        """Store a reply; log and drop a reply that is late, duplicated, or answers no message."""
         answered = reply.metadata.reply_to_message_id
         if answered not in self._sent:
             log.error("Dropped the reply %s: it answers no pending message", reply.metadata)
@@ -51,7 +51,7 @@ class Mailbox:
             self._replies[answered] = reply
 
     def pull(self, message_id: str) -> Message | None:
-        """Return the reply to a message, an error if none can arrive any more, None if one may."""
+        """Return a message's reply, an error if no reply can arrive, or None while pending."""
         answer = self._answer(message_id)
         if answer is not None:
             self._sent.pop(message_id, None)

@@ -1,6 +1,6 @@
 """Simulated SuperNodes of an in-process run: they run the ClientApp and keep its Context.
 
-They are kept apart as processes would be: each has its own random generators, and copies of
+The nodes are isolated as processes would be: each node has its own random generators, and copies of
 messages and contexts that share nothing mutable with the original. A real run serializes everything
 that crosses from one side to the other. Here the immutable bytes of arrays are shared, so a copy
 takes microseconds for models of any size.
@@ -156,8 +156,8 @@ def _copied(record: AnyRecord) -> AnyRecord:
 def own_randomness(*key: int) -> Iterator[None]:
     """Seed the global generators by the key, and restore them afterwards.
 
-    They are those of Python, NumPy and PyTorch on the CPU. Otherwise a client that seeds or draws
-    would change which clients a strategy samples next.
+    These are the generators of Python, NumPy and PyTorch on the CPU. Otherwise a client that seeds
+    or draws would change which clients a strategy samples next.
     """
     word = int(np.random.SeedSequence(key).generate_state(1)[0])
     of_python, of_numpy = random.getstate(), np.random.get_state()

@@ -32,9 +32,9 @@ def free_port() -> int:
 
 
 def without_proxy() -> dict[str, str]:
-    """Return variables for which programs reach this machine directly.
+    """Return environment variables that make programs reach this machine without an HTTP proxy.
 
-    Flower's use a proxy for 127.0.0.1 too, unless it is excluded.
+    Flower's programs use a proxy for 127.0.0.1 too, unless that address is excluded.
     """
     given = os.environ.get("NO_PROXY") or os.environ.get("no_proxy")
     return dict.fromkeys(("NO_PROXY", "no_proxy"), ",".join(filter(None, [given, "127.0.0.1,::1"])))
@@ -43,8 +43,8 @@ def without_proxy() -> dict[str, str]:
 def private_environment(home: Path) -> dict[str, str]:
     """Return the environment of this process for Flower and Ray, with all state in `home`.
 
-    Their processes find the same programs and modules, install nothing, contact no outside service,
-    and print unbuffered.
+    The processes of Flower and Ray find the same programs and modules, install nothing, contact no
+    outside service, and print unbuffered.
     """
     given = os.environ
     programs = [str(Path(sys.executable).parent), sysconfig.get_path("scripts"), given.get("PATH")]

@@ -15,7 +15,7 @@ def build_with_counts(job: Job, cfg: DictConfig, machines: tuple[Machine, ...]) 
     Args:
         job: The job as it was built before the nodes were known.
         cfg: Its configuration.
-        machines: The nodes; those without data of their own report no examples.
+        machines: The nodes; nodes without local data report no examples.
 
     Raises:
         ValueError: There are more or fewer nodes with data than clients, or two of them read their

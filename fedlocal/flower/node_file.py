@@ -18,7 +18,7 @@ KEPT_SECONDS = 30 * 24 * 3600
 
 
 def save_records(records: RecordDict, path: Path) -> None:
-    """Replace the file in one step: a crash leaves the old one or the new one, whole."""
+    """Replace the file atomically: a crash leaves either the old or the new file, complete."""
     members: dict[str, Any] = {
         f"{name}/{key}": array.numpy()
         for name, record in records.array_records.items()
@@ -34,7 +34,7 @@ def save_records(records: RecordDict, path: Path) -> None:
 
 
 def _remove_old(folder: Path) -> None:
-    """Remove the records of runs that have not gone on for a month."""
+    """Remove the records of runs that have been inactive for a month."""
     for file in folder.glob("*.npz"):
         if time() - file.stat().st_mtime > KEPT_SECONDS:
             file.unlink(missing_ok=True)

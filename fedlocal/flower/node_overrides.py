@@ -11,9 +11,9 @@ KEY = "dataset.preparation="
 
 
 def with_preparation(overrides: str) -> str:
-    """Return overrides with public knowledge itself in place of the file, which nodes lack.
+    """Return overrides that inline the public preprocessing file, which the nodes do not have.
 
-    Nodes whose data are not their own read all files of a run at the same places as the server.
+    Nodes without local data read all files of a run at the same paths as the server.
     """
     if KEY not in overrides:
         return overrides

@@ -52,6 +52,6 @@ def _beside_the_server(context: Context) -> str:
 
 
 def worker_folder(context: Context) -> Path | None:
-    """Return the folder of this node's worker; None if every process answers itself."""
+    """Return the folder of this node's worker; None if each ClientApp process answers itself."""
     folder = str(context.node_config.get("worker", ""))
     return Path(folder) if folder else None

@@ -37,9 +37,10 @@ STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
 
 
 class RunSpec(NamedTuple):
-    """Specification of a run. overrides: Overrides both ends build the run from.
+    """Specification of a run.
 
-    digest: Its digest.
+    overrides: Overrides from which the server and the nodes build the run.
+    digest: Digest of the run, which must be equal on all machines.
     """
 
     overrides: str
@@ -47,7 +48,7 @@ class RunSpec(NamedTuple):
 
 
 class TrainRequest(NamedTuple):
-    """Request to a node. run: Token of the run; states of other runs are never mixed with it."""
+    """Request to a node; the token `run` keeps the states of different runs apart."""
 
     run: str
     run_spec: RunSpec
@@ -63,7 +64,7 @@ def read_run_spec(content: RecordDict) -> RunSpec:
     """Read a record written by `write_run_spec`.
 
     Raises:
-        ValueError: Another version.
+        ValueError: The message has another format version.
     """
     record = content.config_records["pact"]
     if record["version"] != VERSION:
@@ -134,7 +135,7 @@ def read_restart_seed(content: RecordDict) -> int | None:
     """Return the `restart_seed` of `write_train_request`.
 
     Raises:
-        ValueError: It is no seed.
+        ValueError: The value is not a valid seed.
     """
     seed = content.config_records["pact"].get(RESTART_SEED)
     if seed is None or (isinstance(seed, int) and seed >= 0):
@@ -143,7 +144,7 @@ def read_restart_seed(content: RecordDict) -> int | None:
 
 
 def checksum(*records: Mapping[str, Any]) -> str:
-    """Return the digest of the numbers and texts of records, without a former checksum."""
+    """Return the digest of the records' numbers and texts, ignoring an existing checksum."""
     values = [sorted((k, v) for k, v in record.items() if k != CHECKSUM) for record in records]
     return sha256(json.dumps(values, default=str).encode()).hexdigest()
 

@@ -53,10 +53,11 @@ class FlowerNodes:
 
     Attributes:
         grid: Flower's access to its nodes.
-        pact: What both ends build the run from.
+        pact: The specification from which the server and the nodes build the run.
         start: The state of the clients before the first round.
         timeout_seconds: A machine that has not answered by then has dropped out of the round.
-        patience_seconds: Methods that need every client wait so long for one that dropped out.
+        patience_seconds: Methods that need every client wait this long for a node that has dropped
+            out.
         node_devices: The device that each node reported before the first round, [W].
     """
 
@@ -170,7 +171,7 @@ class FlowerNodes:
     def _roll_call(self, remote: RemoteClients) -> RemoteClients:
         """Recognize nodes that came back under another node id.
 
-        No node replaces one that is connected, which has the state and its own data.
+        A connected node is never replaced, because it holds the clients' state and its local data.
         """
         online = set(self.grid.get_node_ids())
         machines = list(remote.machines)

@@ -53,7 +53,7 @@ class Request(NamedTuple):
     """Request to one node.
 
     whole: Whether to send the full global model instead of a change.
-    afresh: Whether its clients start from their initial states, since theirs are lost.
+    afresh: Whether the node's clients restart from their initial states, after a loss of state.
     attempts: Number of attempts so far.
     """
 
@@ -169,7 +169,7 @@ def settle(
 
 
 class Outcome(NamedTuple):
-    """values: What was read, by client. reached: It has the broadcast. retry: What to ask next."""
+    """One node's values by client, whether it has the broadcast, and the request to retry."""
 
     values: dict[int, Any]
     reached: bool
@@ -213,8 +213,8 @@ def _read_all(plan: RoundPlan, content: RecordDict, read: Read) -> dict[int, Any
 def _afresh(sim: Simulation, request: Request, text: str) -> Request:
     """Return the request to start from initial states, where the method allows it.
 
-    A lost residual or momentum buffer costs some progress; a drift, a control variate or a client's
-    own model is one half of a pair whose other half is on the server.
+    A lost residual or momentum buffer costs some progress; a drift, a control variate or a model
+    that the client keeps must match state on the server, and cannot be reset.
     """
     kept = sim.fresh_client()
     if any(True for _ in leaves((kept.correction, kept.mixing, kept.own))):
@@ -229,7 +229,7 @@ def _afresh(sim: Simulation, request: Request, text: str) -> Request:
 
 
 def check_hope(again: dict[int, Request], late: bool) -> None:
-    """Raise RuntimeError if those that have to be asked again will not answer."""
+    """Raise RuntimeError if the nodes that must be asked again are not going to answer."""
     tried = [partition for partition, request in again.items() if request.attempts >= ATTEMPTS]
     if tried or (late and again):
         raise RuntimeError(

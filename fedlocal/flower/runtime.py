@@ -74,7 +74,7 @@ class FlowerEngine(Engine, PlansDevices):
             "overrides": shlex.join(about["overrides"]),
             "folder": str(folder.absolute()),
             "sweep": sweep or "",
-            # Beside the server's state: both ends need it to resume after the engine was killed.
+            # Next to the server's state: both ends need it to resume after the engine was killed.
             "nodes": str(folder.absolute() / CHECKPOINT / "nodes"),
         }
         # The first line of a single run has named these.

@@ -93,7 +93,7 @@ def _show_warnings() -> None:
 
 
 def _in_one_line(record: logging.LogRecord) -> bool:
-    """Put the reason in place of the traceback that Flower logs for a run without its nodes."""
+    """Log a one-line reason instead of Flower's traceback if the nodes of a run are missing."""
     if record.exc_info and isinstance(error := record.exc_info[1], NodesMissing):
         record.msg, record.args, record.exc_info = str(error), (), None
     return True

@@ -31,7 +31,7 @@ PROGRAMS = ("flower-supernode", "flower-superexec")
 
 
 class Process(NamedTuple):
-    """A process beyond the reuse of its id: when it started, in clock ticks since the boot."""
+    """A process, identified by its id and its start time in clock ticks, since ids are reused."""
 
     pid: int
     started: int

@@ -37,7 +37,7 @@ def main(folder: Path, ticket: bytes, ready: int) -> None:
 
 
 def _serve_next(listener: Listener, folder: Path, ticket: bytes) -> bool:
-    """Serve one caller; return False if it wants another worker."""
+    """Serve one caller; return False if the caller needs a worker with other start parameters."""
     # A caller without the key, or one that disconnected, does not stop the others.
     with suppress(*GONE, AuthenticationError), listener.accept() as connection:
         if connection.recv_bytes() != ticket:

@@ -261,7 +261,7 @@ def test_unequal_numbers_of_steps_are_refused_where_they_matter(caplog):
     ("method", "words"),
     [
         (strategies.mime(), "gradients over all examples"),
-        (strategies.async_local_sgd(), "no rounds of the synchronous kind"),
+        (strategies.async_local_sgd(), "does not have the synchronous rounds"),
         (strategies.choco_sgd(), "the mean of models that clients keep"),
         (strategies.adacomm(), "decides the number of local steps"),
         (strategies.pfedme(), "a personalized model on each client"),

@@ -99,7 +99,7 @@ def keys(config: Mapping[str, Value]) -> str:
     others = sorted(config.keys() - KEYS)
     for key in others:
         if near := did_you_mean(key, KEYS):
-            raise ValueError(f"nothing reads node-config.{key}{near}; see node.toml")
+            raise ValueError(f"unknown key node-config.{key}{near}; see node.toml")
     return f"left to your own apps: {', '.join(others)}" if others else "all known"
 
 

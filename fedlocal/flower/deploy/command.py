@@ -123,7 +123,7 @@ def _run(folder: Path, program: Program, beside: Program | None, dry_run: bool) 
 
 
 def _node_config(options: argparse.Namespace) -> dict[str, Value]:
-    """Return the node settings of the flags, which precede those of the folder."""
+    """Return the node settings given by flags, which override the settings in the folder."""
     flags: dict[str, Value | None] = {
         "partition-id": options.partition_id,
         "num-partitions": options.num_partitions,

@@ -76,7 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def describe(options: argparse.Namespace) -> int:
-    """Print JSON, and for its user what it holds."""
+    """Print the description as JSON, and a summary of its contents for the user."""
     ours, handler = logging.getLogger("fedlocal"), _Lines()
     ours.addHandler(handler)
     try:
@@ -112,7 +112,7 @@ def _described(options: argparse.Namespace) -> tuple[str, list[str]]:
 
 
 def as_flags(line: str) -> str:
-    """Return a line that advises settings of a run with the flags of this command.
+    """Rewrite the run settings that a message recommends as flags of this command.
 
     >>> as_flags("say 'dataset.missing=[age:-1]', or dataset.group=id")
     "say --missing 'age:-1', or --group id"

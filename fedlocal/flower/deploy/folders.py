@@ -90,15 +90,15 @@ def renew(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
 
     Args:
         folder: Folder of `create_deployment`, with the authority's key.
-        hosts: None keeps those of the old certificate.
+        hosts: Names and addresses of the SuperLink; None keeps the hosts of the old certificate.
         days: Validity of the new certificate in days.
 
     Returns:
         The SuperLink's folder, whose server.crt and server.key are new.
 
     Raises:
-        FileNotFoundError: Another kind of folder.
-        ValueError: As in `create_deployment`, or the authority itself expires before.
+        FileNotFoundError: The folder was not created by `create_deployment`.
+        ValueError: As in `create_deployment`, or the authority would expire before the certificate.
     """
     ca, key = (require_file(folder / name).read_bytes() for name in (CA, CA_KEY))
     authority = certificates.load_signed(ca, key)
@@ -123,7 +123,7 @@ def load_certificate(path: Path) -> certificates.x509.Certificate:
 
 
 def is_local(superlink: Path) -> bool:
-    """Return whether a SuperLink's certificate names this machine's loopback alone."""
+    """Return whether a SuperLink's certificate names only loopback hosts."""
     server = superlink / SERVER
     return server.exists() and set(certificates.hosts_of(load_certificate(server))) <= LOOPBACK
 

@@ -44,7 +44,7 @@ def load_port(superlink: Path) -> int:
 
 
 def load_node(node: Path) -> NodeSettings:
-    """Read a SuperNode's settings; relative paths in them count from its folder.
+    """Read a SuperNode's settings; relative paths are resolved against the node's folder.
 
     Raises:
         FileNotFoundError: Not a node's folder.

@@ -29,7 +29,7 @@ class Program:
 
     Attributes:
         command: Path of the program, and its arguments.
-        environment: Variables besides those of this process.
+        environment: Environment variables in addition to the variables of this process.
     """
 
     command: Sequence[str]
@@ -50,7 +50,7 @@ class Running:
 
 
 def new_mark(within: str = "") -> str:
-    """Return a new mark; ending the processes of the mark `within` ends its processes too."""
+    """Return a new process marker; killing the marker `within` also kills this one's processes."""
     return f"{within}/{secrets.token_hex(8)}"
 
 
@@ -105,7 +105,8 @@ def supervise(program: Program, beside: Program | None = None) -> int:
 
     Args:
         program: The program.
-        beside: Helper started with it, which ends by itself. If it fails, the program is ended.
+        beside: Helper that is started with the program and ends by itself. If the helper fails, the
+            program is ended.
 
     Returns:
         Exit code for this process; 0 only if the program was asked to end.
@@ -147,7 +148,7 @@ def _passed_on(running: list[Running]) -> Iterator[list[int]]:
 
 
 def _helped(running: Running, beside: Program) -> bool:
-    """Return whether the helper succeeded, once one of both has ended; if not, end the program."""
+    """Return whether the helper succeeded, once either has ended; if not, end the program."""
     helper = start(beside, new_mark(running.mark))
     try:
         while helper.process.poll() is None and running.process.poll() is None:

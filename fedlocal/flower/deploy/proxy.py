@@ -42,7 +42,7 @@ def software() -> dict[str, str]:
 
 
 def proxy(app: App, is_open: bool) -> App:
-    """Wrap the app; unless it is open, other machines reach `FOR_NODES` only."""
+    """Wrap the app so that other machines reach only `FOR_NODES`, unless the proxy is open."""
 
     async def gated(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope.get("path", "")

@@ -31,7 +31,7 @@ App = Callable[[Scope, Receive, Send], Awaitable[None]]
 _LOOPBACK = "127.0.0.1"
 
 # A SuperLink refuses nodes until their keys are registered, and after it was killed for a minute.
-# A refused node ends. So for this long it is told "unavailable", after which it tries again.
+# A refused node ends. So for this long the proxy answers "unavailable", and the node retries.
 STARTING_SECONDS = 75.0
 _NODE_REFUSED = (b"/v1/fleet/activate-node", 412)
 

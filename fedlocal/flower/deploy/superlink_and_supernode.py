@@ -76,7 +76,7 @@ def supernode_program(
     Args:
         folder: The node's folder.
         settings: Contents of node.toml.
-        port: For the app's processes, on loopback only.
+        port: Port for the app's processes, on loopback only.
         insecure: Neither encryption nor authentication.
     """
     folder = folder.absolute()
@@ -118,7 +118,7 @@ def config_text(config: Mapping[str, Value]) -> str:
     """Format keys and values as Flower's command line takes them: KEY=VALUE KEY=VALUE.
 
     Raises:
-        ValueError: A text that cannot be written there, or a key that is none.
+        ValueError: A value cannot be written on the command line, or a key is invalid.
 
     >>> config_text({"partition-id": 0, "data": "/srv/my data", "gpu": True})
     "partition-id=0 data='/srv/my data' gpu=true"
@@ -127,7 +127,7 @@ def config_text(config: Mapping[str, Value]) -> str:
 
 
 def environment(home: Path) -> dict[str, str]:
-    """Return the environment of Flower's programs: their files, each other, no telemetry."""
+    """Return the environment of Flower's programs: their home and PATH, and no telemetry."""
     return {
         "FLWR_HOME": str(home),
         "PATH": f"{_SCRIPTS}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
@@ -137,7 +137,7 @@ def environment(home: Path) -> dict[str, str]:
 
 
 def flower(name: str) -> str:
-    """Return the path of one of Flower's programs, first beside this Python.
+    """Return the path of one of Flower's programs, looking next to this Python first.
 
     Raises:
         FileNotFoundError: It is not installed.
@@ -173,7 +173,7 @@ def _protection(folder: Path) -> list[str]:
 
 
 def _script(name: str, *arguments: str) -> list[str]:
-    # -P: what lies beside the script must not hide Python's own modules.
+    # -P: files next to the script must not hide Python's own modules.
     return [sys.executable, "-P", str(_HERE / name), *arguments]
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 import psutil
 
 _PROXIES = ("--proxy", "--open-proxy")
-# A server that is told to stop ends its SuperExec, and then has this long to end itself.
+# A server that is asked to stop ends its SuperExec, and then has this long to end itself.
 _GRACE_SECONDS = 10.0
 # Linux keeps 15 characters of a program's name.
 _SUPEREXEC = "flower-superexec"[:15]
@@ -52,7 +52,7 @@ def main() -> None:
 
 
 def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Popen[bytes]:
-    # -P: what lies beside the script must not hide Python's own modules.
+    # -P: files next to the script must not hide Python's own modules.
     command = [sys.executable, "-P", str(Path(__file__).with_name("proxy_server.py"))]
     # The proxy ends when its input is closed, which happens however this process ends.
     return subprocess.Popen(

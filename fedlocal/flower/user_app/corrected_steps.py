@@ -26,7 +26,7 @@ class StepLog:
     """Steps that were taken in one round.
 
     Attributes:
-        rates: Learning rate of each.
+        rates: Learning rate of each step.
         reaches: Distance that each step moves a model along a constant gradient of 1. With momentum
             it grows from step to step.
         length: Distance of all steps along such a gradient with the method's proximal term.
@@ -125,14 +125,14 @@ class CorrectedSteps:
         return x
 
     def flat(self, named: Mapping[str, Tensor]) -> Tensor:
-        """Return the trained ones of the model's parameters, [P]."""
+        """Return the model's trainable parameters as one vector, [P]."""
         return self._spec.flat(named, named[self._spec.names[0]])
 
     def _named(self) -> dict[str, Tensor]:
         """Return the model's parameters by name.
 
         Raises:
-            ValueError: One that was trained at the start of the round is gone.
+            ValueError: A parameter that was trained at the start of the round is gone.
         """
         named: dict[str, Tensor] = dict(self._model.named_parameters())
         gone = [name for name in self._spec.names if name not in named]
@@ -184,7 +184,7 @@ class CorrectedSteps:
         return named, {name for name in self._spec.names if id(named[name]) in theirs}
 
     def _correct(self, optimiser: Optimizer, named: dict[str, Tensor], held: set[str]) -> None:
-        """Count the next step, and exchange the gradients that it holds for the corrected ones."""
+        """Count the next step, and replace the optimizer's gradients with the corrected ones."""
         # A GradScaler skips a step if gradients are infinite, within the step of some optimizers.
         infinite = getattr(optimiser, "found_inf", None)
         if infinite is not None and float(infinite):
@@ -234,7 +234,7 @@ class CorrectedSteps:
     def _after_step(
         self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """Return the user's gradients, from which another step may follow."""
+        """Restore the user's uncorrected gradients, which another step may use."""
         own, self._own = self._own, []
         for parameter, grad in own:
             parameter.grad = grad

@@ -19,11 +19,11 @@ log = getLogger(__name__)
 
 
 class Task(NamedTuple):
-    """Instructions of the server to a client besides the model, with a checksum.
+    """The server's instructions to a client, sent with the model and a checksum.
 
     run: Token of the run. round_index: Round, from 0. client: Id of the client. num_clients: K.
     counted: Last round of this client that the server counted, -1 for none. seed: Seed of the
-    compressors' noise. method: Digest of the method. controls: That of the corrections' arrays.
+    compressors' noise. method: Digest of the method. controls: Digest of the corrections' arrays.
     """
 
     run: str
@@ -46,7 +46,8 @@ class Task(NamedTuple):
         """Read the task of a message.
 
         Raises:
-            ValueError: There is none, or it or the corrections have changed on their way.
+            ValueError: The message has no task, or the task or the corrections were changed in
+                transit.
         """
         start = f"{RECORD}."
         for config in content.config_records.values():
@@ -63,7 +64,7 @@ class Task(NamedTuple):
 
 
 class Work(NamedTuple):
-    """Report of a client besides its update, with a checksum.
+    """A client's report, sent with its update and a checksum.
 
     examples: Number of examples. steps: Local steps. lr: Their mean learning rate. step_sum: Length
     of a round along a constant gradient of 1. length: The same with the method's proximal term.
@@ -92,7 +93,8 @@ class Work(NamedTuple):
         """Read the work in a reply.
 
         Raises:
-            ValueError: There is none, it has changed on its way, or its numbers make no sense.
+            ValueError: The reply has no report, or the report was changed in transit or holds
+                invalid numbers.
         """
         if RECORD not in content.config_records:
             raise ValueError("it is not the message that `local_round(...).reply` returns")
@@ -106,7 +108,7 @@ Record = TypeVar("Record", Task, Work)
 
 
 def _read(kind: type[Record], values: Mapping[str, Any]) -> Record:
-    """Return values as the record that they were, if their checksum holds."""
+    """Rebuild a record from its values, if their checksum is correct."""
     if values.get(CHECKSUM) != checksum(values) or values.keys() != {*kind._fields, CHECKSUM}:
         raise ValueError(CHANGED)
     return kind(**{key: values[key] for key in kind._fields})
@@ -151,8 +153,8 @@ def kept_state(context: Context, task: Task, fresh: ClientState) -> ClientState:
     """Return the client's state after its last round that the server counted.
 
     Raises:
-        RuntimeError: There is none although the server has counted a round.
-        ValueError: It is that of other layers.
+        RuntimeError: No state is stored, although the server has counted a round.
+        ValueError: The stored state belongs to other layers.
     """
     key = f"{STATE}-{task.run}"
     if key not in context.state:

@@ -93,7 +93,7 @@ def check_method(method: Strategy) -> None:
             )
     if method.timing is Timing.ASYNCHRONOUS or method.mixing.polls:
         raise ValueError(
-            f"{method.mixing} has no rounds of the synchronous kind that a Flower strategy runs;"
+            f"{method.mixing} does not have the synchronous rounds that a Flower strategy runs;"
             " use the `fedlocal` command"
         )
     named = type(method.mixing).consensus is not Mixing.consensus
@@ -121,7 +121,8 @@ def digest_of(method: Strategy) -> str:
 def sends_models(method: Strategy, x: Tensor) -> bool:
     """Whether clients may send their model by name, as Flower's mods expect it.
 
-    They may if it is sent without compression, and only the server knows what it is compared with.
+    Clients may do so if the model is sent without compression, and only the server needs the
+    reference from which the update is computed.
     """
     return isinstance(method.uplink, Identity) and method.mixing.memory(x) == ()
 
