@@ -33,7 +33,7 @@ def read_pickled(path: Path) -> Any:
 
 
 class _StandIn(tuple[Any, ...]):
-    """Values of an object whose class is a name."""
+    """Stand-in for a pickled object: its values and the name of its class, which is not loaded."""
 
     path = ""
 

@@ -50,10 +50,10 @@ EXTENDED = {
 
 
 class Forwarding(MetaPathFinder):
-    """Finder of modules by their legacy names, and of present ones that legacy names belong to.
+    """Import finder for legacy module names, and for current modules that keep legacy names.
 
-    It precedes the other finders. Otherwise the submodules of a legacy package would be found in
-    the folder of the present one, and loaded a second time.
+    This finder precedes the other finders. Otherwise the submodules of a legacy package would be
+    found in the folder of the present one, and loaded a second time.
     """
 
     def find_spec(
@@ -75,7 +75,7 @@ class Forwarding(MetaPathFinder):
 
 
 class FormerLoader(Loader):
-    """Loader of a module that has only the names of the present one, or of several."""
+    """Loader of a legacy module that only forwards the names of one or several current modules."""
 
     def create_module(self, spec: ModuleSpec) -> None:
         """See `importlib.abc.Loader`."""
@@ -126,7 +126,7 @@ class FormerMember:
 
 
 def adopt_overrides(kind: type) -> None:
-    """Take what a class defines under legacy names of its bases' members as the present ones."""
+    """Register a subclass's overrides of legacy member names under the current names too."""
     for base in kind.__mro__[1:]:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
         for former, present in names.items():
@@ -142,7 +142,7 @@ def _forwarded(module: str, own: Callable[[str], Any] | None = None) -> Callable
 
     Args:
         module: The module's name.
-        own: Its own `__getattr__`.
+        own: The `__getattr__` that the module itself defines.
     """
 
     def get(name: str) -> Any:
@@ -178,7 +178,7 @@ def _spec(name: str) -> ModuleSpec | None:
 
 
 def _find(name: str) -> Any:
-    """Return the object of a dotted name, the function where a module has the same; or None."""
+    """Return the object of a dotted name, or None; a function wins over a module of its name."""
     module, _, last = name.rpartition(".")
     found = getattr(import_module(module), last, None)
     return import_module(name) if found is None and _spec(name) else found

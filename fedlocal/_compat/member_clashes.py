@@ -1,7 +1,8 @@
 """Resolve name clashes between a user's subclass and members added to its base class later.
 
-A field or a helper of a user's class stays the user's: their code finds it by its name, and a run
-takes what the base classes mean. So runs read members that came later through `ours`.
+A field or a helper of a user's class stays the user's: their code finds it by its name, while a run
+uses the base class's member of that name. Runs therefore read the members that were added later
+through `ours`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 else:
 
     class replaceable:
-        """A property that an attribute of the object hides, as a user's own field must."""
+        """A property that an instance attribute can hide, as a user's field of its name must."""
 
         def __init__(self, fget: Callable[[Any], Any]) -> None:
             self.fget, self.__doc__ = fget, fget.__doc__
@@ -30,7 +31,7 @@ else:
 
 
 class Ours:
-    """A component with the members that its base classes mean."""
+    """A view of a component that shows the base classes' members, not a user's clashing names."""
 
     def __init__(self, component: Any) -> None:
         self._component = component
@@ -47,7 +48,7 @@ class Ours:
 
 
 def ours(component: T) -> T:
-    """Return a component as runs read it, in which no member is its author's own.
+    """Return the component as a run reads it: a user's clashing fields and helpers are hidden.
 
     >>> from fedlocal.slots.mixing import WeightedMean
     >>> class Mine(WeightedMean):
@@ -72,7 +73,7 @@ def later_members(kind: type) -> frozenset[str]:
 
 @cache
 def meant(kind: type, name: str) -> Any:
-    """Return what a class defines or inherits under a name in the sense of its base classes."""
+    """Return the class's version of a base-class member, skipping unrelated uses of its name."""
     first = _first_of(kind, name)
     return next(
         vars(base)[name]
@@ -82,7 +83,7 @@ def meant(kind: type, name: str) -> Any:
 
 
 def doubts_on_names(component: Any) -> Iterator[str]:
-    """Yield a line for each member of the author's own that may have been meant as one of ours."""
+    """Yield a warning for each clashing user member that may have been intended as an override."""
     kind = type(component)
     for name in () if _is_plain(kind) else sorted(later_members(kind)):
         own, first = getattr_static(kind, name), _first_of(kind, name)
@@ -101,14 +102,14 @@ def doubts_on_names(component: Any) -> Iterator[str]:
 
 
 def is_meant(value: Any, first: Any, by_name: bool = True) -> bool:
-    """Return whether a definition has the sense of the first one of its name.
+    """Return whether a definition overrides the base class's member, or only shares its name.
 
-    A method has it if it takes the same call. Others have it if they are a property, or a value of
-    the same type.
+    A method is an override if it accepts the same call. Any other member is an override if it is a
+    property, or a value of the same type.
 
     Args:
-        value: What a class defines.
-        first: What its base class does.
+        value: The subclass's definition.
+        first: The base class's definition.
         by_name: Whether a method must have the name of an argument in common, too.
     """
     if isfunction(first):
@@ -137,7 +138,7 @@ def _takes_call(value: Any, wanted: list[str], by_name: bool) -> bool:
 
 
 def defines(kind: type, name: str, first: Any, by_name: bool = True) -> bool:
-    """Return whether a new class itself defines a member in the sense of the first one.
+    """Return whether a new class itself overrides the base class's member of a name.
 
     See `is_meant` for the arguments.
     """
@@ -146,10 +147,10 @@ def defines(kind: type, name: str, first: Any, by_name: bool = True) -> bool:
 
 
 def free_names(kind: type) -> None:
-    """Let subclasses of a new class have fields of the names that came later, and the class itself.
+    """Let a new class and its subclasses have fields named like later base-class members.
 
-    Otherwise a field without a default would take the member of a base class as one, and a property
-    there would refuse its value.
+    Otherwise a field without a default would take the base class's member as its default, and a
+    property of the base class would refuse the field's value.
     """
     for name in later_members(kind) & vars(kind).keys():
         if isinstance(found := vars(kind)[name], property):
@@ -167,7 +168,7 @@ def _annotated(kind: type) -> set[str]:
 
 @cache
 def _is_plain(kind: type) -> bool:
-    """Return whether no object of a class has one of the names in another sense."""
+    """Return whether no instance of a class can use one of the names for something else."""
     found = {name: getattr_static(kind, name) for name in later_members(kind)}
     own = any(_is_field(kind, name) or one is not meant(kind, name) for name, one in found.items())
     # Another `__init__` than that of a dataclass may set any attribute.

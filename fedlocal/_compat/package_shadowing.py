@@ -1,8 +1,8 @@
 """Find our `strategies`, `partitions` and `conf` when a user's package has the same name.
 
-`import strategies` gives the user's file or package, if there is one, with what ours has besides.
-Ours is always reached as `fedlocal.strategies`, which is the same module as `strategies` where
-nothing hides it.
+`import strategies` gives the user's file or package, if there is one, extended by the names of our
+package. Our package can always be imported as `fedlocal.strategies`, which is the same module as
+`strategies` where nothing hides it.
 """
 
 import sys
@@ -21,7 +21,7 @@ PACKAGES = ("strategies", "partitions", "conf")
 
 
 class OwnPackages(MetaPathFinder):
-    """Finder of a user's packages before ours, and of ours below `fedlocal`."""
+    """Import finder that prefers a user's packages, and finds our packages below `fedlocal`."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -56,7 +56,7 @@ def _second_name(name: str, known: str) -> ModuleSpec | None:
 
 
 class WithOurs(SourceFileLoader):
-    """Loader of a user's module that also has what ours of its name has, as scripts may expect."""
+    """Loader of a user's module that adds the names of our package of the same name."""
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
@@ -74,7 +74,7 @@ def _of_ours(package: str, name: str) -> Any:
 
 
 class SameModule(Loader):
-    """Loader of a module by a second name: it gives the module itself."""
+    """Loader that makes an existing module importable under a second name."""
 
     def __init__(self, name: str) -> None:
         self._module = import_module(name)
@@ -91,7 +91,7 @@ class SameModule(Loader):
 
 
 def users_own(name: str) -> ModuleSpec | None:
-    """Return where a user's module of the name of ours is; None if there is none."""
+    """Return the location of a user's module that is named like our package, or None."""
     if name in sys.modules:
         spec = sys.modules[name].__spec__
     else:
@@ -132,6 +132,6 @@ def with_full_names(config: Any) -> Any:
 
 
 def find_own_packages() -> None:
-    """Find them from now on."""
+    """Install the import finder `OwnPackages`."""
     if not any(isinstance(finder, OwnPackages) for finder in sys.meta_path):
         sys.meta_path.insert(0, OwnPackages())

@@ -50,7 +50,7 @@ class BufferPool:
         return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape).copy_(tensor)
 
     def trim_heap(self, trained: int) -> None:
-        """Return the heap's holes if it has grown, after models of `trained` bytes have trained."""
+        """Release free heap memory if the heap has grown; `trained` is the model bytes trained."""
         self._trained += trained
         if self._trained < MEASURED_AFTER:
             return
@@ -63,7 +63,7 @@ class BufferPool:
             self._settling, self._limit = SETTLING, 0
 
     def give_back(self, buffer: mmap.mmap) -> None:
-        """Keep a buffer that no tensor refers to, or let the system have it."""
+        """Keep an unused buffer for reuse, or release it to the system."""
         if len(free := self._free[len(buffer)]) < SPARE:
             free.append(buffer)
         else:

@@ -82,7 +82,7 @@ def check_types(**given: tuple[Any, type]) -> None:
 
 
 def _class_of(given: Any, kind: type) -> type:
-    """Return the class of this kind that was given without a call, or by its name."""
+    """Return the class of this kind that was passed uninstantiated, or by its name."""
     name = getattr(given, "__name__", str(given)).replace("_", "").lower()
     found = [kind]
     for each in found:

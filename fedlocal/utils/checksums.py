@@ -14,7 +14,7 @@ def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
     """Write the checksums of all files in the folder, except for hidden ones.
 
     Args:
-        folder: The folder; folders in it are left out, but for those of adapters.
+        folder: The folder; its subfolders are left out, except for those of adapters.
         planned: Contents of files that will be written afterwards, by name.
     """
     paths = [*folder.glob("[!.]*"), *folder.glob("adapter*/adapter_*")]

@@ -17,7 +17,7 @@ def cudnn_mode(deterministic: bool | None) -> Iterator[None]:
             cuDNN time its kernels and take the fastest. None changes nothing.
 
     Raises:
-        ValueError: It is none of these.
+        ValueError: `deterministic` is not True, False or None.
     """
     if deterministic is None:
         yield

@@ -49,7 +49,8 @@ def _of_local_rank(device: torch.device) -> torch.device:
 def gpu_count(device: torch.device) -> int:
     """Return the number of visible GPUs of a device's type; 0 for the CPU and MPS.
 
-    Processes are assigned to these by index. All processes of a Mac use its one GPU without that.
+    Processes are assigned to these GPUs by index. On a Mac all processes share the one GPU without
+    an index.
     """
     return 0 if device.type in ("cpu", "mps") else torch.get_device_module(device).device_count()
 

@@ -45,7 +45,7 @@ FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
 def encodable(text: str) -> str:
-    r"""Return the text without halves of characters, which no file in UTF-8 can hold.
+    r"""Return the text with lone surrogates escaped, since UTF-8 cannot encode them.
 
     >>> print(encodable("caf\udce9"))
     caf\udce9

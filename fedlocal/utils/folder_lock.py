@@ -95,7 +95,7 @@ def _locked(path: Path) -> int | None:
         except OSError:
             os.close(file)
             return None
-        # The former owner may have removed the file after it was opened here.
+        # The previous owner may have removed the file after it was opened here.
         if path.exists() and os.stat(path).st_ino == os.fstat(file).st_ino:
             return file
         os.close(file)

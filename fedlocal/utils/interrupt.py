@@ -32,7 +32,7 @@ class Interrupted(KeyboardInterrupt):
 def defer_signals(signals: Sequence[signal.Signals] = SIGNALS) -> Iterator[list[int]]:
     """Record a signal in the list instead of acting on it; a second one ends the run at once.
 
-    A signal of `ANNOUNCED` reaches who listens to it afterwards.
+    A signal in `ANNOUNCED` is passed on to its previous handler afterwards.
 
     Threads other than the main one receive no signals, so nothing is deferred there.
     """

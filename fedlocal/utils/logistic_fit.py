@@ -48,10 +48,11 @@ def sums_of(x: FloatArray, y: NDArray[np.integer], coefficients: FloatArray) -> 
 
 
 def newton(sums: Callable[[FloatArray], Sums], size: int) -> Fit:
-    """Return the coefficients of the largest likelihood, for inputs of about unit size.
+    """Return the maximum-likelihood coefficients, for inputs of about unit size.
 
     Args:
-        sums: Those of all examples at some coefficients. No input follows from the others.
+        sums: Function that returns the `Sums` over all examples at given coefficients. The inputs
+            must be linearly independent.
         size: Number d of coefficients.
 
     >>> x, y = np.ones((4, 1)), np.array([0, 1, 1, 1])

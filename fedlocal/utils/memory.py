@@ -69,7 +69,7 @@ def return_freed() -> None:
 
 
 def free_memory() -> int:
-    """Return the bytes that this process can take: of its machine, its container, its `ulimit`."""
+    """Return the bytes available to this process under its machine, container and `ulimit`."""
     free = [psutil.virtual_memory().available, *_within_ulimit(), *_within_groups()]
     return max(min(free), 0)
 

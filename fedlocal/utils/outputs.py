@@ -24,7 +24,7 @@ class LastingFile(io.FileIO):
 
 
 class OneLine(logging.Formatter):
-    """Formatter that keeps a message of fedlocal in a line, whatever names of the user it has."""
+    """Formatter that keeps a fedlocal log message on one line, even if it quotes users' text."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         """See `logging.Formatter`."""
@@ -33,7 +33,7 @@ class OneLine(logging.Formatter):
 
 
 class Notices:
-    """Texts that a sweep has told, in a file that its forked processes share."""
+    """Messages that a sweep has already logged, in a file that its forked processes share."""
 
     def __init__(self) -> None:
         self._file: IO[bytes] | None = None
@@ -45,7 +45,7 @@ class Notices:
             yield
 
     def is_new(self, text: str) -> bool:
-        """Return whether a text has not been told; all are outside of `once_each`."""
+        """Return whether a text has not been logged yet; always True outside of `once_each`."""
         if self._file is None or self._file.closed:
             return True
         digest = sha256(text.encode(errors="replace")).digest()
@@ -63,7 +63,7 @@ NOTICES = Notices()
 
 
 def keep_outputs() -> None:
-    """Let the process continue if its outputs close: a run is worth more than its display."""
+    """Let the process continue if its standard output or error stream is closed."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         # Other programs, such as notebooks, put streams of their own in these places.

@@ -1,7 +1,7 @@
 """Read users' files in bounded memory, with a one-line error for any invalid content.
 
-Only regular files are opened, since a pipe may never end. What unpacks to much more than its own
-size is refused before it fills the memory. Nothing in a file is executed or unpickled.
+Only regular files are opened, since a pipe may never end. A file that unpacks to much more than its
+own size is refused before it fills the memory. Nothing in a file is executed or unpickled.
 """
 
 import gzip
@@ -34,7 +34,7 @@ _SAVEZ = "write it with numpy.savez"
 
 
 class FileRefused(ValueError):
-    """One line about a file, which `parsing` leaves as it is."""
+    """A one-line error about a file, which `parsing` passes on unchanged."""
 
 
 def regular_file(path: Path) -> Path:
@@ -84,7 +84,7 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
 
     Args:
         path: The file.
-        content: What it should be, for the message.
+        content: The expected format, for the message.
         advice: The likely fix, for the message.
 
     Raises:
@@ -187,8 +187,8 @@ def read_text(path: Path, zeros_are_text: bool = False) -> str:
 def read_numbers(path: Path) -> list[list[float]]:
     """Read the rows of numbers in a text file, as programs and spreadsheets write them.
 
-    Tabs, semicolons, commas or spaces separate them. Between the first two a number may have a
-    decimal comma. `#` begins a comment, and lines without numbers do not count.
+    Tabs, semicolons, commas or spaces separate the numbers. With tabs or semicolons, a number may
+    have a decimal comma. `#` begins a comment, and lines without numbers do not count.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
@@ -288,11 +288,11 @@ def _array(member: Any) -> "NDArray[Any]":
 
 
 def check_npz(path: Path) -> None:
-    """Refuse what is no .npz file, or one that unpacks to far too much.
+    """Refuse a file that is not a .npz file, or that unpacks to far more than its size.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
-        ValueError: See above.
+        ValueError: The file is refused.
     """
     with parsing(path, "a .npz", _SAVEZ), zipfile.ZipFile(regular_file(path)) as archive:
         size = sum(member.file_size for member in archive.infolist())

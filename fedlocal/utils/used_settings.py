@@ -8,10 +8,10 @@ OWN_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
 def used_settings(about: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a run had in place of settings that it did not read; None for nothing.
+    """Return the values that a run used instead of settings that it ignored; None for no value.
 
     Args:
-        about: What its folder stores: the summary, or the origin.
+        about: Metadata from the run's folder: the summary, or the origin.
 
     >>> strategy = {"_target_": "strategies.diloco", "lr": 0.001}
     >>> used_settings({"config": {"lr": 0.3, "strategy": strategy}})
@@ -26,7 +26,7 @@ def used_settings(about: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_used(overrides: Sequence[str], used: Mapping[str, Any]) -> list[str]:
-    """Return overrides with the values that were used, and without those that did nothing.
+    """Return overrides with the values that were used, and without overrides that had no effect.
 
     >>> with_used(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
     ['strategy=diloco', 'lr=0.001']

@@ -13,7 +13,7 @@ from fedlocal.vectors.trees import Tree, take
 
 @dataclass(frozen=True, eq=False)
 class LazyRows:
-    """Stands for a tree of tensors [S, ...] of which `trees.take` reads some rows at a time.
+    """A stand-in for a tree of tensors [S, ...], whose rows `trees.take` computes on demand.
 
     Attributes:
         ids: What identifies each row, [S].
@@ -40,7 +40,7 @@ class LazyRows:
 
 
 def all_rows(rows: Tree) -> Tree:
-    """Return the stack that `LazyRows` stand for; anything else as it is."""
+    """Return the full stack of a `LazyRows`; return any other value unchanged."""
     if not isinstance(rows, LazyRows):
         return rows
     each = (np.array([place]) for place in range(len(rows)))

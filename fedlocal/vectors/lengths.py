@@ -14,10 +14,11 @@ _norm = partial(torch.linalg.vector_norm, dim=-1)
 
 
 def length(x: Rows) -> Tensor:
-    """Return the length of each vector, [..., P] -> [...].
+    """Return the Euclidean norm of each vector, [..., P] -> [...].
 
-    On a CPU the norm of torch loses what is small beside the sum so far: for 11 million entries in
-    float32 it is 0.04 % too short, and for 124 million 1.5 %. Norms of pieces lose nothing.
+    On a CPU torch's norm loses terms that are small compared with the running sum: for 11 million
+    entries in float32 the norm is 0.04 % too small, and for 124 million 1.5 %. Norms of pieces lose
+    nothing.
 
     >>> length(torch.tensor([[3.0, 4.0], [0.0, 1.0]]))
     tensor([5., 1.])

@@ -13,7 +13,7 @@ class Adapter(NamedTuple):
     a, b, base: Names of A [r, inputs], B [outputs, r] and W.
     scale: Factor of B A, usually alpha / r.
     transposed: Whether W is kept as [inputs, outputs], as in GPT-2.
-    merged: Whether W is in the shared vector, where the server changes it and no step does.
+    merged: Whether W is in the shared vector, where the server changes it and local steps do not.
     """
 
     layer: str
@@ -33,7 +33,8 @@ def adapters_of(model: nn.Module) -> tuple[Adapter, ...]:
     """Return the adapters of which A or B is trained.
 
     Raises:
-        ValueError: There is none, or one is more than a product of two matrices.
+        ValueError: The model trains no adapter, or an adapter is not a plain product of two
+            matrices.
     """
     found = [
         _adapter(name, module)

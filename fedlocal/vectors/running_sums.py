@@ -36,7 +36,7 @@ def consecutive_blocks(count: int, size: int) -> list[NDArray[np.int64]]:
 
 
 def distinct(weights: Sequence[Tensor]) -> list[Tensor]:
-    """Return the vectors [S] that are no multiples of an earlier one.
+    """Return the vectors [S] that are not multiples of an earlier vector.
 
     >>> distinct([torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])])
     [tensor([0.5000, 0.5000]), tensor([0.2000, 0.8000])]
@@ -49,7 +49,7 @@ def distinct(weights: Sequence[Tensor]) -> list[Tensor]:
 
 
 class RunningSums:
-    """Stands for a stack [S, ...] of which only weighted sums and the rows' norms are kept.
+    """A stand-in for a stack [S, ...] that keeps only weighted sums and the rows' norms.
 
     `trees.weighted_mean`, `lengths.length`, `len` and `mean(0)` read it as they read the stack.
     Rows are added with weights whose largest is 1, and a sum is normalized when it is read.
@@ -96,7 +96,8 @@ class RunningSums:
         """Continue with other weights [S] of each sum.
 
         Raises:
-            ValueError: Those of the rows that were added have changed by more than a common factor.
+            ValueError: The weights of the rows that were already added have changed by more than a
+                common factor.
         """
         before, self._shares = self._shares, [_scaled(one) for one in weights]
         for total, old, new in zip(self._totals, before, self._shares, strict=True):
@@ -116,7 +117,7 @@ class RunningSums:
         """Return the sum of the rows with these weights [S], as a new tensor.
 
         Raises:
-            ValueError: The weights are no multiple of those of any sum.
+            ValueError: The weights are not a multiple of the weights of any kept sum.
         """
         for total, shares in zip(self._totals, self._shares, strict=True):
             if _proportional(weights, shares):

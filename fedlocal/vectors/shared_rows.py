@@ -9,7 +9,7 @@ from fedlocal.vectors.trees import Tree, tree_map
 
 @dataclass(frozen=True, eq=False)
 class SharedRows:
-    """Stands for the stack `distinct[index]`, [K, ...], and makes the rows that are read.
+    """A stand-in for the stack `distinct[index]`, [K, ...], which builds rows on demand.
 
     Attributes:
         distinct: The rows that are stored, [G, ...].

@@ -17,7 +17,7 @@ Places = NDArray[np.int64]
 
 
 class Stack:
-    """A tree of tensors [S, ...] in the making.
+    """A tree of tensors [S, ...] that is filled a few rows at a time.
 
     Attributes:
         rows: The tree; complete once every row was put.

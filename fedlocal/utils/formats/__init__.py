@@ -110,7 +110,7 @@ def with_present_targets(config: Any) -> Any:
 
 
 def with_former_settings(config: Any, version: str) -> Any:
-    """Return the stored configuration of a run with the settings that its version did not have.
+    """Return a run's stored configuration, completed with the settings added after its version.
 
     >>> with_former_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
     {'dataset': {'_target_': 'fedlocal.data.npz', 'reading': 1}}
@@ -139,7 +139,7 @@ def _with_settings(
 
 
 def with_lost_metrics(row: dict[str, Any]) -> dict[str, Any]:
-    """Return a row of metrics without the accuracy of a model that has none.
+    """Return a row of metrics whose accuracy is NaN if the model had diverged.
 
     Formats 1 and 2 gave a model whose parameters are not finite the accuracy of the first class.
 
