@@ -7,7 +7,7 @@ from typing import Any
 
 from fedlocal.report.series import Series
 
-# A loss that ends at so many times the smallest first one; `guard.loss` warns at as many.
+# Ratio of the last loss to the smallest first loss that counts as divergence, as in `guard.loss`.
 TOO_HIGH = 100
 # Inches that the label of a tick takes along each axis, with the space beside it.
 ROOM = {"x": 0.55, "y": 0.3}

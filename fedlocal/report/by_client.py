@@ -56,7 +56,7 @@ def by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
     """Return a group for each client and for all, with the further setting `client`.
 
     Args:
-        groups: Those without predictions are left out.
+        groups: The groups of runs; groups without predictions are left out.
         alone: Whether each client that trains alone is a method too, which all clients test.
     """
     parts = [part for group in groups for part in _parts(group, alone)]
@@ -88,7 +88,7 @@ def _parts(group: Group, alone: bool) -> Iterator[Group]:
 
 
 def _part_of(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
-    """Return a run without the results that are not those of one model and client."""
+    """Return a run with only the results of one model on one client."""
     costs = COSTS | REGION_COSTS
     kept = {k: v for k, v in run.summary.items() if not is_evaluation(k) and k not in costs}
     kept |= {PART: (owner, client), "divergence": "diverged" * run.diverged}
@@ -114,7 +114,7 @@ def _tested(runs: Sequence[FinishedRun]) -> Tested:
 
 
 def of_seeds(group: Group) -> list[Tested]:
-    """Return the predictions of each seed, in which the folds are together."""
+    """Return the predictions of each seed, pooled over the folds."""
     seeds = dict.fromkeys(run.seed for run in group.runs)
     return [_tested([run for run in group.runs if run.seed == seed]) for seed in seeds]
 

@@ -22,7 +22,7 @@ BINS, IN_A_BIN = 10, 25
 
 
 class Tested(NamedTuple):
-    """Right and predicted classes [n], and logits of class 1, [n]; [0] for more than two."""
+    """True and predicted classes [n], and logits of class 1, [n]; [0] for over two classes."""
 
     target: IntArray
     predicted: IntArray

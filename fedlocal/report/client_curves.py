@@ -28,9 +28,9 @@ def has_clients(groups: list[Group]) -> bool:
 
 
 def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
-    """Draw a curve per group: the share of clients that are at most as good as a value.
+    """Draw a curve per group: the fraction of clients whose result is no better than x.
 
-    The clients of all seeds are taken together. A dotted line marks the worst tenth.
+    The clients of all seeds are pooled. A dotted line marks the worst tenth.
     """
     from matplotlib.figure import Figure
 

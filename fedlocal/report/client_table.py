@@ -15,8 +15,9 @@ from fedlocal.report.tables import write_csv
 
 NOTES = (
     "n is the number of test examples.",
-    "The test examples of the folds are taken together; scores are means over seeds.",
-    "The interval of the AUC (95%, DeLong) is that of other test examples for the same models.",
+    "The test examples of the folds are pooled; scores are means over seeds.",
+    "The interval of the AUC (95%, DeLong) reflects the sampling of test examples, with the models"
+    " held fixed.",
 )
 
 

@@ -168,7 +168,7 @@ def _parser() -> argparse.ArgumentParser:
         type=float,
         metavar="ACCURACY",
         help="target test accuracy for time-to-accuracy, for example 0.9 (default: the"
-        " best accuracy that half of the settings reach)",
+        " best accuracy that half of the configurations reach)",
     )
     parser.add_argument(
         "--compare", type=_keys, default=[], metavar="KEY",
@@ -264,10 +264,10 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _place(out: Path | None, folders: list[Path], runs: list[FinishedRun], clock: bool) -> Path:
-    """Return the folder to write into: with another clock never a run's own."""
+    """Return the output folder; with a different clock this is never a run's folder."""
     here = folders[0].resolve()
     if out is None and len(folders) > 1:
-        # A comparison belongs to none of them.
+        # A comparison of several folders belongs in none of them.
         return Path(f"reports/{datetime.now():%Y-%m-%d/%H-%M-%S-%f}")
     if not clock:
         return out or folders[0]

@@ -1,8 +1,8 @@
 """Choose metrics by which personalized runs can be compared with other runs.
 
 Their `test_*` and `validation_*` are means over the models of all clients, each on data of all
-clients. They say little beside those of a single model. The mean of the clients' accuracies, each
-on test examples of its own, is comparable.
+clients. They are not comparable with the metrics of a single global model. The mean of the clients'
+accuracies, each on that client's test examples, is comparable.
 """
 
 import re
@@ -31,7 +31,7 @@ def accuracy_of(groups: list[Group]) -> str:
 
 
 def holds_out(runs: Sequence[FinishedRun]) -> bool:
-    """Return whether the test set is a client that took no part, whose result is what counts."""
+    """Return whether the test set of every run is a held-out client."""
     return all(isinstance(run.summary.get("held_out"), str) for run in runs)
 
 
@@ -41,17 +41,19 @@ def comparable(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
     Where all runs have personal parameters, these metrics stay.
     """
     runs = [_with_own_models(run, runs) if is_unfinished(run) else run for run in runs]
-    # Beside models of the clients' own there may be a shared one, which is that of the others.
+    # A run with personalized models may also have a global model, which is comparable.
     personal = [_has_personal(run) and "companion" not in run.summary for run in runs]
     if len(runs) == 1 or not any(personal):
         return runs, []
     left_out = "" if all(personal) else " of runs with personal parameters are left out: they"
     advice = (
-        "by_client.md has each on the held-out one" if holds_out(runs) else f"compare {OF_CLIENTS}"
+        "by_client.md has each model's result on the held-out client"
+        if holds_out(runs)
+        else f"compare {OF_CLIENTS}"
     )
     notes = [
-        f"test_* and validation_*{left_out} are means over the clients' models on data of all"
-        f" clients; {advice}"
+        f"test_* and validation_*{left_out} are means over the clients' models, each evaluated on"
+        f" the data of all clients; {advice}"
     ]
     lacking = [run.label for run in runs if not _has_client_accuracy(run)]
     if lacking and not holds_out(runs):
@@ -67,7 +69,7 @@ def comparable(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
 
 
 def _with_own_models(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
-    """Return an unfinished run with what a finished one of its method says of clients' models."""
+    """Return an unfinished run with the personalization entries of a finished, similar run."""
 
     def method(one: FinishedRun) -> list[str]:
         keys = "strategy._target_", "companion._target_", "model.personal", "model.buffers"

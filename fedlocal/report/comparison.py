@@ -30,24 +30,27 @@ from fedlocal.report.uncertainty import (
     sign_flips,
 )
 
-OF_SEEDS = "a - b over pairs of runs with one seed, with its 95% t interval."
+OF_SEEDS = "a - b: mean difference over pairs of runs with the same seed, with its 95% t interval."
 OF_FOLDS = (
-    "a - b over folds, with its 95% t interval, widened as their training examples overlap (Nadeau"
-    " and Bengio)."
+    "a - b: mean difference over folds, with its 95% t interval, widened because the folds'"
+    " training examples overlap (Nadeau and Bengio)."
 )
-OF_P = "p: sign flips, two-sided, corrected by Holm over the comparisons within one setting."
+OF_P = (
+    "p: two-sided sign-flip permutation test, Holm-corrected over the comparisons within one"
+    " experimental condition."
+)
 
 
 class Comparison(NamedTuple):
     """The best method of a condition against another method, or a method against the baseline.
 
     Attributes:
-        metric: Their result.
+        metric: The metric that is compared.
         a: Settings of the best method; with a baseline, of the other method.
         b: Settings of the other method, or of the baseline.
-        interval: Of a - b.
-        alone: p by sign flips; nan over folds, and for too few pairs.
-        p: The same, corrected for the comparisons of this condition.
+        interval: Mean and confidence interval of a - b.
+        alone: Uncorrected p-value of the sign-flip test; nan over folds, and for too few pairs.
+        p: The p-value, corrected for the comparisons of this condition.
         needed: Fewest pairs with which `p` can be below the level; 0 over folds.
     """
 
@@ -97,7 +100,7 @@ def _why_none(rows: list[Settings], contest: Contest) -> str:
     contenders = ", ".join(contest.contenders)
     conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
     if len({values_of(row, contest.contenders) for row in rows}) < 2 or not conditions:
-        return f"--compare: no two finished runs differ in {contenders}; resume the others"
+        return f"--compare: no two finished runs differ in {contenders}; resume the unfinished runs"
     return (
         f"--compare: no two runs differ in {contenders} and agree in {', '.join(conditions)}; also"
         " name the keys that belong to the compared methods, as --compare"
@@ -112,7 +115,9 @@ def _baseline(against: str, block: list[int], rows: list[Settings], contest: Con
     found = found or [at for at in block if rows[at][contest.contenders[0]] == against]
     if len(found) != 1:
         condition = " ".join(f"{key}={rows[block[0]][key]}" for key in contest.conditions)
-        where, advice = (f" at {condition}", "; --only takes some runs") if condition else ("", "")
+        where, advice = (
+            (f" at {condition}", "; --only selects a subset of the runs") if condition else ("", "")
+        )
         raise ValueError(
             f"--against must name one compared method{where}: {', '.join(names.values())}; got"
             f" {against}{advice}"
@@ -142,7 +147,7 @@ def _within(
 def comparison_table(
     comparisons: Sequence[Comparison], finals: Finals, contest: Contest, names: Names = PLAIN
 ) -> PaperTable:
-    """Return the comparisons for print; a difference is bold if its interval does not hold 0."""
+    """Return the table of comparisons; a difference is bold if its interval excludes 0."""
     plain, cells = [False] * len(comparisons), dict[int, tuple[str, str, str]]()
     metrics = [*dict.fromkeys(one.metric for one in comparisons)]
     for metric in metrics:
@@ -165,7 +170,7 @@ def comparison_table(
     ]
     notes = [f"Shown: {headings[0]}."] * (len(metrics) == 1)
     notes += [OF_SEEDS if comparisons[0].needed else OF_FOLDS]
-    notes += ["Bold: the interval does not hold 0."] * any(clear)
+    notes += ["Bold: the interval does not include 0."] * any(clear)
     if not all(isnan(one.p) for one in comparisons):
         columns.append(Column("p", [_p(one.p) for one in comparisons], plain))
         notes.append(OF_P)
@@ -208,5 +213,8 @@ def _shortfalls(comparisons: Sequence[Comparison]) -> list[str]:
     if few := [one.needed for one in comparisons if one.interval.pairs < one.needed]:
         notes.append(f"A p below {LEVEL} needs {max(few)} seeds or more.")
     if not all(isfinite(one.interval.difference) for one in comparisons):
-        notes.append("There is no difference without a common seed, or where a run has no value.")
+        notes.append(
+            "A difference is undefined if the methods have no common seed, or if a run has no"
+            " value."
+        )
     return notes

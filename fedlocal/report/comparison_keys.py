@@ -35,13 +35,13 @@ OF_SOME_METHODS = ("outer_rate", "period")
 
 
 class Contest(NamedTuple):
-    """Keys that vary: those of the `contenders`, and those of the `conditions`."""
+    """Varying keys: `contenders` identify the compared methods, `conditions` are the rest."""
 
     contenders: list[str]
     conditions: list[str]
 
     def blocks(self, rows: Sequence[Settings]) -> list[list[int]]:
-        """Return the places of the rows, by their conditions, of which the last varies first."""
+        """Return the row indices of each condition; the last condition key varies fastest."""
         places: dict[tuple[str, ...], list[int]] = {}
         first: dict[tuple[str, ...], int] = {}
         for place, row in enumerate(rows):
@@ -56,7 +56,7 @@ class Contest(NamedTuple):
 
 
 def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contest:
-    """Divide the keys that vary.
+    """Split the varying keys into those of the compared methods and those of the conditions.
 
     A compared method is identified by the compared keys, the keys inside them, and what follows
     from them, except for a schedule. A learning rate also counts, unless it forms a grid with the
@@ -175,14 +175,14 @@ def values_of(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
 
 
 def is_of_data(key: str) -> bool:
-    """Return whether a key says who holds which examples."""
+    """Return whether a key determines which client holds which examples."""
     return _root(key) in OF_DATA
 
 
 def in_all_rows(groups: list[Group]) -> list[Group]:
-    """Return the groups, and copies of those that stand for each value of a key.
+    """Return the groups, repeating a group for each value of a key that does not affect it.
 
-    These are the runs of a method that does not read H, and baselines beside attacks and the like.
+    These are the runs of a method that does not read H, and baselines in a sweep over attacks etc.
     """
     open_keys = [_open_keys(group) for group in groups]
     served: dict[tuple[str, ...], Group] = {}
@@ -199,7 +199,7 @@ def in_all_rows(groups: list[Group]) -> list[Group]:
 
 
 def served_notes(groups: list[Group], names: Names) -> list[str]:
-    """Name the methods whose runs stand in several rows of `in_all_rows`."""
+    """Return notes on the methods whose runs appear in several rows of `in_all_rows`."""
     first: dict[int, Settings] = {}
     notes = dict[str, None]()
     for group in groups:
@@ -207,7 +207,7 @@ def served_notes(groups: list[Group], names: Names) -> list[str]:
         if keys := [key for key in settings if settings[key] != group.settings[key]]:
             method = names.value("strategy", resolved_value(group.runs[0], "strategy"))
             key = names.keys(keys)[keys[0]]
-            notes[f"The same runs of {method} stand for each value of {key}."] = None
+            notes[f"The same runs of {method} are shown for each value of {key}."] = None
     return [*notes]
 
 

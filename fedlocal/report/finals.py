@@ -65,7 +65,7 @@ class Finals(NamedTuple):
         return [_sample(one, [value(run, metric) for run in one.runs]) for one in self.groups]
 
     def _cost(self, group: Group, key: str) -> Sample:
-        """Return the cost where all runs reach the target, and else how many do."""
+        """Return the cost if all runs reach the target, else the number of runs that do."""
         assert self.target is not None
         column = metric_of(self.target, self.groups)
         rows = [first_row(run, column, self.target) for run in group.runs]
@@ -80,8 +80,8 @@ class Finals(NamedTuple):
 def direction(metric: str, groups: Sequence[Group] = ()) -> int:
     """Return 1 if larger values are better, -1 if smaller ones are, and 0 if that is unknown.
 
-    What the runs of the groups have stored of a metric comes before its name. A deviation over
-    clients has no direction: those that are all equally bad have the smallest.
+    The direction that the runs have stored takes precedence over the metric's name. A standard
+    deviation over clients has no direction: it is smallest if all clients are equally bad.
     """
     if metric.endswith("_std"):
         return 0

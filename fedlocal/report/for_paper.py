@@ -77,8 +77,9 @@ def for_paper(
         notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
     if tuned is not None:
         keys = " and ".join(design.names.keys([*tuned.chosen[0]]).values())
-        notes.append(f"Each result is at the {keys} with the best {design.names.metric(tuned.by)}.")
-        notes += ["It was chosen on test examples, and is too good."] * is_of_test(tuned.by)
+        notes.append(f"Each result uses the {keys} with the best {design.names.metric(tuned.by)}.")
+        biased = "This selection used test examples, so the results are optimistically biased."
+        notes += [biased] * is_of_test(tuned.by)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes += report.below
     paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
@@ -92,14 +93,17 @@ def for_paper(
 
 
 def _length_notes(groups: list[Group], contest: Contest) -> list[str]:
-    """Say if the methods of a setting have taken different numbers of steps or tokens."""
+    """Return a note if the methods of a condition took different numbers of steps or tokens."""
     for block in contest.blocks([group.settings for group in groups]):
         runs = [run for at in block for run in groups[at].runs if not run.diverged]
         for key, name in (("local_steps", "local steps"), ("tokens", "tokens")):
             work = {run.summary.get(key) for run in runs} - {None}
             if len(work) > 1:
                 least, most = sorted(work)[:: len(work) - 1]  # type: ignore[type-var]
-                return [f"Runs of one setting differ in their {name}, as {least} and {most}."]
+                return [
+                    f"Runs under the same condition differ in their number of {name}, from {least}"
+                    f" to {most}."
+                ]
     return []
 
 
@@ -107,8 +111,8 @@ def _by_client(groups: list[Group], columns: Sequence[str]) -> list[Group]:
     parts, scores = by_client(groups), predicted_metrics(groups)
     if len({part.settings[CLIENT] for part in parts}) < 2:
         raise ValueError(
-            "--across client needs runs that test classes in each of 2 to 20 clients and store"
-            " predictions.npz; run with evaluate.clients=true"
+            "--across client needs classification runs that are tested on each of 2 to 20 clients"
+            " and store predictions.npz; run with evaluate.clients=true"
         )
     if unknown := [metric for metric in columns if metric not in scores]:
         raise ValueError(f"--across client has the columns {', '.join(scores)}, got {unknown[0]}")

@@ -24,7 +24,7 @@ class GraphPicture(NamedTuple):
         directed: Whether some link goes one way only.
         auxiliary: Number of nodes, the last ones, that are not clients.
         note: Statement of the rounds whose links are shown; "" if there is one.
-        groups: Labels of the groups that mix on the graph.
+        groups: Labels of the groups that use the graph.
     """
 
     title: str
@@ -49,7 +49,7 @@ class Graphs(NamedTuple):
 
 
 def graphs_of(groups: list[Group]) -> Graphs:
-    """Build the graphs of the groups that mix on one again from their configurations."""
+    """Rebuild the communication graphs of the decentralized groups from their configurations."""
     users: dict[tuple[Graph, int, int], list[str]] = {}
     lost: dict[str, str] = {}
     for group in groups:

@@ -29,7 +29,7 @@ def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
 
     Args:
         runs: Finished runs.
-        wanted: Each "KEY=VALUE", as on the command line of a run; of several values of a key any.
+        wanted: Each "KEY=VALUE", as on the command line of a run; repeated keys mean "or".
 
     Raises:
         ValueError: No KEY=VALUE, or no run with it; names the values that there are.
@@ -66,9 +66,9 @@ def data_notes(runs: list[FinishedRun]) -> list[str]:
 
 
 def training_notes(runs: list[FinishedRun]) -> list[str]:
-    """Tell if runs on the same clients train on different shares of their examples.
+    """Return a note if runs on the same clients train on different numbers of examples.
 
-    Methods with models of the clients' own test each client on a part of its examples by default.
+    By default, personalized methods hold out a part of each client's examples for testing.
     """
     first: dict[str, tuple[int, FinishedRun]] = {}
     for run in runs:
@@ -80,16 +80,16 @@ def training_notes(runs: list[FinishedRun]) -> list[str]:
         if count != other:
             return [
                 f"run {before.label} trains on {other} examples and run {run.label} on {count} of"
-                " the same clients, since clients do not train on what they are tested on; to"
-                " compare them give all runs evaluate.clients=true, or all false"
+                " the same clients, since clients do not train on their test examples; to compare"
+                " the runs, give all runs evaluate.clients=true, or all false"
             ]
     return []
 
 
 def choice_notes(runs: list[FinishedRun]) -> list[str]:
-    """Say what privacy is lost by the choice of one of several runs on the same data.
+    """Return notes on the privacy cost of selecting one of several runs on the same data.
 
-    It reads the results of all, so that their privacy costs add up.
+    The selection reads the results of all runs, so their privacy costs add up.
     """
     compared: dict[tuple[str, ...], list[FinishedRun]] = {}
     for run in (_with_privacy_so_far(run, runs) for run in runs):
@@ -101,7 +101,7 @@ def choice_notes(runs: list[FinishedRun]) -> list[str]:
 
 
 def _with_privacy_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
-    """Return an unfinished private run with its cost, under the relation of a finished one."""
+    """Return an unfinished run with its epsilon, and a finished run's neighboring relation."""
     kind, delta = (resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
     if not is_unfinished(run) or not delta:
         return run
@@ -117,17 +117,17 @@ def _price_of_choice(runs: list[FinishedRun]) -> str:
     )
     shared = len({run.seed for run in runs}) < len(runs)
     return (
-        f"to choose one of these {len(runs)} private runs by its results costs the sum of all, an"
-        f" epsilon of {epsilon:.3g} with delta={delta:.2g}"
-        + "; those of one seed share their noise and cost more, so give each a seed of its own"
-        * shared
+        f"choosing one of these {len(runs)} private runs by its results spends the privacy budgets"
+        f" of all of them, in total an epsilon of {epsilon:.3g} with delta={delta:.2g}"
+        + "; runs with the same seed share their noise, which raises the privacy cost, so give"
+        " each run a different seed" * shared
     )
 
 
 def with_contents(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
-    """Return the runs with a further setting if they read other examples from one file; and a note.
+    """Return the runs and a note; add `dataset.contents` if a data file changed between runs.
 
-    It counts the contents in the order of the runs.
+    That setting numbers the versions of the data in the order of the runs.
     """
     seen: dict[str, list[str]] = {}
     numbers = list[int]()
@@ -148,7 +148,7 @@ def with_contents(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]
 
     note = (
         f"the data have changed between runs, first for run {runs[numbers.index(2)].label}; the"
-        " setting dataset.contents keeps them apart"
+        " setting dataset.contents separates runs on different data"
     )
     return [*map(numbered, runs, numbers)], [note]
 
@@ -161,9 +161,9 @@ def repeat_notes(groups: list[Group]) -> list[str]:
         if min(folds) >= 0 and len(folds) < (
             every := int(resolved_value(group.runs[0], "dataset.folds") or 0)
         ):
-            notes = [f"some results are of {len(folds)} of the {every} folds only"]
+            notes = [f"some results cover only {len(folds)} of the {every} folds"]
     if len({frozenset(run.seed for run in group.runs) for group in groups}) > 1:
-        notes.append("the means are over different seeds; --compare takes the common ones")
+        notes.append("the means are over different seeds; --compare uses only the common seeds")
     return notes
 
 
@@ -172,7 +172,7 @@ def groups_of(runs: list[FinishedRun]) -> list[Group]:
 
     A seed counts once in a group and fold, since repeating a run would reduce the deviation: its
     repetitions form further groups, distinguished by a setting `repeat`. Runs that differ in
-    settings alone that they do not read are one.
+    settings that they do not read, and in nothing else, count once.
     """
     runs = _of_other_settings(runs)
     numbers = _group_numbers(runs)
@@ -198,7 +198,7 @@ def varied_settings(groups: list[Group]) -> list[str]:
 
 
 def _of_other_settings(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Return the runs without those that were only told otherwise, in what they do not read."""
+    """Return the runs without duplicates that differ only in settings that they do not read."""
     first: dict[tuple[str, ...], dict[str, str]] = {}
     kept = list[FinishedRun]()
     for run in runs:
@@ -260,7 +260,7 @@ def _distinct(rows: pd.DataFrame) -> int:
 
 
 def _numbers(rows: pd.DataFrame) -> pd.Series:
-    """Numbers the distinct rows in order of their appearance."""
+    """Number the distinct rows in order of their appearance."""
     # A frame without columns has one distinct row.
     keys = [pd.Series(0, index=rows.index), *(rows[key] for key in rows)]
     return rows.groupby(keys, sort=False, dropna=False).ngroup()

@@ -118,7 +118,7 @@ def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> st
             return ""
         over = ",".join(short_names(list(keys)).values())
         return (
-            f"no heat map, as {len(groups)} of {cells} cells over {over} would have a run;"
+            f"no heat map, as only {len(groups)} of {cells} cells over {over} would have a run;"
             f" --heat {over} draws it"
         )
     return (
@@ -153,7 +153,7 @@ def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
     if len(given) != 2 or not all(given) or given[0] == given[1]:
         raise ValueError(
             f"--heat must be two of the keys that differ between the runs, KEY,KEY, got {text!r};"
-            f" they are {', '.join(keys) or 'none'}"
+            f" the keys that differ are {', '.join(keys) or 'none'}"
         )
     return given[0], given[1]
 

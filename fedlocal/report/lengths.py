@@ -71,10 +71,10 @@ def with_schedules(
 
 
 def without_caps(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
-    """Return the runs without their lengths if these are caps that changed no result; and notes.
+    """Return the runs, without round limits that changed no result; and notes.
 
-    That holds if all runs that their goal did not stop have one length, and the others stopped
-    within it. A sweep that repeats the same run under several caps keeps them.
+    That holds if all runs without early stopping have the same length, and the other runs stopped
+    within that length. A sweep that repeats the same run under several limits keeps the limits.
     """
     stopped = [run for run in runs if _stopped_at_goal(run)]
     if not stopped or len({_given_length(run) for run in runs}) == 1:

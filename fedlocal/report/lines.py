@@ -39,12 +39,12 @@ PIXELS, LONGEST_SIDE = 1e8, 6e4
 
 
 class Design(NamedTuple):
-    """Choices of the user.
+    """The user's options for a figure.
 
     Attributes:
         panels: Settings with a panel for each value; further ones get panels where needed.
         width: In inches.
-        names: For print.
+        names: Display names.
         compared: Settings that colors stand for; see `contest_of`.
     """
 
@@ -89,7 +89,7 @@ class Styles(NamedTuple):
         return ", ".join(filter(None, [self.colours[style.colour], self.dashes[style.dashes]]))
 
     def drawn(self, style: Style, points: int = 0) -> dict[str, Any]:
-        """Return matplotlib's arguments for a line of so many points."""
+        """Return matplotlib's arguments for a line with this number of points."""
         count = len(self.colours)
         arguments = line_style(style.colour + COLOURS * style.dashes)
         arguments["linewidth"] = line_width(style.colour, count)
@@ -200,7 +200,7 @@ def add_key(figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str =
 
 
 def line_width(place: int, number: int) -> float:
-    """Return the width of a line among so many: the first ones are seen behind equal later ones."""
+    """Return the width of a line; earlier lines are wider, to show behind equal later lines."""
     return 1.2 + min(0.6, 1.2 / number) * (number - 1 - place)
 
 
@@ -212,7 +212,7 @@ def save_picture(figure: Any, path: Path) -> None:
 
 
 def wrapped(label: str, longest: int = LONGEST) -> str:
-    """Return a label for matplotlib, in lines of so many characters at most."""
+    """Return a label for matplotlib, wrapped to a maximum line length."""
     lines = wrap(escaping.visible(label), longest, break_on_hyphens=False)
     return "\n".join(map(escaping.figure, lines))
 

@@ -36,7 +36,7 @@ WIDE, LEAST = 200, 20
 
 
 class Listed(NamedTuple):
-    """What the list says of a run."""
+    """One run's entry in the list."""
 
     began: float
     name: str
@@ -82,7 +82,7 @@ def run_folders(folder: Path) -> Iterator[Path]:
 
 
 def listed(folder: Path) -> Listed:
-    """Return what the files of a run's folder say of it."""
+    """Return a run's entry in the list, from the files of its folder."""
     file = folder / "summary.json"
     try:
         if file.exists():
@@ -103,7 +103,7 @@ def listed(folder: Path) -> Listed:
 
 
 def lines(runs: list[Listed]) -> list[str]:
-    """Return the table; on a terminal, long settings end where a line does."""
+    """Return the table; on a terminal, long settings are cut at the end of the line."""
     room = get_terminal_size().columns if sys.stdout.isatty() else WIDE
     dates = [f"{datetime.fromtimestamp(run.began):%Y-%m-%d %H:%M}" for run in runs]
     cells = [[date, *map(visible, run[1:])] for date, run in zip(dates, runs, strict=True)]

@@ -40,7 +40,7 @@ def with_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:
 
 
 def is_unfinished(run: FinishedRun) -> bool:
-    """Return whether a run has only its rounds so far."""
+    """Return whether a run is unfinished."""
     return UNFINISHED in run.summary.get("config", ())
 
 
@@ -104,8 +104,8 @@ def short_names(keys: list[str]) -> dict[str, str]:
 def varied_keys(rows: list[dict[str, str]]) -> list[str]:
     """Return the keys whose values differ between the rows, which all have the same keys.
 
-    Names that all rows have stand for the settings that they determine, and so does the option of a
-    group for its `_target_`, and `lr` for a `strategy.lr` that is the same in all rows.
+    If all rows have a name, the name replaces the settings that it determines. Likewise a group's
+    option replaces its `_target_`, and `lr` replaces a `strategy.lr` that equals it in all rows.
 
     >>> varied_keys([{"name": "A", "lr": "1", "H": "1"}, {"name": "B", "lr": "2", "H": "1"}])
     ['name']
@@ -144,7 +144,7 @@ def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -
     """Return a label for each row: its name, and its nonempty values of the keys that differ.
 
     Left out are the values of `usual_values`, and an object's path where its group says as much.
-    `heads` has what stands before the values of each key, in place of "key=".
+    `heads` has the prefix for the values of each key, in place of "key=".
 
     >>> labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
@@ -192,7 +192,7 @@ def _is_told_by_option(rows: list[dict[str, str]], key: str) -> bool:
 
 
 def _again(rows: list[dict[str, str]], key: str) -> bool:
-    """Return whether a key in a group has the values of that of the top level."""
+    """Return whether a key in a group has the same values as the top-level key of that name."""
     last = key.rpartition(".")[2]
     return last != key and all(row[key] == row.get(last) for row in rows)
 

@@ -36,8 +36,8 @@ LAYOUT = {
 # More arrow heads, and names of nodes, cannot be told apart.
 MAX_HEADS, MAX_NAMES = 300, 60
 GAP = (
-    "The spectral gap is the share of the nodes' disagreement that a round of mixing removes: 1 for"
-    " all of it, 0 for none."
+    "The spectral gap is the fraction of the nodes' disagreement that one gossip round"
+    " removes: 1 means all of it, 0 means none."
 )
 
 
@@ -58,7 +58,7 @@ class Chart(NamedTuple):
 
 
 def as_json(charts: Sequence[Chart]) -> Any:
-    """Return the charts for a script of the page, where no text of theirs can end it."""
+    """Return the charts as JSON, escaped so that no text can close the page's script element."""
     from markupsafe import Markup
     from plotly.io import to_json
 
@@ -91,7 +91,7 @@ def _partition(one: PartitionSummary, more: str) -> list[Chart]:
     several = (
         "No two clients hold the same example."
         if one.shared is None
-        else f"{one.copies} examples are stored beyond the first copy of each."
+        else f"{one.copies} examples are duplicates, not counting the first copy of each."
     )
     note = f" {one.note}." if one.note else ""
     caption = f"{one.total} clients. {several}{note}{more}"
@@ -119,13 +119,13 @@ def _partition(one: PartitionSummary, more: str) -> list[Chart]:
             "<extra></extra>",
         }
         layout = {"xaxis": clients, "yaxis": down}
-        name = f"{before}share of the row's examples that the column holds too"
+        name = f"{before}fraction of the row client's examples that the column client also holds"
         charts.append(Chart(name, [shares], layout, caption))
     return charts
 
 
 def _cells(values: np.ndarray, colours: str, unit: str, most: int) -> dict[str, Any]:
-    """Return a trace of colored cells; at most so many have their numbers in them."""
+    """Return a trace of colored cells, which show their numbers if there are few enough."""
     return {
         "type": "heatmap",
         "z": values,

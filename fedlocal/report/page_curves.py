@@ -21,9 +21,9 @@ MAX_POINTS = 500
 # Those of curves.png, as plotly and SVG write them.
 DASHES = ("solid", "8px,4px", "2px,3px", "8px,3px,2px,3px", "10px,2px,2px,2px,2px,2px")
 BAND = (
-    "Line: mean over the n seeds of a setting, at the rounds that all of them have a value for, and"
-    " at the mean of their positions on the axis; band: one standard deviation (of the sample,"
-    f" n - 1) to either side. A mean ends where a seed diverges; {KEPT}."
+    "Line: mean over the n seeds of a configuration, at the rounds in which every seed has a"
+    " value, plotted at the seeds' mean position on the x axis; band: one standard deviation (of"
+    f" the sample, n - 1) to either side. A line ends where a seed diverges; {KEPT}."
 )
 
 
@@ -102,7 +102,7 @@ def _chart(groups: list[Group], lines: list[Line], metric: str, label: str, axis
         for text, log in ((axis.label, log_x), (label, log_y))
     )
     long = any(len(one.x) > MAX_POINTS for one in found)
-    caption = f"{MAX_POINTS} evenly spaced points are drawn of longer lines." if long else ""
+    caption = f"Longer lines are subsampled to {MAX_POINTS} evenly spaced points." if long else ""
     layout = _panels(panels, x, y) if len(panels) > 1 else {"xaxis": x, "yaxis": y}
     return Chart(_name(label, axis), data, layout, caption)
 

@@ -32,12 +32,12 @@ SHARES = (0.25, 0.5, 0.75, 1.0)
 
 
 class Target(NamedTuple):
-    """Costs until several accuracies.
+    """The costs of reaching several accuracies.
 
     Attributes:
         accuracy: Name of the accuracy.
         main: The accuracy that sorts the rows.
-        why: Reason for it.
+        why: How that accuracy was chosen.
         costs: Table of each cost by its name, the bytes first.
     """
 
@@ -88,7 +88,7 @@ def target_tables(report: Report) -> Target | None:
 
     order = sorted(range(len(report.groups)), key=cost)
     labels = [report.groups[row].label for row in order]
-    # Periods contend here, too.
+    # Different values of H are compared here, too.
     rows = [group.settings for group in report.groups]
     compared = [key for key in report.design.compared if key in varied_keys(rows)]
     conditions = {*contest_of(rows, compared).conditions} - {"H"}
@@ -141,9 +141,9 @@ def _styled(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
 def _cost_table(
     key: str, labels: list[str], blocks: list[str], columns: dict[str, list[dict[str, Any]]]
 ) -> str:
-    """Return a column for each accuracy; the least cost that all seeds have is bold.
+    """Return a column for each accuracy; the lowest cost is bold, if all seeds reach it.
 
-    It is that among the rows of one block, and none is if there is no other.
+    Costs are compared within one block of rows; a block with a single row has no bold cost.
     """
     texts = pd.DataFrame(
         {"setting": labels} | {level: _costs(rows, key) for level, rows in columns.items()}

@@ -81,7 +81,7 @@ def draw_groups(
         ValueError: No run has the metric, or an option does not fit.
     """
     if metric in OF_CLASSIFIER and metric not in metrics_of(groups):
-        plot, needed = classifier_plot(groups, metric), "share of both classes"
+        plot, needed = classifier_plot(groups, metric), "curve (it needs examples of both classes)"
         design = with_clients(plot, design)
     else:
         plot = plot_of(groups, metric, axis, design.names)
@@ -90,7 +90,8 @@ def draw_groups(
     names = labels([curve.settings for curve in plot.curves])
     drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
     missing = "; ".join(name for name, seen in zip(names, drawn, strict=True) if not seen)
-    return [f"{path.name} leaves out, without a finite {needed}: {missing}"] * bool(missing)
+    note = f"{path.name} leaves out the lines without a finite {needed}: {missing}"
+    return [note] * bool(missing)
 
 
 def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> Plot:
@@ -101,7 +102,7 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
         metric: Column of the metrics.
         x: Key of an axis, or a setting that varies and is a number. A curve over a setting has the
             last value of each run.
-        names: For print.
+        names: Display names.
 
     Raises:
         ValueError: No run has the metric, or x is neither.
@@ -117,8 +118,9 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     varied = varied_keys([group.settings for group in groups])
     numbers = [key for key in varied if all(_is_number(group.settings[key]) for group in groups)]
     if x not in numbers:
-        why = f", some of whose values are no numbers; --only {x}=VALUE takes others" * (
-            x in varied
+        why = (
+            ", some of whose values are not numbers; select the numeric values with --only"
+            f" {x}=VALUE" * (x in varied)
         )
         raise ValueError(f"--x must be one of {', '.join([*axes, *numbers])}, got {x}{why}")
     tuned = _tuned_along([group.settings for group in groups], x)

@@ -30,8 +30,8 @@ UNITS = {
 OF_TARGET = {"bytes": ("{}", OF_BYTES), "seconds": ("simulated {}", OF_TIME)}
 # More columns have narrow spaces between them in LaTeX.
 ROOMY = 8
-BOLD = "Bold: the best mean{}, and all down to the worst whose 95% interval of the difference"
-BOLD += " from it holds 0."
+BOLD = "Bold: the best mean{}, and all means down to the worst one whose difference from the best"
+BOLD += " has a 95% interval that includes 0."
 
 
 class PaperTable(NamedTuple):
@@ -42,7 +42,7 @@ class PaperTable(NamedTuple):
         best: Whether each of them is bold.
         notes: Sentences below it.
         breaks: Rows with which another condition begins.
-        results: Number of the last columns, which are no settings.
+        results: Number of result columns, which follow the columns of settings.
     """
 
     texts: pd.DataFrame
@@ -88,7 +88,7 @@ def paper_table(
     results: Mapping[str, Sequence[tuple[float, ...]]],
     unranked: Sequence[str] = (),
 ) -> PaperTable:
-    """Return a table of results that are known by their moments, in the order of its rows.
+    """Return a table of results from their means and deviations, in the order of the rows.
 
     Args:
         settings: Values of the settings in each row.
@@ -118,7 +118,7 @@ def sweep_table(
         metrics: Their columns.
         contest: Keys of the methods, and of the conditions within which one is the best.
         across: Settings with a column for each of their values.
-        names: For print.
+        names: Display names.
 
     Raises:
         ValueError: A metric or a setting that the runs do not have.
@@ -224,9 +224,9 @@ def _column(
 
 
 def _bold(samples: Sequence[Sample], printed: Sequence[str], sign: int) -> list[int]:
-    """Return the places of the best mean, and of all down to the worst that may be as good.
+    """Return the indices of the best mean and all means down to the worst that may equal it.
 
-    There are none where all means are printed alike and nobody has failed.
+    The list is empty if all means print the same and no run has failed.
     """
     if (top := best_of(samples, sign)) is None:
         return []
@@ -253,5 +253,5 @@ def _notes(
         notes.append(BOLD.format(within) if repeats else f"Bold: the best value{within}.")
     costs = [one for key in metrics if finals.is_cost(key) for one in finals.of(key)]
     if any(one.text for one in costs):
-        notes.append("Where a run does not reach the target, the number of those that do.")
+        notes.append("If some runs miss the target, the cell shows how many runs reach it.")
     return notes + served_notes(groups, names)

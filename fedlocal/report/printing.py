@@ -36,7 +36,7 @@ NOISE = 1e-9
 
 @dataclass(frozen=True)
 class Names:
-    """Names for print: those of `--label`, then the methods' own spelling.
+    """Display names: those of `--label`, or else the methods' spelling in their papers.
 
     Attributes:
         chosen: Text for a value of any setting, for a key, or for a metric.
@@ -106,7 +106,7 @@ PLAIN = Names()
 
 @cache
 def spellings() -> dict[str, str]:
-    """Return how the papers write their methods."""
+    """Return the names of the methods as their papers spell them."""
     return tomllib.loads((HOME / "strategies/spellings.toml").read_text(encoding="utf-8"))
 
 
@@ -118,8 +118,8 @@ def name_of(metric: str) -> str:
 def column(values: Sequence[tuple[float, float]]) -> list[str]:
     """Return means with their deviations, all with one number of decimals; "-" for nan.
 
-    A deviation of nan is that of a single run. The smallest one has one digit, and the smallest
-    mean four at most.
+    A deviation of nan means a single run. The smallest deviation gets one significant digit, and
+    the smallest mean at most four.
 
     >>> column([(0.9044, 0.0073), (0.8963, 0.0112), (0.5, 0.0), (0.5, float("nan"))])
     ['0.904 ± 0.007', '0.896 ± 0.011', '0.500 ± 0.000', '0.500']

@@ -78,7 +78,7 @@ class Report:
         target_table: Row per group; None without a target.
         heat: Keys of the heat map; None where fewer than two vary.
         metric: Metric of the heat map.
-        notes: Remarks that a comparison must heed.
+        notes: Caveats for comparing the runs.
         design: Names for print, and the compared settings.
         tuned: The choice of `ReportOptions.best`, whose groups are those of the report; or None.
     """
@@ -103,7 +103,7 @@ class Report:
 
     @property
     def below(self) -> list[str]:
-        """Remarks under the table of runs, for those who choose one of them."""
+        """Notes under the table of runs, on the privacy cost of selecting one run."""
         return choice_notes(self.runs)
 
 
@@ -182,13 +182,13 @@ def _step_notes(runs: list[FinishedRun]) -> list[str]:
 
 
 def _batch_notes(runs: list[FinishedRun]) -> list[str]:
-    """Say that a step costs the same with batches of any size, unless examples have a price."""
+    """Return a note if batch sizes differ but the simulated time per step ignores them."""
     sizes = dict.fromkeys(resolved_value(run, "batch_size") for run in runs)
     if len(sizes) < 2 or any(resolved_value(run, "clock.seconds_per_example") for run in runs):
         return []
     return [
-        f"simulated seconds are the same for a step with batch_size={' and '.join(sizes)}; give"
-        " clock.seconds_per_example, or --seconds-per-example to a report"
+        f"simulated seconds are the same for a step with batch_size={' and '.join(sizes)}; set"
+        " clock.seconds_per_example, or pass --seconds-per-example to fedlocal-report"
     ]
 
 
@@ -202,7 +202,7 @@ def _has_copies(run: FinishedRun) -> bool:
 def _timed(
     runs: list[FinishedRun], clock: dict[str, Numbers] | None
 ) -> tuple[list[FinishedRun], list[str]]:
-    """Times the runs under another clock on request, with notes on it."""
+    """Recompute the runs' simulated time under another clock if requested; also return notes."""
     if not clock:
         return runs, []
     # A clock imports torch.
@@ -210,7 +210,10 @@ def _timed(
 
     runs, left_out = retime(runs, clock)
     settings = ", ".join(f"{key}={value}" for key, value in flat_text(clock).items())
-    notes = [f"simulated seconds are those of a clock with {settings}, not of the runs' own"]
+    notes = [
+        f"simulated seconds are recomputed for a clock with {settings}, instead of the runs' own"
+        " clock"
+    ]
     if left_out:
         reasons = describe_reasons(left_out)
         notes.append(
@@ -228,8 +231,8 @@ def _target(groups: list[Group], given: float | None) -> tuple[float | None, str
         if isinstance(goal, MetricTarget) or (goal and found is not None):
             return goal, "goal.target of the runs"
         return found, (
-            "the best that at least half of the settings reach with all their seeds, rounded down"
-            " to a whole percent"
+            "the best accuracy that at least half of the configurations reach with all their"
+            " seeds, rounded down to a whole percent"
         )
     if found is None:
         raise ValueError("--target needs a test accuracy, and no run has one in all of its seeds")

@@ -39,7 +39,7 @@ class RetimedRuns(NamedTuple):
 
 
 def retime(runs: list[FinishedRun], changes: dict[str, Numbers]) -> RetimedRuns:
-    """Compute the seconds of finished runs under a clock in which these settings are others.
+    """Recompute the simulated seconds of finished runs with these clock settings changed.
 
     All other settings stay as each run had them. A run whose rounds depend on the clock keeps its
     rounds and bytes and loses its seconds, which are not comparable with those of another clock.
@@ -85,7 +85,9 @@ def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
         return f"the clock cannot be built again: {one_line(error)}"
     kept = np.array([row["sim_seconds"] for row in run.history], dtype=np.float64)
     if again.shape != kept.shape or not np.allclose(again, kept, rtol=TOLERANCE, atol=0):
-        return "the ledger and the clock of the folder do not give the seconds of its metrics.csv"
+        return (
+            "the ledger and the clock of the folder do not reproduce the seconds in its metrics.csv"
+        )
     if "seconds_per_example" in changes and load_ledger(run.folder / "ledger.npz").examples is None:
         return "the ledger has no example counts, because an older fedlocal wrote it"
     return ""
@@ -133,7 +135,9 @@ def _clock(run: FinishedRun, changes: dict[str, Numbers]) -> Clock:
     others = [name for name in _targets(clock) if name not in CLOCKS]
     if others:
         # A folder may come from others.
-        raise ValueError(f"it needs {others[0]}, and a report runs no code that a folder names")
+        raise ValueError(
+            f"it needs {others[0]}, and a report never runs code that a run folder names"
+        )
     return clock_of(DictConfig({"clock": clock}))
 
 

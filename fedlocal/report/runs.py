@@ -33,7 +33,7 @@ NO_RESULT = (*PLACES, "period", "lr", "sim_seconds", "wall_seconds")
 
 
 class Repeat(NamedTuple):
-    """Place of a run among those of its setting; the fold is -1 without cross-validation."""
+    """Seed and fold of a run within its group; the fold is -1 without cross-validation."""
 
     seed: int
     fold: int
@@ -199,7 +199,7 @@ def with_present_settings(summary: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_present_names(config: dict[str, Any]) -> dict[str, Any]:
-    """Return a configuration in which a moved `_target_` makes no other setting."""
+    """Return a configuration with current `_target_` paths, so that moved ones compare equal."""
     return {
         key: _with_present_names(value)
         if isinstance(value, dict)
@@ -216,7 +216,7 @@ def _check_summary(summary: Any, rows: list[dict[str, Any]]) -> None:
         if key in summary and not isinstance(summary[key], kind):
             raise ValueError(f"{key} is {summary[key]!r}")
     if not all(isinstance(one, str) for one in summary.get("overrides", [])):
-        raise ValueError("overrides must be texts")
+        raise ValueError("overrides must be strings")
 
 
 def _number(text: str) -> int | float | None:

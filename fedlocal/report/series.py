@@ -60,7 +60,7 @@ METRICS = {
     "train_loss": "train loss",
     "test_loss": "test loss",
     # The only loss where the data are elsewhere and there is no test set.
-    "local_loss": "clients' loss while they trained",
+    "local_loss": "clients' loss during local training",
 }
 # Costs of a run so far, by column.
 COSTS = {
@@ -159,7 +159,7 @@ def last_value(run: FinishedRun, metric: str) -> float:
 
 
 def last(group: Group, metric: str) -> tuple[float, float]:
-    """Return mean and deviation over the runs of `last_value`; that of a single run is 0."""
+    """Return the mean and standard deviation of `last_value`; the latter is 0 for one run."""
     ends = [last_value(run, metric) for run in group.runs]
     with np.errstate(invalid="ignore"):
         return mean(ends), float(np.std(ends, ddof=1)) if group.size > 1 else 0.0
@@ -182,7 +182,7 @@ def band_note(groups: Sequence[Group]) -> str:
     """Return what the lines and bands of these groups are; "" for single runs."""
     repeats, kept = repeats_of(groups), f"; {KEPT}" * ended_early(groups)
     bands = repeats and f"lines: means over {repeats}; bands: ± one standard deviation{kept}"
-    # Beside finished runs, their labels mark the unfinished ones.
+    # If there are also finished runs, the labels mark the unfinished runs.
     if groups and all(is_unfinished(group.runs[0]) for group in groups):
         return "; ".join(filter(None, ["unfinished", bands]))
     return bands

@@ -81,7 +81,7 @@ def show(report: "Report", folder: Path) -> None:
 
 
 def show_table(table: "PaperTable") -> None:
-    """Print a table for a paper with its notes; a star stands for bold type."""
+    """Print a table for a paper with its notes; an asterisk replaces bold type."""
     texts = table.texts.map(visible)
     marks = table.best.apply(lambda bold: bold.map({True: "*", False: " " * bool(bold.any())}))
     columns = {visible(str(name)): [*texts[name] + marks[name]] for name in texts}
@@ -134,7 +134,7 @@ def _console() -> Console:
 def _print_columns(
     texts: dict[str, list[str]], metrics: dict[str, list[str]], repeated: int = 1
 ) -> None:
-    """Print settings and results; so many settings stand again before those that had no room."""
+    """Print settings and results; leading settings are repeated for columns that did not fit."""
     console = _console()
     while metrics:
         taken = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
@@ -159,7 +159,7 @@ def _without_run(rows: list[dict[str, str]]) -> list[dict[str, str]]:
 
 
 def _fitting(metrics: dict[str, list[str]], room: int) -> dict[str, list[str]]:
-    """Return the first columns that fit into so many characters, at least one."""
+    """Return the first columns that fit into the given width, at least one."""
     widths = accumulate(_width([name, *cells]) + 2 for name, cells in metrics.items())
     count = sum(width <= room for width in widths)
     return dict([*metrics.items()][: max(1, count)])

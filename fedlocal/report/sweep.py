@@ -23,7 +23,7 @@ class SweepReport(Callback):
 
     Attributes:
         folder: Folder of the sweep that began last, which Hydra passes to callbacks alone.
-        untold: Whether its jobs print into logs of their own, and no table has named the failed.
+        untold: Whether the jobs log to separate files and the failed jobs are not yet listed.
     """
 
     folder: ClassVar[Path | None] = None
@@ -33,7 +33,7 @@ class SweepReport(Callback):
         assert format == FORMAT, "conf/config.yaml names another format than fedlocal.utils.formats"
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
-        """Keep the folder, and deletes the list of failures of an earlier start."""
+        """Remember the folder, and delete the list of failures of an earlier start."""
         SweepReport.folder = Path(config.hydra.sweep.dir)
         SweepReport.untold = "submitit_folder" in config.hydra.launcher
         (SweepReport.folder / FAILED).unlink(missing_ok=True)

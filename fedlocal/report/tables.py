@@ -63,8 +63,8 @@ def tabulate_groups(groups: list[Group]) -> pd.DataFrame:
 def results_of(runs: list[FinishedRun]) -> tuple[str, ...]:
     """Return the columns of results, with those of the runs' own evaluations.
 
-    Of the clients they are mean, deviation and tenths. The clients' loss while they
-    trained stands where no model was evaluated.
+    Per-client metrics appear as mean, standard deviation and deciles. The clients' local training
+    loss is shown if no model was evaluated.
     """
     found = dict.fromkeys(key for run in runs for row in run.history[-1:] for key in row)
     found |= dict.fromkeys(key for run in runs for key in run.summary)

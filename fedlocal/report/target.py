@@ -84,7 +84,7 @@ def check_target(target: float) -> float:
         ValueError: It is not in (0, 1].
     """
     if not 0 < target <= 1:
-        raise ValueError(f"--target must be a share in (0, 1], got {target:g}; 0.9 is 90 %")
+        raise ValueError(f"--target must be a fraction in (0, 1], got {target:g}; 0.9 is 90 %")
     return target
 
 

@@ -106,10 +106,10 @@ def _frame_of(rows: Any) -> Frame:
 
 
 def _as_read(frame: Frame, preparation: Preparation) -> Frame:
-    """Return a user's frame with names and texts as those of a file are.
+    """Return a user's frame with column names and strings normalized as for a file.
 
     Raises:
-        ValueError: Its columns have no names, and the table has; or two have the same.
+        ValueError: Its columns are unnamed but the table's are named, or a name occurs twice.
     """
     inputs = [column.name for column in preparation.columns]
     names = [" ".join(str(name).split()) for name in frame.columns]
@@ -118,8 +118,8 @@ def _as_read(frame: Frame, preparation: Preparation) -> Frame:
         names = [f"column {place}" for place in range(1, len(names) + 1)]
         if not {*inputs} <= {*names}:
             raise ValueError(
-                f"the frame has {len(names)} columns without the names of the table; give"
-                f" pandas.DataFrame(rows, columns=[...]) with {listed(inputs)}"
+                f"the frame has {len(names)} unnamed columns, but the training table has column"
+                f" names; pass pandas.DataFrame(rows, columns=[...]) with {listed(inputs)}"
             )
     if twice := [name for name in inputs if names.count(name) > 1]:
         raise ValueError(f"the frame has several columns {twice[0]}; keep the right one")
@@ -197,7 +197,7 @@ def _tested_clients(files: Path) -> dict[str, int]:
 def _take_own(
     model: nn.Module, folder: Path, files: Path, client: int | None, expected: bool
 ) -> None:
-    """Load what a client has of its own into the model, if there is anything."""
+    """Load a client's personalized tensors into the model, if the client has any."""
     personal = files / "personal.safetensors"
     if not (personal.exists() or expected):
         return

@@ -43,8 +43,8 @@ class Tuned(NamedTuple):
 def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> Tuned:
     """Choose the values of some keys for each combination of all others, by the mean over seeds.
 
-    Each fold chooses for itself: it tests on examples by which the others validate. A value with
-    which a run diverged is chosen only if all did. Unfinished runs are left out.
+    Each fold selects separately, since its test examples are validation examples of other folds. A
+    value with a diverged run is chosen only if every value has one. Unfinished runs are left out.
 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.

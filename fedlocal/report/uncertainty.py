@@ -22,7 +22,7 @@ DRAWN = 99_999
 
 
 class Sample(NamedTuple):
-    """Result of the runs of one setting.
+    """Results of the runs of one configuration.
 
     Attributes:
         mean: Over the runs; nan where one has no value.
@@ -31,7 +31,8 @@ class Sample(NamedTuple):
         values: That of each run, by seed and fold; empty where the moments alone are known.
         overlap: Test examples for each training example where the runs are folds; else 0.
         text: What a table shows in place of the mean, if anything.
-        contends: False where a run diverged, which costs little.
+        contends: Whether the result can be the best; False for diverged or unfinished runs, whose
+            cost is misleadingly low.
     """
 
     mean: float
@@ -77,9 +78,9 @@ def paired(a: Sample, b: Sample) -> Difference:
 
 
 def may_be_equal(a: Sample, b: Sample) -> bool:
-    """Return whether the interval of the difference holds 0; False where there is none.
+    """Return whether the interval of the difference includes 0; False without an interval.
 
-    Without two common seeds it is Welch's.
+    With fewer than two common seeds, Welch's interval is used.
     """
     if (interval := paired(a, b)).pairs > 1:
         return interval.low <= 0 <= interval.high
@@ -91,7 +92,7 @@ def may_be_equal(a: Sample, b: Sample) -> bool:
 
 
 def sign_flips(each: FloatArray) -> float:
-    """Return the two-sided p of a mean of 0, by all flips of signs; nan for too few pairs.
+    """Return the two-sided p-value of a sign-flip permutation test; nan for too few pairs.
 
     >>> sign_flips(np.arange(1.0, 7.0))
     0.03125
@@ -108,7 +109,7 @@ def sign_flips(each: FloatArray) -> float:
 
 
 def holm(values: Sequence[float]) -> list[float]:
-    """Return p values corrected for their number, in which those of nan count, too.
+    """Return Holm-corrected p-values; values of nan count toward the number of tests.
 
     >>> holm([0.04, 0.01, 0.03])
     [0.06, 0.03, 0.06]
@@ -120,7 +121,7 @@ def holm(values: Sequence[float]) -> list[float]:
 
 
 def pairs_needed(comparisons: int) -> int:
-    """Return the fewest pairs with which a corrected p can be at the level.
+    """Return the fewest pairs with which a corrected p-value can be significant.
 
     >>> [pairs_needed(count) for count in (1, 2, 4, 9)]
     [6, 7, 8, 9]

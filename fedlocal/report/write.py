@@ -24,7 +24,7 @@ FILES |= {*(f"{name}.png" for name in OF_CLASSIFIER), *(f"by_client.{kind}" for 
 def write_report(report: Report, into: Path, html: bool = False) -> None:
     """Write the files of a report into a folder.
 
-    These are summary, a row per run, and groups, a row per setting with means over seeds; target,
+    These are summary, a row per run, and groups, a row per configuration (seed means); target,
     the cost of the target accuracy, where there is a test accuracy. Each is written as .csv, .md
     and .tex. Besides, curves.png, clients.png if clients were evaluated, heat.png if two keys vary,
     and on request report.html. Stored predictions give by_client, roc.png and calibration.png.

@@ -187,12 +187,13 @@ def test_a_sweep_has_everything_in_it(drawn):
     # Four settings in two charts.
     assert points_of_lines(section(text, "curves")) == [5] * 8
     assert len(re.findall('class="js-fill"', section(text, "curves"))) == 8
-    assert "8 runs, 4 settings" in text and "one standard deviation" in section(text, "curves")
+    assert "8 runs, 4 configurations" in text
+    assert "one standard deviation" in section(text, "curves")
     assert "until the test accuracy is" in section(text, "target")
     assert "0.790" not in section(text, "heat") and "0.300" in section(text, "heat")
     for name in ("partitions", "graphs"):
         assert "main-svg" in section(text, name)
-    assert "share of the row's" in section(text, "partitions")
+    assert "fraction of the row client's" in section(text, "partitions")
     assert "spectral gap" in section(text, "graphs")
     assert len(re.findall("<tr>", section(text, "groups"))) == 1 + 4
     assert len(re.findall("<tr>", section(text, "runs"))) == 1 + 8
@@ -224,7 +225,7 @@ def test_texts_are_shown_as_they_were_typed(drawn):
 
 def test_another_clock_is_said_on_the_page(drawn):
     text = drawn[another_clock]["text"]
-    assert "not of the runs' own" in text and "a deadline decided (in b)" in text
+    assert "instead of the runs' own" in text and "a deadline decided (in b)" in text
 
 
 def test_the_page_fetches_nothing(tmp_path):
@@ -251,8 +252,8 @@ def test_without_plotly_the_extra_is_named(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("option", "value", "said"),
     [
-        ("--target", "90", "--target must be a share in (0, 1], got 90; 0.9 is 90 %"),
-        ("--heat", "K,H", "they are none"),
+        ("--target", "90", "--target must be a fraction in (0, 1], got 90; 0.9 is 90 %"),
+        ("--heat", "K,H", "the keys that differ are none"),
         ("--metric", "accuracy", "--metric must be one of round, local_steps, train_loss"),
         ("--latency", "5", "'5' is not a time"),
     ],

@@ -87,7 +87,10 @@ def test_a_line_without_values_has_no_name(tmp_path, capsys):
     main([str(tmp_path), "--figure", str(tmp_path / "f.svg"), "--y", "test_accuracy"])
     text = (tmp_path / "f.svg").read_text()
     assert ">H = 5<" in text and ">H = 10<" in text and ">H = 20<" not in text
-    assert "f.svg leaves out, without a finite test_accuracy: H=20\n" in capsys.readouterr().err
+    assert (
+        "f.svg leaves out the lines without a finite test_accuracy: H=20\n"
+        in capsys.readouterr().err
+    )
 
 
 def test_a_diverged_run_does_not_flatten_the_others():

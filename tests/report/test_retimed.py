@@ -133,9 +133,7 @@ def test_batches_of_several_sizes_need_a_price_of_an_example(tmp_path, capsys):
         counted = replace(load_ledger(run / "ledger.npz"), examples=np.full(4, size))
         save_ledger(replace(counted, batch_size=size), run / "ledger.npz")
     report([str(tmp_path / "sweep")])
-    line = (
-        "simulated seconds are the same for a step with batch_size=32 and 128; give clock.seconds"
-    )
+    line = "simulated seconds are the same for a step with batch_size=32 and 128; set clock.seconds"
     assert line in capsys.readouterr().err
     report([str(tmp_path / "sweep"), "--seconds-per-example=1ms", "--seconds-per-step=0"])
     assert "same for a step" not in capsys.readouterr().err
@@ -161,7 +159,7 @@ def test_runs_whose_course_the_clock_decided_lose_their_seconds_and_are_named(tm
     report([str(tmp_path), "--latency", "1s", "--out", str(tmp_path / "out")])
     err = capsys.readouterr().err
     assert "no simulated seconds, since they cannot be timed again: a deadline decided" in err
-    assert "(in b)" in err and "a clock with latency_seconds=1, not of the runs' own" in err
+    assert "(in b)" in err and "a clock with latency_seconds=1, instead of the runs' own" in err
     timed = seconds_in(tmp_path / "out")
     assert float(timed["a"]) > 6 and timed["b"] == ""
     with (tmp_path / "out/target.csv").open(newline="") as file:
@@ -187,7 +185,9 @@ def test_a_clock_that_does_not_give_the_run_s_own_seconds_is_not_trusted(tmp_pat
     summary = json.loads((run / "summary.json").read_text())
     summary["config"]["clock"]["seconds_per_step"] = 0.02
     (run / "summary.json").write_text(json.dumps(summary))
-    assert "do not give the seconds of its metrics.csv" in refused(capsys, run, "--latency", "1s")
+    assert "do not reproduce the seconds in its metrics.csv" in refused(
+        capsys, run, "--latency", "1s"
+    )
 
 
 def test_a_clock_whose_file_has_gone_is_said(tmp_path, capsys):
@@ -207,7 +207,7 @@ def test_a_clock_of_others_code_is_not_built(tmp_path, capsys, law):
     summary = json.loads((run / "summary.json").read_text())
     summary["config"]["clock"]["law"] = [law]
     (run / "summary.json").write_text(json.dumps(summary))
-    assert "and a report runs no code that a folder names" in refused(
+    assert "and a report never runs code that a run folder names" in refused(
         capsys, run, "--latency", "1s"
     )
 
