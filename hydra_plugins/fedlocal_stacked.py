@@ -29,13 +29,14 @@ ConfigStore.instance().store(
 
 
 class StackedLauncher(LocalLauncher):
-    """Runs the jobs of a sweep in turns, the clients of all in one batch.
+    """Runs the jobs of a sweep interleaved, with the clients of all jobs in one batch.
 
-    Every job leaves what it leaves alone. Jobs whose clients cannot share a batch take turns too.
+    Each job writes the same files as when it runs alone. Jobs whose clients cannot share a batch
+    are interleaved too.
 
     Attributes:
-        jobs_at_once: Jobs of a stack, at most; the others wait.
-        n_jobs: Stacks at once, each in a process of its own.
+        jobs_at_once: Maximum number of jobs in a stack; the other jobs wait.
+        n_jobs: Number of parallel stacks, each in a separate process.
     """
 
     def __init__(self, jobs_at_once: int = 32, n_jobs: int = 1) -> None:
@@ -55,7 +56,7 @@ class StackedLauncher(LocalLauncher):
             with _no_progress_bars(), defer_signals() as held:
                 return self._run(jobs, held)
         setup_globals()
-        # The flags belong to the process: a job that ends must leave them to those that go on.
+        # The flags belong to the process: a job that ends must leave them to the running jobs.
         with cudnn_mode(self._deterministic):
             return train_stacked([partial(self._job, *job, held) for job in jobs])
 

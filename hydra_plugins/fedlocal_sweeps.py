@@ -50,7 +50,7 @@ FIRST_MARK = 731_904_682_517_000
 
 
 class JobLoader:
-    """Hydra's loader, which composes jobs that differ in numbers once.
+    """Hydra's loader, which composes jobs that differ only in numbers just once.
 
     Composing takes 0.2 s, and filling in the numbers 2 ms.
     """
@@ -175,9 +175,9 @@ class GridSweeper(BasicSweeper):
             return None
 
     def validate_batch_is_legal(self, batch: Sequence[Sequence[str]]) -> None:
-        """Compose jobs until each setting was in one, and each key with a number once.
+        """Compose enough jobs to check every setting, and every numeric key once.
 
-        So a mistake is told before the first job, which may take hours.
+        A mistake is thus reported before the first job, which may take hours.
         """
         from fedlocal.cli.failures import own_settings
         from fedlocal.config.errors import ConfigError, one_line
@@ -218,7 +218,7 @@ class LocalLauncher(BasicLauncher):
             )
         if n_jobs != 1 and sys.platform != "linux":
             # Elsewhere libraries do not work in a forked process.
-            raise ValueError("hydra.launcher.n_jobs needs Linux; take hydra/launcher=joblib here")
+            raise ValueError("hydra.launcher.n_jobs needs Linux; use hydra/launcher=joblib here")
         self.jobs_at_once = jobs_at_once
         self.n_jobs = n_jobs if n_jobs > 0 else len(os.sched_getaffinity(0))
 
@@ -259,7 +259,7 @@ class LocalLauncher(BasicLauncher):
             return [self.refused(jobs[0], error)]
 
     def refused(self, job: Job, error: Exception) -> JobReturn:
-        """Leave out a job that cannot be composed, although each of its settings can be."""
+        """Skip a job that cannot be composed, although each of its settings is valid alone."""
         from fedlocal.config.errors import one_line
         from fedlocal.config.known_keys import top_level
 

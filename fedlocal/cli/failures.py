@@ -28,7 +28,7 @@ RECORDS = (".hydra", SWEEP, FAILED)
 
 
 class Diverged(Exception):
-    """The guard ended a run. In a sweep this is a result, and no error."""
+    """The divergence guard ended a run. In a sweep this is a result, not an error."""
 
 
 def tell(text: str) -> None:
@@ -37,13 +37,13 @@ def tell(text: str) -> None:
 
 
 def refuse(error: Exception) -> int:
-    """Tell what the user can mend; return the exit code."""
+    """Print an error that the user can fix; return the exit code."""
     tell(one_line(error))
     return 2
 
 
 def end_job(conf: Any, error: Exception) -> int:
-    """Tell why a job failed, and clean up if it never began; return the exit code.
+    """Print why a job failed, and clean up if it never began; return the exit code.
 
     Args:
         conf: Hydra's part of the job's configuration.
@@ -79,14 +79,14 @@ def end_job(conf: Any, error: Exception) -> int:
 
 
 def _note(folder: Path, reason: str) -> None:
-    """Leave the reason in the folder of an unfinished run, which tells it from a killed one."""
+    """Write the error into an unfinished run's folder, to distinguish it from a killed run."""
     if not (folder / "summary.json").exists() and not is_in_use(folder):
         with suppress(OSError):
             (folder / ERROR).write_text(f"{visible(reason)}\n", encoding="utf-8")
 
 
 def drop_job(sweep: str, number: int, overrides: Sequence[str], code: int, reason: str) -> None:
-    """Tell why a job of a sweep has no result, and list it in the sweep's folder."""
+    """Print why a job of a sweep has no result, and list the job in the sweep's folder."""
     own = own_settings(sweep, overrides)
     line = visible(f"job {number}{f' ({own})' if own else ''}: {reason}")
     tell(line)
@@ -95,7 +95,7 @@ def drop_job(sweep: str, number: int, overrides: Sequence[str], code: int, reaso
 
 
 def is_news(record: logging.LogRecord) -> bool:
-    """Return False for a search's complaint about a trial without a result, which has its line."""
+    """Return False for a search's log record about a failed trial, which is already reported."""
     return "Got 'None'" not in record.getMessage()
 
 

@@ -41,7 +41,7 @@ BEGAN = "began.json"
 def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
     """Give a resumed run the defaults that it began with, and return them as overrides.
 
-    A default may follow from the length of the run, or be another one in a later version.
+    A default may follow from the length of the run, or change in a later version.
 
     Args:
         cfg: Configuration of the run; changed in place.
@@ -97,7 +97,7 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
 def _keep_data(
     cfg: DictConfig, overrides: Sequence[str], folder: Path, first: Origin, began: str | None
 ) -> list[str]:
-    """Keep the clients and the reading with which a folder or its sweep began, as overrides.
+    """Keep the clients and `dataset.reading` that a run or sweep began with; return overrides.
 
     Args:
         cfg: Configuration of the run; changed in place.
@@ -168,7 +168,7 @@ def _first_job(sweep: Path) -> Origin | None:
 
 
 def _reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
-    """Return the default reading of a run's dataset in the `version` that began the run `first`."""
+    """Return the default `dataset.reading` of the `version` that began the run `first`."""
     now, target = OmegaConf.select(cfg, READING), OmegaConf.select(cfg, f"dataset.{TARGET}")
     if now is None:
         return None

@@ -56,7 +56,7 @@ from fedlocal.utils.reading import read_json
 if TYPE_CHECKING:
     from fedlocal.config.build import Job
 
-# Errors before a job starts, which the user can mend.
+# Errors before a job starts, which the user can fix.
 REFUSED = (HydraException, OmegaConfBaseException, YAMLError, ConfigError, ValueError, OSError)
 
 # Clients whose preparation takes seconds: up to ten for a million, and more with a partition scheme
@@ -123,7 +123,7 @@ def main() -> None:
 def prepare_job(
     cfg: DictConfig, held: list[int] | None, stacked: bool
 ) -> Callable[[], float | None]:
-    """Check one job; return what runs it and returns the last value of the goal's metric.
+    """Check one job; return a function that runs it and returns the goal's last metric value.
 
     Args:
         cfg: The job's configuration, which is Hydra's for the time being.
@@ -212,7 +212,7 @@ def _run(
         # It may have been asked for another length.
         name, before = (stored := read_json(folder / SUMMARY))["name"], " (finished before)"
         if (old := stored["config"].get("name")) != description["config"].get("name"):
-            before = f" (finished before, and keeps its name {old or 'of none'})"
+            before = f" (finished before, and keeps its name {old or '(unnamed)'})"
     row = history[-1]
     if job.simulation.has_personal:
         # A mean over personal models on the data of all clients compares with no other run.
@@ -253,7 +253,7 @@ def _find_modules_in(folder: str) -> None:
 def attempt(
     cfg: DictConfig, codes: list[int], held: list[int] | None = None, stacked: bool = False
 ) -> Callable[[], float | None]:
-    """Prepare a job; return what runs it and returns None if either fails.
+    """Prepare a job; return a function that runs it and returns None if either step fails.
 
     Args:
         cfg: See `prepare_job`.
@@ -281,7 +281,7 @@ def _composed(cfg: DictConfig) -> Composed:
 
 
 def _partition(cfg: DictConfig) -> list[str]:
-    """Return the override for a partition that is given by nothing but a reference to it.
+    """Return the override for a partition that is chosen only by a reference to it.
 
     The overrides that other processes get have values in place of references.
     """

@@ -58,7 +58,7 @@ def first_progress(folder: Path, job: Job, origin: Origin, unread: Collection[st
         check_same(folder, before, origin, job.checkpoint.strict, unread)
     elif other_settings(before, origin, unread):
         log.warning(
-            "%s held a private run with other settings; epsilon assumes that nothing of that run"
+            "%s held a private run with other settings; epsilon assumes that no result of that run"
             " is published, and does not include its rounds",
             folder,
         )
@@ -74,7 +74,7 @@ def _is_private(origin: Origin) -> bool:
 def charged_progress(
     folder: Path, job: Job, before: Origin, now: Origin, progress: Progress, version: str
 ) -> Progress:
-    """Return the progress with the charge for the rounds that a private run computes twice.
+    """Return the progress with the privacy cost of the rounds that are computed twice.
 
     Args:
         folder: Folder of the run.
@@ -102,7 +102,7 @@ def charged_progress(
 def _bounds(
     folder: Path, sim: Simulation, before: Origin, now: Origin, progress: Progress
 ) -> Iterator[int]:
-    """Yield the last round that each command that has left a trace in the folder may have reached.
+    """Yield, for each earlier command in the folder, the last round that it may have reached.
 
     A command that passed a checkpoint would have replaced the present one.
     """
@@ -148,7 +148,7 @@ def _earlier_intervals(origin: Origin) -> list[int]:
 
 
 def as_finished(folder: Path, job: Job) -> Simulation:
-    """Return the run with the restarts in its summary, whose charge may have shortened it."""
+    """Return the run with its restarts in the summary; their privacy cost may shorten it."""
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}

@@ -26,7 +26,7 @@ T = TypeVar("T")
 # Function of the signals held back: a list that may get longer while it runs.
 Job = Callable[[list[int]], T]
 
-# Between two looks for a signal.
+# Interval between two checks for a signal.
 SECONDS = 0.5
 
 
@@ -37,7 +37,7 @@ def run_in_processes(
 
     Args:
         jobs: The jobs, which begin in this order.
-        at_once: So many run side by side, each with its share of the cores and of a GPU's memory.
+        at_once: Number of parallel jobs, each with its share of the cores and of a GPU's memory.
         lost: Returns the result of a job whose process was killed, given its index and exit code.
 
     Raises:

@@ -116,7 +116,7 @@ def _digest(content: Mapping[str, Any]) -> str:
 def check_same(
     folder: Path, before: Origin, now: Origin, strict: bool, unread: Collection[str] = ()
 ) -> None:
-    """Refuse to resume a folder with another run than its own.
+    """Refuse to resume a folder that holds a different run.
 
     Args:
         folder: Folder of the run.
@@ -139,7 +139,7 @@ def check_same(
     if before.files != now.files:
         raise ConfigError(
             f"{folder} holds a run that started from other weights: {', '.join(now.files)} has"
-            " changed; take another folder"
+            " changed; use another folder"
         )
     if code and strict:
         raise ConfigError(
@@ -179,7 +179,7 @@ def is_bound(key: str) -> bool:
 
 
 def given(origin: Origin) -> list[str]:
-    """Return the overrides that must stay."""
+    """Return the overrides that a resumed run must keep."""
     return [one for one in origin.overrides if is_bound(override_key(one))]
 
 
@@ -210,7 +210,7 @@ def other_code(before: Origin, now: Origin) -> list[str]:
 
 
 def _bound(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that must stay, by their dotted keys."""
+    """Return the settings that a resumed run must keep, by their dotted keys."""
     return {key: value for key, value in flatten(config).items() if is_bound(key)}
 
 

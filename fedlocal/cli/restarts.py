@@ -12,13 +12,13 @@ KEY = "hydra.run.dir="
 
 
 def note_folder(typed: Sequence[str], folder: str) -> None:
-    """Keep the folder of a command's run for its next start, if there may be one."""
+    """Record the run folder for the command's next start, if torchrun may restart it."""
     if (note := _note(typed)) is not None:
         note.write_bytes(os.fsencode(folder))
 
 
 def with_former_folder(typed: Sequence[str], arguments: list[str]) -> list[str]:
-    """Return the arguments for Hydra, after a restart with the folder of the start before."""
+    """Return the arguments for Hydra; after a restart they name the previous run folder."""
     if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
         return arguments
     others = [one for one in arguments if not one.startswith(KEY)]

@@ -43,8 +43,8 @@ def resume_arguments(arguments: list[str]) -> list[str]:
         began = _run(folder)
     else:
         raise ConfigError(
-            f"{given[-1]}: there is no run and no sweep of fedlocal in this folder; give one that"
-            f" has .hydra/ or {SWEEP} in it"
+            f"{given[-1]}: there is no run and no sweep of fedlocal in this folder; give a folder"
+            f" that has .hydra/ or {SWEEP} in it"
         )
     # A new length of the run replaces the former one.
     if any(override_key(argument) in LENGTH for argument in added):
@@ -85,7 +85,7 @@ def _sweep(folder: Path) -> list[str]:
 
 
 def _recorded(path: Path) -> tuple[list[str], list[str]]:
-    """Return the job's and Hydra's overrides from Hydra's record, and stand in its folder.
+    """Return the job's and Hydra's recorded overrides, and change to the recorded directory.
 
     Raises:
         ValueError: The file is damaged.

@@ -67,7 +67,7 @@ UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 def run_job(
     job: Job, folder: Path, about: dict[str, Any], sweep: str | None, held: Sequence[int] = ()
 ) -> list[Row]:
-    """Run the job and fill its folder; the rows of its metrics.
+    """Run the job and write its folder; return the rows of its metrics.
 
     The folder of a finished run stays as it is; one with a checkpoint is resumed from it, with the
     same bits as an uninterrupted run.
@@ -90,7 +90,7 @@ def run_job(
 
 @contextmanager
 def _alone_in(folder: Path) -> Iterator[None]:
-    """Hold the folder, without the drafts of a process that was killed in it.
+    """Lock the folder, and remove the temporary files of a process that was killed in it.
 
     Raises:
         ConfigError: Another process uses the folder, a file in it is damaged, or it cannot be
@@ -170,7 +170,7 @@ def _run(
 
 
 def line_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
-    """Return the name of a run in its lines: in a sweep what tells it from the other jobs."""
+    """Return the name of a run in the log; in a sweep, what distinguishes it from other jobs."""
     if sweep is None or about["config"].get("name"):
         return about["name"]
     used = {key: value if key == "lr" else None for key, value in about["used"].items()}
@@ -179,7 +179,7 @@ def line_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
 
 
 def run_without_files(job: Job) -> None:
-    """Take part in a run of several processes; rank 0 has its folder, and says where it begins."""
+    """Take part in a multi-process run; rank 0 owns the folder and sends the starting point."""
     if not isinstance(job.simulation.runtime, Distributed):
         raise ConfigError("torchrun started several processes; they need runtime=distributed")
     choose_threads(job.simulation)
@@ -279,7 +279,7 @@ def _check_data(folder: Path, job: Job) -> None:
 def _remove_checkpoint(job: Job, folder: Path) -> None:
     """Remove the checkpoint of a finished run, unless it is kept.
 
-    By default a small one is, unless the run is private or cannot be resumed.
+    By default a small checkpoint is kept, unless the run is private or cannot be resumed.
     """
     keep = job.checkpoint.keep
     if keep is None and job.simulation.account is None and not read_divergence(folder):

@@ -36,7 +36,7 @@ DATA = "data_sha256"
 
 
 def write_data(job: Job, folder: Path) -> None:
-    """Write what a run knows of its examples when it begins."""
+    """Write the files that describe a run's data, at the start of the run."""
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
     # Machines with data of their own do not tell which examples they set aside.
     if job.simulation.client_test is not None and job.simulation.clients.here is None:

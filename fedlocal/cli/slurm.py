@@ -6,12 +6,12 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
 KEY = "hydra.launcher.max_num_timeout"
-# Not without end: a job may never reach its first checkpoint.
+# Requeues are limited: a job may never reach its first checkpoint.
 TIMES = 20
 
 
 class Requeue(Callback):
-    """Hydra callback that replaces the launcher's default of 0, unless the command line says 0."""
+    """Hydra callback that replaces the launcher's default of 0 requeues, unless 0 is given."""
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Set the number before the launcher is made, wherever that was chosen."""

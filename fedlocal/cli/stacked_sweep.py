@@ -21,7 +21,7 @@ SAME = (
 
 
 def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
-    """Return the job as part of a stack if it can be; `config` is its own, `name` its folder's."""
+    """Return the job as part of a stack if possible; `name` is the name of its folder."""
     runtime = job.simulation.runtime
     if job.engine is not None or not isinstance(runtime, Vmapped):
         return job

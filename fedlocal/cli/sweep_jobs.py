@@ -1,7 +1,7 @@
 """Decide which jobs a sweep runs, and assign their folders.
 
-Jobs that differ in a setting alone that they do not read are one. In the folder of an earlier
-sweep each job takes the place of the run that has its settings, and a new one a free number.
+Jobs that differ only in a setting that they do not read run once. In the folder of an earlier
+sweep, each job reuses the folder of the run with its settings, and a new job gets a free number.
 """
 
 import json
@@ -36,14 +36,14 @@ Composer = Callable[[Job], DictConfig | None]
 
 
 class Placed(NamedTuple):
-    """Jobs by the numbers of their folders, and lines on them for the user."""
+    """Jobs by folder number, and messages about them for the user."""
 
     jobs: dict[int, Job]
     lines: list[str]
 
 
 def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
-    """Return the jobs that are no copies, each in its folder.
+    """Return the jobs without duplicates, each with its folder.
 
     Args:
         jobs: Overrides of each.
@@ -91,7 +91,7 @@ def _runs(sweep: Path) -> Iterator[tuple[int, Origin]]:
 def _matched(
     jobs: Sequence[Job], earlier: dict[int, Origin], compose: Composer, is_former: bool
 ) -> dict[int, int]:
-    """Return the folder of each job that has one: by all its settings, else but for its length.
+    """Return each job's existing folder, matched on all settings, or else on all but length.
 
     In a sweep that `is_former`, begun before 0.5, the data decide no settings.
     """
@@ -155,7 +155,7 @@ def _resolved(cfg: DictConfig) -> str:
 def _copies(
     jobs: Sequence[Job], places: dict[int, int], compose: Composer
 ) -> tuple[set[int], list[str]]:
-    """Return the jobs without a folder that another one stands for, and a line for each method."""
+    """Return the duplicate jobs that have no folder yet, and a message for each method."""
     key_of = {one: override_key(one) for one in {one for job in jobs for one in job}}
     counts = Counter(key_of.values())
     swept = [key for key in TOP if counts[key] > 1]

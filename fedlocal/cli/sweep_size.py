@@ -36,7 +36,7 @@ def check_sweep_size(overrides: Sequence[Override], limit: int = MAX_JOBS) -> No
 
 
 class SweepSize(Callback):
-    """Hydra callback that holds Hydra's and Optuna's grids to their limits, wherever chosen."""
+    """Hydra callback that enforces the size limits of Hydra's and Optuna's grids."""
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """End the command if the grid has too many combinations."""

@@ -30,7 +30,7 @@ SWEEP = re.compile(r"(choice|range|interval|glob|tag|sort|shuffle)\(|.*,", re.DO
 
 
 def digits_as_text(argument: str) -> str:
-    """Put quotes around numbers that are names; Hydra makes 20261221 of the folder 2026_12_21.
+    """Quote names that look like numbers; Hydra reads the folder 2026_12_21 as 20261221.
 
     >>> digits_as_text("hydra.run.dir=2026_12_21")
     "hydra.run.dir='2026_12_21'"
@@ -84,13 +84,13 @@ def users_folders(sources: Iterable[Any]) -> list[str]:
 
 
 def quoted(place: Path | str) -> str:
-    """Return a path, of which many characters are special in Hydra's grammar, as it reads them."""
+    """Return a path quoted for Hydra's grammar, in which many characters are special."""
     escaped = str(place).replace("\\", "\\\\").replace("'", "\\'")
     return f"'{escaped}'"
 
 
 def with_limit(arguments: Sequence[str]) -> list[str]:
-    """Let every dataset take `OF_EVERY_DATASET`: the configuration has them where they are given.
+    """Let every dataset accept the keys `OF_EVERY_DATASET`, by adding them where given.
 
     >>> with_limit(["dataset=mnist", "dataset.limit=1000"])
     ['dataset=mnist', '++dataset.limit=1000']
@@ -100,7 +100,7 @@ def with_limit(arguments: Sequence[str]) -> list[str]:
 
 
 def with_sweep(arguments: Sequence[str]) -> list[str]:
-    """Make a sweep of a run with baselines.
+    """Turn a run with baselines into a sweep.
 
     Raises:
         ValueError: It is a search.
@@ -115,7 +115,7 @@ def with_sweep(arguments: Sequence[str]) -> list[str]:
 
 
 def keys_of_each_job(arguments: Sequence[str]) -> list[str]:
-    """Let the settings of a sweep over groups be looked for in each job's own options.
+    """Make Hydra look up the keys of a sweep over groups in each job's options only.
 
     Hydra looks for them in the default options as well, but not for those that are swept; a sweep
     may have one value.
@@ -152,9 +152,9 @@ def _is_sweep(argument: str) -> bool:
 
 
 def targets_of_own(jobs: Sequence[list[str]]) -> list[list[str]]:
-    """Give the `_target_` of a group that varies to the jobs with its option `own` alone.
+    """Pass the `_target_` of a swept group only to the jobs that choose the option `own`.
 
-    To all it would run one object under several names.
+    If all jobs got it, the same object would run under several names.
 
     Raises:
         ValueError: No job has this option.
@@ -181,7 +181,7 @@ def targets_of_own(jobs: Sequence[list[str]]) -> list[list[str]]:
         if group in varied and not any(map(_is_own, chosen[group])):
             options = ",".join(sorted(chosen[group]))
             has_own = files("fedlocal.conf").joinpath(group, "own.yaml").is_file()
-            advice = f"{group}={options},own" if has_own else "a run of its own"
+            advice = f"{group}={options},own" if has_own else "a separate run"
             raise ValueError(
                 f"{target} would replace each of {group}={options}; give it to {advice}"
             )

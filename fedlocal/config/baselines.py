@@ -32,7 +32,7 @@ def with_baselines(jobs: Sequence[Sequence[str]]) -> list[list[str]]:
     if "rounds" in keys:
         raise ValueError(
             "baselines=true needs steps= in place of rounds=: the pooled model has no rounds, and"
-            " takes as many steps as the others"
+            " takes as many steps as the other methods"
         )
     tested = [[*job, *["evaluate.clients=true"] * ("evaluate.clients" not in keys)] for job in jobs]
     added = dict.fromkeys(

@@ -84,7 +84,7 @@ def _with_inner(cfg: DictConfig, strategy: Strategy) -> Strategy:
 
 
 def _correction(cfg: DictConfig, strategy: Strategy) -> Correction:
-    """Return the strategy's correction, chained to the one that is chosen besides."""
+    """Return the strategy's gradient correction, chained with the separately chosen one."""
     own, chosen = strategy.correction, made("correction", cfg.get("correction"), _convert_="all")
     if chosen is None:
         return own
@@ -98,12 +98,12 @@ def _correction(cfg: DictConfig, strategy: Strategy) -> Correction:
 
 
 def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
-    """Return the models beside the shared one; of a whole method those that it has.
+    """Return the component for personalized models; from a strategy, take its `companion`.
 
-    They take the optimizer of the method's local steps, but for what the group gives itself.
+    The models use the optimizer settings of the method's local steps, unless the group sets them.
 
     Raises:
-        ValueError: It has none.
+        ValueError: The target gives no component for personalized models.
     """
     if (group := cfg.get("companion")) is None:
         return None
@@ -204,7 +204,7 @@ def _check_read(cfg: DictConfig, slot: str) -> None:
     given = f"${{{slot}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
     if not given and made(slot, cfg[slot]) != Identity():
         raise ValueError(
-            f"{cfg.strategy._target_} brings its own {slot}, so {slot}= would do nothing; leave"
+            f"{cfg.strategy._target_} has its own {slot}, so {slot}= would do nothing; leave"
             f" {slot}=identity, or give the compressor to the strategy"
         )
 
@@ -266,14 +266,14 @@ def _check_regions(cfg: DictConfig, strategy: Strategy) -> None:
     """Warn of links between regions that a method does not use."""
     if "region_latency_seconds" in cfg.clock and not isinstance(strategy.mixing, InRegions):
         log.warning(
-            "this method has no regions, so it is not charged for the links between regions of"
-            " clock=regions; for a fair comparison raise clock.latency_seconds, or lower"
+            "this method has no regions, so its simulated time does not include the links between"
+            " regions of clock=regions; for a fair comparison raise clock.latency_seconds, or lower"
             " clock.bandwidth_bytes"
         )
 
 
 def _check_warmup(rate: Component | None, steps: int | None) -> None:
-    """Warn of a warm-up that lasts longer than the run, of so many local steps."""
+    """Warn if the learning rate warm-up is longer than the run's local steps."""
     if isinstance(rate, WarmupRate) and steps is not None and steps < rate.steps:
         log.warning(
             "the learning rate warm-up of rate.steps=%s is longer than the run, which has %s"

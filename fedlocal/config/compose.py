@@ -90,8 +90,8 @@ def group_choices(choices: Mapping[str, str]) -> dict[str, str]:
 def about(composed: Composed) -> dict[str, Any]:
     """Return the description of a run that its folder stores.
 
-    It has the name, overrides, choices and configuration, and as `used` what the run has in place
-    of settings that it does not read.
+    The description has the name, overrides, choices and configuration. Its entry `used` has the
+    effective values of the settings that the run does not read.
     """
     instead = used(composed.cfg)
     config: Any = OmegaConf.to_container(composed.cfg, resolve=True)

@@ -151,9 +151,9 @@ def _tested_on(part: Fold | Site, group: DictConfig) -> Dataset:
 
 
 def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
-    """Return the dataset with inputs that are fitted on what the clients train on.
+    """Return the dataset with its preprocessing fitted on the clients' training examples.
 
-    It is another one for tables alone, where examples are set aside to validate, or to test the
+    Only a tabular dataset changes, and only if examples are held out for validation or to test the
     clients.
     """
     tested = cfg.evaluate.clients and client_test_of(cfg, dataset, partition) is None
@@ -173,7 +173,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
 
 
 def digest_of(dataset: Dataset) -> Callable[[], str]:
-    """Return what computes a digest of the examples, which no seed and no partition changes."""
+    """Return a function that computes a digest of the examples, whatever seed and partition."""
     table = dataset.unprepared
     if not isinstance(table, Unprepared):
         sets = dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test

@@ -1,6 +1,6 @@
 """One-line configuration errors that say what was given, what is allowed, and the likely fix.
 
-An error of the user's own code is told with its place there.
+An error in the user's code is reported with its file and line.
 """
 
 import sysconfig
@@ -156,7 +156,7 @@ def _lines(error: BaseException) -> list[str]:
 def own_failure(error: BaseException) -> str | None:
     """Return file, line and error in a line if user code raised it, None if fedlocal did.
 
-    What a library raises is raised by its caller.
+    An error that a library raises is attributed to the library's caller.
     """
     frames = traceback.extract_tb(error.__traceback__)
     # Where fedlocal is installed it lies among the libraries.

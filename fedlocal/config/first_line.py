@@ -22,34 +22,34 @@ from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.trees import leaves
 
 PERSONAL = (
-    "; test acc is the mean over the clients' own models, each on the data of all;"
-    " evaluate.clients=true tests each on data of its own"
+    "; test acc is the mean over the personalized models, each tested on the data of all"
+    " clients; evaluate.clients=true tests each model on its own client's data"
 )
 
 
 def print_first_lines(job: Job, choices: Mapping[str, str]) -> None:
-    """Print what was done to a table, and what the run trains; see `headline`."""
+    """Print the preprocessing of tabular data, and what the run trains; see `headline`."""
     notes = *_evaluations(job, choices), *_memory(job, choices)
     for line in (*_prepared(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
 
 
 def print_sweep_lines(job: Job) -> None:
-    """Print what was done to a table, and the device, unless an earlier job has printed them."""
+    """Print the preprocessing of tabular data and the device, once per sweep."""
     lines = *_prepared(job, alone=False), describe_devices(job.simulation)
     for line in filter(NOTICES.is_new, lines):
         print(visible(line), flush=True)
 
 
 def _prepared(job: Job, alone: bool = True) -> tuple[str, ...]:
-    """Return the lines on a table; clients of a partition differ between the jobs of a sweep."""
+    """Return the lines that describe tabular data; a sweep's jobs may have different clients."""
     table = job.overview
     overview = () if table is None else table.lines(each=alone or table.natural)
     return () if job.preparation is None else (*job.preparation.lines(), *overview)
 
 
 def _evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
-    """Return a line on the size of evaluations, where by default they take a part of the data."""
+    """Return a line on the evaluation size, for datasets that evaluate a subset by default."""
     sim = job.simulation
     if choices["dataset"] not in ("tokens", "instructions"):
         return ()
@@ -112,7 +112,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     parameters = count_of(len(sim.start), "parameter", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
-        f" {count_of(len(sim.clients), 'client')} by {split}, {method},"
+        f" {count_of(len(sim.clients), 'client')} by {split} partition, {method},"
         f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
         f" {describe_devices(sim, job.engine)}"
     )
@@ -120,7 +120,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
 
 def _described(attack: Attack, choices: Mapping[str, str]) -> str:
     if isinstance(attack, NoAttack):
-        return f"all clients are honest, and columns over clients leave out {attack.names}"
+        return f"all clients are honest, and metrics over clients leave out {attack.names}"
     option = choices.get("attack", "own")
     return f"{type(attack).__name__ if option == 'own' else option} by {attack.names}"
 

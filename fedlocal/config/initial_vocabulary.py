@@ -37,7 +37,10 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
             )
         return
     setting = _SETTINGS.get(dataset.name)
-    reuse = setting and f"dataset.{setting}={weights.with_name(VOCABULARY)} keeps their numbering"
+    reuse = (
+        setting
+        and f"dataset.{setting}={weights.with_name(VOCABULARY)} reuses the indices of that run"
+    )
     for difference in (_of_tokens(stored, now, reuse), _of_classes(stored, now, reuse)):
         if difference:
             log.warning("%s was trained with %s", weights, difference)
@@ -76,7 +79,7 @@ def _of_tokens(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
     if stored.tokenizer and stored.tokenizer_sha256 == now.tokenizer_sha256:
         return ""
     return (
-        f"another vocabulary: {_kind(stored)}, and here they are {_kind(now)}; use the tokenizer"
+        f"another vocabulary: {_kind(stored)}, but this run has {_kind(now)}; use the tokenizer"
         " of that run"
     )
 
@@ -103,4 +106,7 @@ def _difference(kind: str, stored: Sequence[str], now: Sequence[str], advice: st
         for what, names in groups.items()
         if names
     )
-    return f"other {kind}, so its weights do not fit these: {counts}" + f"; {advice}" * bool(advice)
+    return (
+        f"other {kind}, so its weights do not fit this run's {kind}: {counts}"
+        + f"; {advice}" * bool(advice)
+    )

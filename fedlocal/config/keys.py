@@ -53,5 +53,6 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
             continue
         if "_target_" not in value.keys():
             raise ValueError(
-                f"{key}.{next(iter(value), '')} is read by no option; choose one with {key}=..."
+                f"{key}.{next(iter(value), '')} is set, but no option of {key} is chosen; choose"
+                f" one with {key}=..."
             )

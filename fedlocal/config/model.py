@@ -71,7 +71,7 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
 
 
 def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
-    """Warn if the run of the initial weights had other tokens, classes or inputs of a table."""
+    """Warn if the initial weights were trained with other tokens, classes or preprocessing."""
     weights, preparation = cfg.model.initial_weights, dataset.preparation
     if weights is None:
         return
@@ -101,7 +101,10 @@ def load_weights(model: nn.Module, path: Path) -> None:
         ValueError: The file is damaged, or its tensors have other names or shapes.
     """
     safe = regular_file(path).suffix == ".safetensors"
-    advice = "write them with torch.save(model.state_dict(), FILE), or name the file *.safetensors"
+    advice = (
+        "write the weights with torch.save(model.state_dict(), FILE), or name the file"
+        " *.safetensors"
+    )
     wanted = {name: _form(tensor) for name, tensor in model.state_dict().items()}
     with parsing(path, "tensors by name", advice):
         content: Any = load_file(path) if safe else torch.load(path, "cpu", weights_only=True)
@@ -113,7 +116,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
         if forms.get(name) != wanted.get(name):
             raise ValueError(
                 f"model.initial_weights={path} has {_described(name, forms)}, and the model has"
-                f" {_described(name, wanted)}; take the file of a run with the same model and data"
+                f" {_described(name, wanted)}; use the file of a run with the same model and data"
             )
     model.load_state_dict(given)
 
@@ -145,17 +148,17 @@ def model_options(cfg: DictConfig) -> ModelOptions:
 
 
 def _check_positions(target: str, dataset: Dataset) -> None:
-    """Refuse a model of ours that predicts for each token where targets are not so, or reversed."""
+    """Refuse a built-in per-token model without per-token targets, and the reverse."""
     name = target.removeprefix("fedlocal.models.")
     if name in ("gpt", "causal_lm") and not dataset.has_token_targets:
         raise ValueError(
             f"model={name} predicts at every position, and dataset {dataset.name} has one target"
-            " for an example; use dataset=tokens, or model=char_transformer"
+            " per example; use dataset=tokens, or model=char_transformer"
         )
     if name in ("char_gru", "char_transformer", "text_cnn") and dataset.has_token_targets:
         raise ValueError(
-            f"model={name} predicts once for a window, and dataset {dataset.name} has a target at"
-            " every position; use model=gpt"
+            f"model={name} makes one prediction per window, and dataset {dataset.name} has a target"
+            " at every position; use model=gpt"
         )
 
 
@@ -163,12 +166,12 @@ def _check_kind(takes_tokens: bool, dataset: Dataset) -> None:
     """Refuse numbers for a model of tokens, and tokens for a model of numbers."""
     if takes_tokens and dataset.num_tokens is None:
         raise ValueError(
-            f"the model reads token indices, and dataset {dataset.name} has numbers; use another"
-            " model, for example model=mlp, or dataset=text or dataset=text_csv"
+            f"the model reads token indices, and dataset {dataset.name} has numeric features; use"
+            " another model, for example model=mlp, or dataset=text or dataset=text_csv"
         )
     if not takes_tokens and dataset.num_tokens is not None:
         others = "char_gru, model=char_transformer or model=text_cnn"
         raise ValueError(
-            f"dataset {dataset.name} has token indices, and the model reads numbers; use"
+            f"dataset {dataset.name} has token indices, and the model reads numeric features; use"
             f" model={'gpt' if dataset.has_token_targets else others}"
         )

@@ -66,7 +66,7 @@ def take_open_settings(cfg: DictConfig) -> list[str]:
 
 
 def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> None:
-    """Set the open `keys`, and a `K` of null, to what the data say."""
+    """Set the open `keys`, and a `K` of null, from the client ids of the data."""
     count = _count_named(cfg, dataset)
     if cfg.K is None:
         cfg.K = count or _default_count(dataset)

@@ -59,7 +59,7 @@ def check_yaml_depth(stream: TextIO) -> None:
 
 
 def _allow(depth: int, name: str) -> None:
-    """Give Python the stack for this depth, or refuse it."""
+    """Raise Python's recursion limit for this depth, or refuse the depth."""
     if depth > MAX_DEPTH:
         raise ValueError(
             f"{name} is nested more than {MAX_DEPTH} levels deep, which is the limit; check its"

@@ -34,7 +34,7 @@ def with_own_clients(
     client, path = _resolved(cfg, "client"), _resolved(cfg, "path")
     named = "dataset.client" in typed and client not in ("", None)
     folder = target == TABLE and bool(path) and Path(str(path)).expanduser().is_dir()
-    # The command line goes before files.
+    # The command line takes precedence over files.
     if not (named or (folder and ({"dataset", "dataset.path"} <= typed or not is_chosen()))):
         return cfg
     try:

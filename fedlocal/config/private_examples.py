@@ -21,7 +21,7 @@ FILES = ("_target_", "path", "root")
 
 
 def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:
-    """Return which sets were cut off the clients' examples; None if a user's loader says nothing.
+    """Return which sets were split off the clients' examples; None if a loader does not say.
 
     Args:
         dataset: The dataset.
@@ -31,7 +31,7 @@ def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:
 
 
 def learnt_by_data(dataset: Dataset) -> Iterator[Learnt]:
-    """Yield the privacy cost of what preprocessing has taken from the clients' examples."""
+    """Yield the privacy cost of the preprocessing statistics of the clients' examples."""
     if dataset.learnt:
         yield taken_exactly(dataset.learnt)
 
@@ -52,7 +52,7 @@ def learnt_by_weights(cfg: DictConfig) -> Iterator[Learnt]:
     yield Learnt(
         f"the initial weights, by the run on the same data in {folder}",
         inf if epsilon is None else float(epsilon),
-        "weights of other data cost nothing",
+        "weights trained on other data have no privacy cost",
         report.get("delta", 0.0),
     )
 

@@ -44,7 +44,7 @@ def goal_metric(personal: Sequence[str] | None, buffers: str, clients: bool | No
 
 
 def search_direction(metric: str | None, mode: str, *, _root_: DictConfig | None = None) -> str:
-    """Return the direction in which a search looks for the best value of the goal's metric."""
+    """Return whether a search maximizes or minimizes the goal's metric."""
     return optimization_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
 

@@ -38,7 +38,7 @@ TYPES = {
     "spill": str | None,
     "clip_norm": float | None,
 }
-# Options of the local steps, which a companion shares by default.
+# Options of the local steps, which personalized models share by default.
 OF_STEPS = ("momentum", "nesterov", "weight_decay")
 WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
 
@@ -78,10 +78,10 @@ def _check_group(name: str, group: Any) -> None:
         target = locate(name, group["_target_"])
         hints = _parameters(target) | _seed(name, keys)
         if name == "companion":
-            # Null stands for that of the method's local steps.
+            # Null means the value of the method's local steps.
             hints |= {key: hints[key] | None for key in OF_STEPS if key in hints}
         if name == "model":
-            # Options of the run stand beside those of the model.
+            # The group has options of the run in addition to the model's arguments.
             hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
         if name == "dataset":
             hints |= {"validation_fraction": float}

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Settings that only others refer to, and those that may count in their place.
+# Settings that act only through references, and the keys that may take effect instead.
 REFERRED = {
     "lr": ("rate.lr", "rate.rate.lr", "strategy.lr"),
     "H": ("strategy.epochs", "strategy.period"),
@@ -57,7 +57,7 @@ ONLY_WITH = {
 def unread(cfg: DictConfig) -> dict[str, str]:
     """Return the settings of `REFERRED` that nothing of a composed run reads.
 
-    Each has the key that counts in its place; "" for none.
+    Each setting maps to the key that takes effect instead; "" if there is none.
     """
     plain: Any = OmegaConf.to_container(cfg, resolve=False)
     raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
@@ -78,7 +78,7 @@ def unread(cfg: DictConfig) -> dict[str, str]:
 
 
 def _replaced(config: Mapping[str, Any]) -> set[str]:
-    """Return the settings of the method that a schedule, or a number of epochs, goes before."""
+    """Return the settings of the method that a schedule or a number of epochs overrides."""
     strategy = config.get("strategy") or {}
     ours = str(strategy.get("_target_")).startswith(OURS)
     epochs = ours and strategy.get("epochs") is not None
@@ -97,11 +97,11 @@ def _refers(name: str, key: str) -> bool:
 
 
 def tell_unread(cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str, str]) -> None:
-    """Name each given setting that the run does not read, with the one that counts."""
+    """Warn of each given setting that the run does not read, and name the effective key."""
     given = {one.partition("=")[0].lstrip("+") for one in overrides}
     for key, other in unread(cfg).items():
         value = OmegaConf.select(cfg, key) if key in given else None
-        # Anything but a positive number is refused for itself.
+        # Anything but a positive number is refused by a separate check.
         if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
             continue
         if other and OmegaConf.select(cfg, other) == value:
@@ -119,7 +119,7 @@ def tell_unread(cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str,
 
 
 def _tell_alone(cfg: DictConfig, key: str) -> None:
-    """Name a given setting that only counts with another one of its group."""
+    """Warn of a given setting that takes effect only with another setting of its group."""
     group, _, name = key.rpartition(".")
     target = OmegaConf.select(cfg, f"{group}._target_") if group else None
     if name not in (rules := ONLY_WITH.get(str(target), {})):
@@ -133,7 +133,7 @@ def _tell_alone(cfg: DictConfig, key: str) -> None:
 
 
 def used(cfg: DictConfig) -> dict[str, Any]:
-    """Return what a run has in place of the settings that it does not read; None for nothing.
+    """Return the effective values of the settings that a run does not read; None if unused.
 
     The numbers of local steps follow from the method, see `with_lengths`.
     """

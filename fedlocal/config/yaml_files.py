@@ -1,7 +1,7 @@
 """Hydra configuration sources that decode and cache YAML files, registered at import.
 
-They decode a file as all other files of users are decoded. Those in packages are read once, since a
-sweep composes the configuration of each job twice, of thirty files.
+A user's file is decoded like all other user files. Files in packages are read once, since a sweep
+composes the configuration of each job twice, from thirty files.
 """
 
 import io

@@ -1,6 +1,6 @@
 """Find the earlier rounds of a resumed run, and which of them the trackers have logged.
 
-A process that is killed leaves the last rounds out of them, or half of one in.
+If a process is killed, a tracker may lack the last rounds, or have only a part of one round.
 """
 
 from collections.abc import Iterator

@@ -63,8 +63,8 @@ class MlflowTracker:
         plugins = {entry.name for entry in entry_points(group="mlflow.tracking_store")}
         if scheme not in STORES | plugins:
             raise ValueError(
-                f"tracking.uri={self.uri} names no store of MLflow; it must begin with one of"
-                f" {', '.join(sorted(STORES - {''}))}, or be a folder"
+                f"tracking.uri={self.uri} is not an MLflow tracking store; it must begin with one"
+                f" of {', '.join(sorted(STORES - {''}))}, or be a folder"
             )
 
     def start(

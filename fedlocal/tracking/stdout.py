@@ -32,6 +32,6 @@ class Echo(Service):
 
 
 def _local(row: dict[str, Any]) -> str:
-    """Return the clients' loss while they trained, where the model's own is not measured."""
+    """Return the clients' local training loss as text, if `train_loss` is not measured."""
     measured = row["train_loss"] is not None or row["local_loss"] is None
     return "" if measured else f"local loss {row['local_loss']:.4g}  "

@@ -61,7 +61,7 @@ class NoTracker(Service):
 
 
 def save_run_id(folder: Path, service: str, run_id: str) -> None:
-    """Save the id in one step: a crash leaves the old file or the new one."""
+    """Save the id atomically: a crash leaves the old file or the new one."""
     run_ids = _load(folder) | {service: run_id}
     write_atomically(folder / FILE, json.dumps(run_ids, indent=2) + "\n")
 

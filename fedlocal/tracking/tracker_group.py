@@ -46,7 +46,7 @@ class TrackerGroup(Tracker):
 
 
 def _reason(error: Exception) -> str:
-    """Return the first line of an error; of pydantic's, whose first only counts, the next two."""
+    """Return the first line of an error; for pydantic, whose first is a count, the next two."""
     first, *others = str(error).strip().split("\n")
     if "validation error" in first and others:
         return ": ".join(line.strip().partition(" [type=")[0] for line in others[:2])

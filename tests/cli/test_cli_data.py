@@ -66,7 +66,8 @@ def test_a_text_of_nobody(summary, cli, play, partition):
 
 def test_tokens_are_no_numbers(cli, play):
     line = cli("dataset=text", "dataset.path=play.txt", "model=mlp", *SHORT).refused
-    assert "dataset text has token indices, and the model reads numbers; use model=char_gru" in line
+    assert "dataset text has token indices, and the model reads numeric features;" in line
+    assert "numeric features; use model=char_gru" in line
 
 
 def news(folder):

@@ -302,7 +302,7 @@ def test_data_that_another_version_read(cli, here, dying, capsys):
         if digest:
             assert "has changed, or fedlocal 0.1.0 read it differently" in outcome.refused
         else:
-            assert "; whether both read the same examples is unknown" in outcome.err
+            assert "; whether both versions read the same examples is unknown" in outcome.err
 
 
 @pytest.mark.parametrize("damage", ["cut", "renamed"])

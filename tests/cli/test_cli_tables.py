@@ -130,7 +130,7 @@ def test_frames_as_users_have_them(summary, here, capsys):
     array = pd.DataFrame(table.to_numpy())
     found = fedlocal.predict(here / "bare", array)
     assert found.equals(fedlocal.predict(here / "bare", here / "bare.csv"))
-    with pytest.raises(ValueError, match=r"3 columns without the names .* with age, city"):
+    with pytest.raises(ValueError, match=r"3 unnamed columns, but .* with age, city"):
         fedlocal.predict(here / "named", array)
     with pytest.raises(ValueError, match="there is no column city"):
         fedlocal.predict(here / "named", table[["age"]])
@@ -208,4 +208,4 @@ def test_public_knowledge_in_place_of_the_rows(summary, cli, here):
     alike = cli(*known, *further)
     assert alike.code == 0 and "different preprocessing" not in alike.out + alike.err
     (here / "public.json").write_text(text.replace("100", "120"))
-    assert "a file that they name has changed" in cli("resume=part", "rounds=6").err
+    assert "a file that the settings name has changed" in cli("resume=part", "rounds=6").err

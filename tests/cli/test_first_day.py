@@ -116,8 +116,8 @@ def test_every_message_is_what_its_layout_declares(name, dtype):
 def test_the_main_job_says_what_it_trains(cli):
     first = cli(*QUICK, "strategy=vrl_sgd", "partition=natural").out.splitlines()[0]
     assert first == (
-        "quadratic (160 examples), linear (20 parameters), 4 clients by natural, vrl_sgd, H=2, 2"
-        " rounds; device cpu"
+        "quadratic (160 examples), linear (20 parameters), 4 clients by natural partition,"
+        " vrl_sgd, H=2, 2 rounds; device cpu"
     )
     assert ", loss mae, " in cli(*QUICK, "loss=mae").out.splitlines()[0]
     assert ", H=2 (at first 1), " in cli(*QUICK, "period=warmup").out.splitlines()[0]

@@ -53,7 +53,7 @@ def test_other_weights_are_another_run(cli, here, weights):
     assert cli(*given).code == 0
     assert "(finished before)" in cli(*given).out
     torch.save({name: tensor + 1 for name, tensor in weights.items()}, here / "weights.pt")
-    assert "started from other weights: weights.pt has changed; take" in cli(*given).refused
+    assert "started from other weights: weights.pt has changed; use" in cli(*given).refused
 
 
 @pytest.mark.parametrize("name", ["a.safetensors", "a.pt"])

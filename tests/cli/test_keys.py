@@ -19,9 +19,11 @@ def refused(line: str) -> str:
 
 EXACT = {
     "loss.delta=2": "no option of loss is chosen, so it has no keys; choose one: loss=...",
-    "+loss.delta=2": "loss.delta is read by no option; choose one with loss=...",
-    "+period.at=2": "period.at is read by no option; choose one with period=...",
-    "+experiment.x=2": "experiment.x is read by no option; choose one with experiment=...",
+    "+loss.delta=2": "loss.delta is set, but no option of loss is chosen; choose one with loss=...",
+    "+period.at=2": "period.at is set, but no option of period is chosen; choose one with"
+    " period=...",
+    "+experiment.x=2": "experiment.x is set, but no option of experiment is chosen; choose"
+    " one with experiment=...",
     "+evaluate.foo=1": (
         "evaluate has no setting foo; it takes every, train_examples, batch_size, clients,"
         " client_fraction, client_limit, fine_tune_steps, strict"
@@ -150,7 +152,7 @@ def test_a_link_that_the_strategy_would_leave_aside(monkeypatch):
     with pytest.raises(ValueError) as caught:
         components.strategy_of(cfg)
     assert str(caught.value) == (
-        "strategies.minibatch_sgd brings its own uplink, so uplink= would do nothing; leave"
+        "strategies.minibatch_sgd has its own uplink, so uplink= would do nothing; leave"
         " uplink=identity, or give the compressor to the strategy"
     )
 

@@ -140,7 +140,9 @@ def test_a_later_name_gives_way_with_its_default(monkeypatch):
 
 def test_what_is_not_the_users(cli):
     assert "Multiple values for privacy. Write privacy=client" in cli("+privacy=client").refused
-    with pytest.raises(ConfigError, match=r"attack.scale is read by no option"):
+    with pytest.raises(
+        ConfigError, match=r"attack.scale is set, but no option of attack is chosen"
+    ):
         build(compose("+attack.scale=3").cfg)
 
 

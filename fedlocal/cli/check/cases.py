@@ -89,7 +89,7 @@ class Case(NamedTuple):
     """A short run.
 
     Attributes:
-        name: The overrides that it is about.
+        name: The overrides that the case tests.
         needs: Further overrides, which may name input files in the working directory.
     """
 
@@ -114,7 +114,7 @@ class Case(NamedTuple):
 
 
 def all_cases() -> list[Case]:
-    """Return a case for each option of `GROUPS`, for other settings, and for idioms of users."""
+    """Return a case for each option of `GROUPS`, other settings and common model idioms."""
     options = [
         f"{group}={path.stem}"
         for group in GROUPS

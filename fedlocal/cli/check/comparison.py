@@ -74,7 +74,7 @@ def repeats(case: Case, device: torch.device) -> bool:
 
 
 def described(error: Exception) -> str:
-    """Return an error in one line, with the last place in fedlocal that it passed."""
+    """Return an error in one line, with the last fedlocal frame of its traceback."""
     files = ((Path(one.filename), one.lineno) for one in traceback.extract_tb(error.__traceback__))
     ours = Path(__file__).parents[2]
     places = [f"{f.relative_to(ours).as_posix()}:{n}" for f, n in files if f.is_relative_to(ours)]

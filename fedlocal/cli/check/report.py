@@ -92,7 +92,10 @@ def _compared(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
 
 
 def _print_repeats(cases: Sequence[Case], device: torch.device) -> bool:
-    """Print whether runs repeat. Other bits are no failure: torch does not promise equal ones."""
+    """Print whether two runs are bit-identical; a difference is not a failure.
+
+    torch does not promise identical results.
+    """
     rows, passed = [], True
     for case in cases:
         try:

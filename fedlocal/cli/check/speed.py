@@ -22,7 +22,7 @@ from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.device import seconds_when_done
 
 _LEARNING_RATE, _TOKENS = 0.01, 65
-# Rounds that a run is told to have, so that it is planned like a long one.
+# Rounds that a run is configured with, so that it is planned like a long one.
 _LONG = 1000
 
 _Examples = tuple[Tensor, Tensor]
@@ -31,7 +31,7 @@ _Rounds = Iterator[str]
 
 
 class Workload(NamedTuple):
-    """A model with random examples of this shape; one dimension stands for tokens."""
+    """A model and the shape of its random examples; a one-dimensional shape means tokens."""
 
     name: str
     model: Callable[[], nn.Module]
@@ -47,7 +47,7 @@ WORKLOADS = (
 
 
 class Size(NamedTuple):
-    """Clients of a round, local steps of each, and rounds that are run."""
+    """Number of clients per round, of local steps per client, and of rounds."""
 
     clients: int
     steps: int
