@@ -20,7 +20,7 @@ def shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntAr
 
 
 def deal_at_random(sizes: IntArray, rng: np.random.Generator) -> NDArray[Any]:
-    """Return the client of each example, [n], where clients of these sizes [K] choose at random."""
+    """Assign examples at random to clients of these sizes [K]; return each one's client, [n]."""
     in_order = np.repeat(client_numbers(len(sizes)), sizes)
     owners = np.empty_like(in_order)
     owners[rng.permutation(len(owners))] = in_order
@@ -28,7 +28,7 @@ def deal_at_random(sizes: IntArray, rng: np.random.Generator) -> NDArray[Any]:
 
 
 def deal(codes: IntArray, counts: IntArray, rng: np.random.Generator) -> IntArray:
-    """Assign to every client a random choice of its number of examples of every class.
+    """Assign examples at random so that each client gets its count of every class.
 
     Args:
         codes: Class of each example as 0..C-1, [n].

@@ -31,7 +31,7 @@ def honest_only(
         seed: Random seed. The same seed gives the same split.
         dishonest: Number of Byzantine clients.
         copies: Number of examples of a Byzantine client, at most all.
-        base: Scheme of the others.
+        base: Partition scheme for the honest clients.
         min_size: Not used; accepted as in the other schemes. `base` applies its own.
 
     Returns:

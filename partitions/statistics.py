@@ -170,7 +170,7 @@ def _extent(partition: Partition) -> int:
 
 
 def _examples(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
-    """Yield a block of the clients' examples at a time, [m], after the client of each.
+    """Yield the clients' examples in blocks, as pairs of client ids [m] and indices [m].
 
     One client at a time would be slow for a million of them. All at once, or all of a large client,
     would take much memory.

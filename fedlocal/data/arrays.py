@@ -20,7 +20,7 @@ def as_inputs(values: Any, label: str) -> Tensor:
     """Return inputs [n, ...] as float32, float64 or, for token indices, int64.
 
     Raises:
-        ValueError: Bytes or bools, whose meaning is not known; NaN or inf; no numbers.
+        ValueError: Bytes or bools, whose meaning is not known; NaN or inf; non-numeric values.
     """
     x = as_tensor(values, label)
     if x.dtype == torch.uint8:
@@ -41,7 +41,7 @@ def as_targets(values: Any, label: str) -> Tensor:
     """Return targets [n, ...] as float32 or float64; bools and integers become int64.
 
     Raises:
-        ValueError: NaN or inf; no numbers.
+        ValueError: NaN or inf; non-numeric values.
     """
     y = as_tensor(values, label)
     check_finite(y, label)
@@ -65,12 +65,12 @@ def as_tensor(values: Any, label: str) -> Tensor:
 
 
 def as_numbers(values: NDArray[Any], label: str) -> Tensor:
-    """Return inputs of a file as floating numbers; bytes are pixels, divided by 255.
+    """Convert the inputs of a file to floats; uint8 values are pixels and are divided by 255.
 
     Other whole numbers become float32, and floats keep their precision.
 
     Raises:
-        ValueError: A whole number that float32 does not hold; no numbers.
+        ValueError: An integer that float32 cannot represent exactly; non-numeric values.
     """
     x = as_tensor(values, label)
     if x.dtype == torch.uint8:
@@ -90,7 +90,7 @@ def as_numbers(values: NDArray[Any], label: str) -> Tensor:
 
 
 def channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
-    """Return inputs of a file, images [n, height, width, channels] as [n, channels, ...]."""
+    """Convert channels-last images [n, H, W, C] to [n, C, H, W]; return other inputs as is."""
     if x.ndim != 4 or x.shape[3] not in (1, 3, 4) or min(x.shape[1:3]) <= 4:
         return x
     log.warning("%s is %s, so it is treated as channels-last images", label, list(x.shape))
@@ -108,7 +108,7 @@ def check_unmasked(values: Any, label: str) -> None:
 
 
 def check_finite(values: Tensor, label: str) -> None:
-    """Raise ValueError for NaN or inf; the message has the first row with one."""
+    """Raise ValueError for NaN or inf; the message names the first such row."""
     # A finite sum is quick to compute and has finite terms only; a large sum may overflow.
     if not values.is_floating_point() or bool(values.sum().isfinite()):
         return
@@ -138,7 +138,7 @@ def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
 
 
 def of_array(values: Any, label: str) -> Tensor:
-    """Return a tensor of a number, an array or a nested list of numbers; float16 stays float16.
+    """Convert a number, an array or a nested list to a tensor; float16 stays float16.
 
     Raises:
         ValueError: Python objects, text, complex numbers, masks, lists of different lengths.
@@ -168,13 +168,13 @@ def of_array(values: Any, label: str) -> Tensor:
 
 
 def _as_numbers(array: NDArray[Any]) -> str:
-    """Return the kind of something else than numbers, and what makes numbers of it."""
+    """Describe the type of a non-numeric array, and how to convert it to numbers."""
     kind, name = array.dtype.kind, array.dtype.name
     if kind in "SU" or (kind == "O" and all(isinstance(each, str) for each in array.flat)):
         return "text; for names pass their indices: numpy.unique(names, return_inverse=True)[1]"
     if array.dtype.names is not None:
         columns = "numpy.lib.recfunctions.structured_to_unstructured(array)"
-        return f"records ({', '.join(array.dtype.names)}); make columns of them: {columns}"
+        return f"records ({', '.join(array.dtype.names)}); convert the fields to columns: {columns}"
     if kind == "c":
         return f"{name}; real numbers are needed: numpy.stack((array.real, array.imag), -1)"
     if kind == "f":

@@ -25,7 +25,7 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.row_indices import BLOCK, blocks
 from fedlocal.vectors.rng import Purpose, generators
 
-# Index arrays of one client; the first one is its own.
+# Index arrays of one client; the first one is the client's own chunk.
 Chunks = Sequence[IntArray]
 # A pool of so many examples is not shuffled for a round that uses one in `RARE` of them or fewer.
 LARGE_POOL = 1 << 16
@@ -33,11 +33,11 @@ RARE = 32
 
 
 class PreparedClients(list[Any]):
-    """Examples of each client, with what was taken from them to prepare them.
+    """The examples of each client, with the statistics that their preprocessing used.
 
     Attributes:
         learnt: See `Dataset.learnt`.
-        ties: Those of the examples of all clients, one client after the other; or None.
+        ties: Groups and times of the examples of all clients, client by client; or None.
     """
 
     def __init__(
@@ -138,7 +138,7 @@ class Clients:
     def _indices(self) -> Iterator[IntArray]:
         """Yield the indices of all chunks: large chunks without a copy, and small ones joined.
 
-        Those of an array that clients share are there once.
+        An array that several clients share is yielded once.
         """
         every = [chunk for chunks in self.chunks for chunk in chunks]
         distinct = [*dict(zip(map(id, every), every, strict=True)).values()]
@@ -253,7 +253,7 @@ class Clients:
 def _draws(
     members: IntArray, steps: IntArray, seed: int, round_index: int
 ) -> Iterator[tuple[int, int, np.random.Generator]]:
-    """Yield each member with its steps and the generator of its batches."""
+    """Yield each cohort member with its number of steps and the RNG for its batches."""
     ids = members.tolist()
     return zip(
         ids, steps.tolist(), generators(seed, Purpose.BATCHES, ids, round_index), strict=True
@@ -265,7 +265,7 @@ def _are_within(indices: IntArray, count: int) -> bool:
 
 
 def batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
-    """Return the number of examples of each pool of chunks in one mini-batch.
+    """Return how many examples each pool of chunks contributes to one mini-batch.
 
     The first chunk gives `batch_size`, at most all of its examples; every further one gives in
     proportion to its size, so that redundancy costs compute as in RI-SGD. A chunk whose quota would
@@ -293,12 +293,12 @@ def draw_batches(
 def draw_pairs(
     chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator, least: int = 1
 ) -> IntArray:
-    """Draw two mini-batches without a common example for each step, [steps, 2 b].
+    """Draw two disjoint mini-batches for each step, [steps, 2 b].
 
-    Both have b examples, which alternate: padding at the end of a row then is at the end of both. A
-    client of fewer than two batches deals all of its examples out at random in every step, and
-    leaves one out where their number is odd. Where either would get fewer than `least`, both have
-    all of them.
+    Both batches have b examples and are interleaved, so padding at the end of a row is at the end
+    of both. A client with fewer examples than two batches splits all of them at random in every
+    step, and leaves one out if their number is odd. If either batch would get fewer than `least`
+    examples, both batches hold all examples.
     """
     every = np.concatenate(chunks)
     if len(every) < 2 * least:
@@ -317,11 +317,11 @@ def draw_pairs(
 def draw_poisson(
     examples: IntArray, steps: int, batch_size: int | None, rng: np.random.Generator
 ) -> tuple[IntArray, IntArray]:
-    """Draw mini-batches that each example joins with one probability, independently of the others.
+    """Draw mini-batches by Poisson sampling: each example is included independently.
 
     Returns:
-        Indices, [steps, b], of which the first of each row are its batch; the number of these and
-        its expectation, [steps, 2].
+        Indices, [steps, b], where each row starts with its batch; and the actual and the expected
+        batch size of each step, [steps, 2].
     """
     count = len(examples)
     expected = min(batch_size or count, count)
@@ -338,12 +338,12 @@ def draw_poisson(
 
 
 def _filled_up(step: IntArray, joined: IntArray, sizes: IntArray, width: int) -> IntArray:
-    """Return the examples that join each step, followed by the first others, [steps, width].
+    """Return the sampled examples of each step, padded with the first others, [steps, width].
 
     Args:
-        step: Step of each example that joins one, sorted, [m].
-        joined: These examples, increasing within a step, [m].
-        sizes: Number of them in each step, [steps].
+        step: Step of each sampled example, sorted, [m].
+        joined: The sampled examples, increasing within a step, [m].
+        sizes: Number of sampled examples in each step, [steps].
         width: At least the largest of the sizes.
     """
     joins = np.zeros((len(sizes), width), dtype=bool)
@@ -391,9 +391,9 @@ def _shuffled(rng: np.random.Generator, size: int, quota: int, steps: int) -> In
 def _first_of_order(rng: np.random.Generator, size: int, count: int) -> IntArray:
     """Return the first numbers of a random order of 0..size-1, for a `count` far below `size`.
 
-    They are those of a sequence of uniform numbers without the repeated ones.
+    The numbers are drawn uniformly, and repetitions are dropped.
     """
-    # Half of them are spare: that more are repetitions has a probability below 1e-50.
+    # Half of the draws are spare; the probability of more repetitions is below 1e-50.
     drawn = rng.integers(size, size=2 * count + 20)
     _, first = np.unique(drawn, return_index=True)
     return drawn[np.sort(first)[:count]]
@@ -401,7 +401,7 @@ def _first_of_order(rng: np.random.Generator, size: int, count: int) -> IntArray
 
 def held_mask(clients: Clients) -> NDArray[np.bool_]:
     """Return whether any client holds each example of the pool, [n]."""
-    # Marking is faster than sorting, and many may be held by several.
+    # Marking is faster than sorting, and several clients may hold the same examples.
     marked = np.zeros(len(clients.x), dtype=bool)
     for part in clients._indices():
         marked[part] = True

@@ -165,7 +165,7 @@ class Dataset:
         if names is not None and (ids is None or not 0 <= ids.min() <= ids.max() < len(names)):
             raise ValueError(
                 f"dataset {self.name}: client_names has {len(names)} names, and client_ids must be"
-                " indices of them"
+                " indices into client_names"
             )
         if self.here is not None and self.client_ids is None:
             raise ValueError(
@@ -326,14 +326,14 @@ class Dataset:
 
 
 def of_fields(given: object, source: str) -> Dataset:
-    """Check what a loader has returned, and make a `Dataset` of an object with the same fields.
+    """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 
     Args:
         given: A `Dataset`, or any object with x_train, y_train, x_test, y_test and num_classes.
         source: The loader, for messages.
 
     Raises:
-        ValueError: A field is missing, or what `Dataset` refuses.
+        ValueError: A field is missing, or `Dataset` rejects the data.
     """
     if isinstance(given, Dataset):
         return given
@@ -354,7 +354,7 @@ def of_fields(given: object, source: str) -> Dataset:
 
 
 def owners_of(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the distinct owners of some examples, sorted, without a copy of all their ids."""
+    """Return the distinct client ids of some examples, sorted, without copying all ids."""
     parts = np.array_split(rows, 1 + (len(rows) >> 18))
     return np.unique(np.concatenate([np.unique(ids[part]) for part in parts]))
 

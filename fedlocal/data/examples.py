@@ -44,8 +44,8 @@ def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tenso
         given: A pair (x [n, ...], y [n, ...]) of tensors or numpy arrays, a TensorDataset of two
             tensors, any map-style Dataset of items (x, y), a list of such items, or a `Dataset` of
             Hugging Face, see `fedlocal.data.hf_columns`.
-        name: Owner of the examples, for messages: "client 3".
-        pixels: Meaning of uint8 inputs; None where inputs are numbers.
+        name: The client or set that holds the examples, for messages: "client 3".
+        pixels: Normalization of uint8 images; None for other inputs.
 
     Returns:
         Inputs, float32, float64, or int64 for token indices (uint8 with `pixels`); targets,
@@ -124,7 +124,7 @@ def check_alike(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) ->
 def placed(
     inputs: Tensor, targets: Tensor, x: Tensor, y: Tensor, name: str
 ) -> tuple[Tensor, Tensor]:
-    """Return examples on the device and in the dtype of those of the clients."""
+    """Move examples to the device and dtype of the clients' examples."""
     if targets.dim() == 1 and targets.is_floating_point() and y.shape[1:] == (1,):
         targets = targets[:, None]
     inputs, targets = place_like(inputs, x, f"{name}: x"), place_like(targets, y, f"{name}: y")
@@ -153,7 +153,7 @@ def pair(given: Any, name: str) -> tuple[Any, Any]:
     """Return inputs and targets of one set of examples, which are not checked.
 
     Raises:
-        ValueError: Not a pair, a map-style Dataset of items (x, y), or a list of such.
+        ValueError: Not a pair, a map-style Dataset of items (x, y), or a list of such items.
     """
     if isinstance(given, TensorDataset):
         given = given.tensors

@@ -16,12 +16,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Fold:
-    """One of `folds` parts of the examples, by its number from 0.
+    """One cross-validation fold out of `folds`, numbered from 0.
 
-    The parts have equal shares of each client's classes, and whole groups.
+    The folds are stratified by client and class, and never split a group.
 
     Attributes:
-        seed: Same seed, same parts.
+        seed: Random seed. The same seed gives the same folds.
     """
 
     folds: int
@@ -41,20 +41,24 @@ class Fold:
         """Return the training examples of a dataset that are in this fold.
 
         Args:
-            dataset: With all examples.
-            by_place: Whether no label, and no other client, may decide on an example's fold.
+            dataset: The full dataset.
+            by_place: Whether an example's fold must be independent of labels and of other clients.
 
         Raises:
-            ValueError: A random part of these examples would tell of the others.
+            ValueError: Random folds would leak test data into training (ordered rows, overlapping
+                text windows), or there are too few examples.
         """
         ties, count = dataset.ties, len(dataset.y_train)
         if ties is not None and ties.times is not None:
-            raise ValueError("dataset.folds would train on the future; leave dataset.split_by out")
+            raise ValueError(
+                "dataset.folds would train on the future (rows later than the test rows); leave"
+                " dataset.split_by out"
+            )
         is_text = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
         if is_text and dataset.name != "instructions":
             raise ValueError(
-                "dataset.folds would test on text that is trained on, as the windows of a text"
-                " overlap; dataset.held_out tests on a whole client"
+                "dataset.folds would test on text that is also in the training set, as the"
+                " windows of a text overlap; dataset.held_out tests on a whole client"
             )
         nothing = np.zeros(count, np.int64)
         by_class = dataset.has_labels and not by_place
@@ -71,7 +75,7 @@ class Fold:
         return chosen if ties is None else ties.examples(chosen)[0]
 
     def _dealt(self, labels: IntArray, owners: IntArray, by_place: bool) -> IntArray:
-        """Return the fold of each example; they are dealt in turn, sorted by owner and class."""
+        """Return the fold of each example, assigned round-robin in order of client and class."""
         order, folds = np.argsort(owners, kind="stable"), np.empty_like(labels)
         ids, starts = np.unique(owners[order], return_index=True)
         for owner, start, rows in zip(ids, starts, np.split(order, starts[1:]), strict=True):
@@ -91,7 +95,7 @@ class Site:
         """Return the training examples of a dataset that this client holds.
 
         Raises:
-            ValueError: The data have no such client, or no other one.
+            ValueError: The data have no such client, or no other client.
         """
         ids = dataset.client_ids
         if ids is None or len(present := np.unique(ids).tolist()) < 2:
@@ -115,12 +119,12 @@ class Site:
 def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
     """Return the dataset with some of its training examples as the test set.
 
-    Examples of a group that is tested on are not trained on.
+    If a group has examples in the test set, its other examples are not used for training.
 
     Args:
-        dataset: With all examples; its own test set is not used.
-        rows: Those to test on.
-        by_clients: Whether they are test examples of their owners, who still train.
+        dataset: The full dataset; its own test set is not used.
+        rows: Indices of the examples to test on.
+        by_clients: Whether the rows become local test examples of their clients, which still train.
     """
     ids, ties = dataset.client_ids, dataset.ties
     is_trained = np.ones(len(dataset.y_train), dtype=bool)
@@ -141,6 +145,6 @@ def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
         y_test=subset_of(dataset.y_train, rows),
         test_client_ids=ids[rows] if by_clients and ids is not None else None,
         set_aside=(*dict.fromkeys([*dataset.set_aside, "test"]),),
-        # It is that of the whole set.
+        # The optimum is valid for the full dataset only.
         optimum=None,
     )

@@ -22,8 +22,10 @@ from fedlocal.vectors.rng import Purpose, generator
 class HeldOut(NamedTuple):
     """Test examples of each client.
 
-    x: Inputs of all, [n, ...]. y: Their targets, [n, ...]. rows: Indices of each client's, [m_k];
-    empty for a client without any.
+    Attributes:
+        x: Test inputs of all clients, [n, ...].
+        y: Their targets, [n, ...].
+        rows: Indices of each client's test examples, [m_k]; empty for a client without any.
     """
 
     x: Tensor
@@ -35,7 +37,7 @@ class HeldOut(NamedTuple):
         """Return the test examples from a pair (x, y) or a Dataset for each client, or None.
 
         Raises:
-            ValueError: Another number of clients, or examples that cannot be used.
+            ValueError: A wrong number of clients, or examples that cannot be used.
         """
         listed = [*given]
         if len(listed) != num_clients:
@@ -62,12 +64,13 @@ class HeldOut(NamedTuple):
 
 
 def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, HeldOut]:
-    """Split each client's examples into those that it trains on and those that it is tested on.
+    """Split each client's examples into local training and test examples.
 
-    All clients go by one random order of the examples, so that those who share examples hold out
+    All clients use one random order of the examples, so that clients that share examples hold out
     the same ones. No client trains on an example that any client holds out. A client keeps at
-    least one example to train on, and one that has a single example holds out none. Where examples
-    have ties, groups stand in their place, and the latest ones come first in that order.
+    least one example to train on, and one that has a single example holds out none. If the examples
+    have groups (`ties`), whole groups are held out; if they have times, the latest ones are held
+    out first.
 
     Args:
         clients: The clients with all of their examples.
@@ -90,7 +93,7 @@ def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, Hel
 
 
 def _distinct(chunks: tuple[IntArray, ...]) -> IntArray:
-    """Return a client's examples, sorted and each once; without a copy if they are so already."""
+    """Return a client's sorted, distinct examples; without a copy if they already are."""
     rows = chunks[0] if len(chunks) == 1 else np.sort(np.concatenate(chunks))
     return rows if (rows[1:] > rows[:-1]).all() else np.unique(rows)
 
@@ -112,12 +115,12 @@ def _is_held_out(
         chosen[own[order[own] < first_kept]] = True
     for own in groups:
         if chosen[own].all():
-            # Others hold out all that this client has.
+            # Other clients hold out all examples of this client.
             chosen[own[np.argmax(order[own])]] = False
     return chosen if ties is None else chosen[ties.groups]
 
 
 def _without(chunks: tuple[IntArray, ...], out: NDArray[np.bool_]) -> tuple[IntArray, ...]:
-    """Return a client's chunks without held-out examples; a chunk that has no others is dropped."""
+    """Return a client's chunks without held-out examples, dropping chunks that become empty."""
     kept = (chunk[~out[chunk]] for chunk in chunks)
     return tuple(chunk for chunk in kept if len(chunk))

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import as_numbers
-from fedlocal.data.hf_images import pictures_in
+from fedlocal.data.hf_images import images_in
 
 _TARGETS = ("label", "labels", "target", "y")
 _ID = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
@@ -23,15 +23,16 @@ _LISTS = ("Sequence", "List", "LargeList", "Array2D", "Array3D", "Array4D", "Arr
 _TOKENS = ("input_ids", "token_ids", "tokens")
 
 IN_PYTHON = (
-    'name the target by .rename_column(NAME, "label"), and keep it and the inputs by'
+    'name the target with .rename_column(NAME, "label"), and keep it and the inputs with'
     " .select_columns([...])"
 )
 
 
 class Columns(NamedTuple):
-    """Names of the target and of the inputs, the kind of the inputs, and all other names.
+    """Names of the target, input and unused columns, and the kind of the inputs.
 
-    kind: "image", "text", "numbers" for one column of arrays, "number" for columns of numbers.
+    kind: "picture" for images, "text", "numbers" for one column of arrays, "number" for columns of
+    numbers.
     """
 
     target: str
@@ -54,16 +55,16 @@ def columns_of(given: Any, name: str, target: str | None = None, how: str = IN_P
 
     The target is the one column of type ClassLabel, or the one with a usual name. The input is a
     column of images; or else the only other column, ids left out; or else all others, where each
-    has one number an example.
+    has one number per example.
 
     Args:
         given: The dataset.
-        name: Its owner, for messages.
+        name: The client or set that holds it, for messages.
         target: Name of the target, where it is known.
-        how: How the user answers the question that is asked where the columns do not tell.
+        how: Remedy that the error message gives if the columns are ambiguous.
 
     Raises:
-        ValueError: The question.
+        ValueError: The target or the inputs are ambiguous.
     """
     shown = given.format["columns"]
     kinds = {key: _kind(value) for key, value in given.features.items() if key in shown}
@@ -92,10 +93,10 @@ def _target(kinds: Mapping[str, str]) -> str | None:
 
 
 def _inputs(kinds: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the names of the inputs; none where the columns do not tell."""
-    pictures = [key for key, kind in kinds.items() if kind == "picture"]
-    if pictures:
-        return tuple(pictures) if len(pictures) == 1 else ()
+    """Return the names of the input columns; empty if they are ambiguous."""
+    images = [key for key, kind in kinds.items() if kind == "picture"]
+    if images:
+        return tuple(images) if len(images) == 1 else ()
     tokens = [key for key in _TOKENS if kinds.get(key) == "numbers"]
     if tokens:
         return (tokens[0],)
@@ -119,7 +120,8 @@ def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
     """Return inputs [n, ...] and targets [n, ...] of a client, as `inputs_of` and `column_of` do.
 
     Raises:
-        ValueError: Text, whose indices depend on the examples of all clients; others as there.
+        ValueError: Text, whose indices depend on the examples of all clients; or any cause listed
+            for those two functions.
     """
     if _kind(given.features[columns.target]) == "text":
         raise ValueError(
@@ -143,8 +145,8 @@ def inputs_of(given: Any, columns: Columns, name: str, size: int | None = None) 
     Args:
         given: The dataset.
         columns: Its columns.
-        name: Its owner, for messages.
-        size: Height and width that images are stretched to; None keeps those that they have.
+        name: The client or set that holds it, for messages.
+        size: Height and width that images are stretched to; None keeps their size.
 
     Raises:
         ValueError: Missing values, images or lists of several sizes, transparent pixels, or
@@ -152,7 +154,7 @@ def inputs_of(given: Any, columns: Columns, name: str, size: int | None = None) 
     """
     first = columns.inputs[0]
     if columns.kind == "picture":
-        return pictures_in(given, first, f"{name}: {first}", size)
+        return images_in(given, first, f"{name}: {first}", size)
     arrays = [column_of(given, column, name) for column in columns.inputs]
     if first in _TOKENS and arrays[0].dtype.kind in "iu":
         return torch.from_numpy(arrays[0].astype(np.int64))

@@ -21,13 +21,13 @@ _CMYK = "are CMYK and became RGB without a color profile"
 _DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"
 
 
-def pictures_in(given: Any, column: str, label: str, size: int | None) -> Tensor:
+def images_in(given: Any, column: str, label: str, size: int | None) -> Tensor:
     """Return float32 [n, C, H, W]; see `fedlocal.data.hf_columns.inputs_of`."""
     rows = given.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
     losses = [_loss(file, f"{label} in row {row}") for row, file in enumerate(files)]
-    x = _pictures((row[column] for row in rows), label, size)
+    x = _images((row[column] for row in rows), label, size)
     for loss in (_CMYK, _DEEP):
         if count := losses.count(loss):
             first = losses.index(loss)
@@ -36,34 +36,34 @@ def pictures_in(given: Any, column: str, label: str, size: int | None) -> Tensor
 
 
 def _loss(file: dict[str, Any] | None, label: str) -> str | None:
-    """Return what a stored image loses as RGB; refuse gray that would be cut off at white."""
+    """Return what an image loses in RGB; reject grayscale values that would be clipped."""
     from PIL import Image
 
     if file is None or not (file["bytes"] or Path(file["path"]).is_file()):
         return None
-    with Image.open(BytesIO(file["bytes"]) if file["bytes"] else file["path"]) as picture:
-        if picture.mode[0] in "IF" and np.asarray(picture).max() > 255:
-            raise ValueError(_not_read(label, f"of mode {picture.mode}"))
-        if picture.mode == "CMYK":
+    with Image.open(BytesIO(file["bytes"]) if file["bytes"] else file["path"]) as image:
+        if image.mode[0] in "IF" and np.asarray(image).max() > 255:
+            raise ValueError(_not_read(label, f"of mode {image.mode}"))
+        if image.mode == "CMYK":
             return _CMYK
-        return _DEEP if picture.mode[0] not in "IF" and is_deep(picture) else None
+        return _DEEP if image.mode[0] not in "IF" and is_deep(image) else None
 
 
 def _not_read(label: str, found: str) -> str:
     return (
         f"{label} is {found}; grayscale or RGB images of 8 bits per channel and without"
-        " transparent pixels are needed: scale others to 0..255, or load the raw values with"
+        " transparent pixels are needed: scale other images to 0..255, or load the raw values with"
         " dataset=npz"
     )
 
 
-def _pictures(pictures: Iterable[Any], label: str, size: int | None) -> Tensor:
+def _images(decoded: Iterable[Any], label: str, size: int | None) -> Tensor:
     images = []
-    for row, picture in enumerate(pictures):
-        if picture is None or picture.mode not in _MODES or _is_transparent(picture):
-            found = "missing" if picture is None else f"of mode {picture.mode}"
+    for row, image in enumerate(decoded):
+        if image is None or image.mode not in _MODES or _is_transparent(image):
+            found = "missing" if image is None else f"of mode {image.mode}"
             raise ValueError(_not_read(f"{label} in row {row}", found))
-        plain = picture.convert("L" if picture.mode in _GREY else "RGB")
+        plain = image.convert("L" if image.mode in _GREY else "RGB")
         images.append(np.atleast_3d(np.asarray(plain if size is None else stretch(plain, size))))
     sizes = sorted({image.shape[1::-1] for image in images})
     if len(sizes) > 1:
@@ -77,7 +77,7 @@ def _pictures(pictures: Iterable[Any], label: str, size: int | None) -> Tensor:
     return torch.from_numpy(np.ascontiguousarray(bytes_.transpose(0, 3, 1, 2))).float() / 255
 
 
-def _is_transparent(picture: Any) -> bool:
-    if not picture.has_transparency_data:
+def _is_transparent(image: Any) -> bool:
+    if not image.has_transparency_data:
         return False
-    return picture.convert("RGBA").getchannel("A").getextrema() != (255, 255)
+    return image.convert("RGBA").getchannel("A").getextrema() != (255, 255)

@@ -28,21 +28,22 @@ def standardise(images: NDArray[np.uint8], mean: Sequence[float], std: Sequence[
 
 
 class Scale(NamedTuple):
-    """mean, std: On the 0..1 scale, [C, 1, 1], in the dtype and on the device of a run."""
+    """Per-channel mean and std on the 0..1 scale, [C, 1, 1], in a run's dtype and device."""
 
     mean: Tensor
     std: Tensor
 
     def numbers(self, x: Tensor) -> Tensor:
-        """Return the numbers that bytes [..., C, H, W] mean."""
+        """Convert uint8 images [..., C, H, W] to normalized floats."""
         return (x.to(self.mean.dtype) / 255.0 - self.mean) / self.std
 
 
 @dataclass(frozen=True)
 class Pixels:
-    """Meaning of the bytes of images: (byte / 255 - mean) / std, channel by channel.
+    """Normalization of uint8 images: (byte / 255 - mean) / std, channel by channel.
 
-    Images kept as bytes take a quarter of the memory; a mini-batch becomes numbers on the device.
+    Images kept as bytes take a quarter of the memory; a mini-batch is converted to floats on the
+    device.
 
     Attributes:
         mean: One per channel, on the 0..1 scale.

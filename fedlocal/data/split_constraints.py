@@ -15,7 +15,8 @@ class Ties:
     Attributes:
         groups: Examples of one group, such as the visits of a patient, stay on one side of every
             split; numbers from 0 without gaps, [n].
-        times: A split sets aside the groups that begin last, [n]; None draws them at random.
+        times: Time of each example, [n]. A split holds out the groups that begin last; with None it
+            draws the groups at random.
     """
 
     groups: IntArray
@@ -27,12 +28,12 @@ class Ties:
         return int(self.groups.max(initial=-1)) + 1
 
     def take(self, rows: IntArray) -> "Ties":
-        """Return the ties of these examples."""
+        """Return the groups and times of these examples."""
         groups = np.unique(self.groups[rows], return_inverse=True)[1]
         return Ties(groups, None if self.times is None else self.times[rows])
 
     def rarest(self, labels: IntArray) -> IntArray:
-        """Return a label for each group, [G]: of those of its examples the rarest among all.
+        """Return a label for each group, [G]: the globally rarest label among its examples.
 
         >>> Ties(np.array([0, 0, 1, 1])).rarest(np.array([5, 7, 5, 5])).tolist()
         [7, 5]
@@ -49,7 +50,7 @@ class Ties:
         return first
 
     def cut(self, fraction: float) -> float:
-        """Return the time from which this share of the groups begins; equal times stay together.
+        """Return the time at which the latest `fraction` of groups begins; ties stay together.
 
         >>> Ties(np.arange(5), np.array([1.0, 2, 3, 3, 4])).cut(0.4)
         3.0

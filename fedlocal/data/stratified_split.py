@@ -29,7 +29,7 @@ def stratified_split(
     Args:
         labels: Class of each example, [n].
         test_fraction: Share of the examples to test on, 0 <= test_fraction < 1.
-        seed: Same seed, same split.
+        seed: Random seed. The same seed gives the same split.
 
     Returns:
         Sorted train indices and sorted test indices. Disjoint, and together they cover 0..n-1.
@@ -66,15 +66,16 @@ def _is_test(labels: NDArray[np.integer], test_fraction: float, seed: int) -> ND
 def split_by_place(
     owners: IntArray | None, count: int, test_fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
-    """Split each owner's examples by their places, whatever is in them and in those of others.
+    """Split each client's examples by position, independently of contents and other clients.
 
     Otherwise one person could change who else is trained on, which privacy accounting omits.
 
     Args:
-        owners: Owner of each example, [n]; None for one of all.
+        owners: Client of each example, [n]; None for a single client.
         count: Number n of examples.
-        test_fraction: Share of each owner's examples to test on; one stays to train on.
-        seed: Same seed, same split.
+        test_fraction: Share of each client's examples to test on; at least one remains for
+            training.
+        seed: Random seed. The same seed gives the same split.
 
     Returns:
         Sorted train indices and sorted test indices.
@@ -98,11 +99,12 @@ def split_by_place(
 def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) -> Dataset:
     """Return the dataset with a share of its training examples as the validation set.
 
-    The split is the same for all seeds of the run, and stratified by class unless it goes
-    `by_place`, see `split_by_place`. It takes whole groups, and the latest ones if there are times.
+    The split is the same for all seeds of the run, and stratified by class unless `by_place` is
+    set, see `split_by_place`. It takes whole groups, and the latest ones if there are times.
 
     Raises:
-        ValueError: A share outside (0, 1), or data that have a validation set or are elsewhere.
+        ValueError: A share outside (0, 1), or data that have a validation set or are on other
+            machines.
     """
     if not 0 < fraction < 1:
         raise ValueError(f"dataset.validation_fraction must be in [0, 1), got {fraction}")
@@ -132,7 +134,9 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     if ties is not None:
         train, validation = ties.examples(train, validation)
         if len(validation) == 0:
-            raise ValueError(f"dataset.validation_fraction={fraction} finds no group to set aside")
+            raise ValueError(
+                f"dataset.validation_fraction={fraction} finds no group to hold out for validation"
+            )
     if len(train) == 0:
         raise ValueError(f"dataset.validation_fraction={fraction} leaves no example to train on")
     return replace(
@@ -144,7 +148,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         x_val=subset_of(dataset.x_train, validation),
         y_val=subset_of(dataset.y_train, validation),
         set_aside=(*dataset.set_aside, "validation"),
-        # Of the whole set only.
+        # The optimum is valid for the full dataset only.
         optimum=None,
     )
 
@@ -158,18 +162,19 @@ def check_test_fraction(test_fraction: float) -> None:
 def limited(
     dataset: Dataset, limit: int, by_place: bool = False, train_only: bool = False
 ) -> Dataset:
-    """Return the dataset with this number of examples, the same in every run.
+    """Subsample the dataset to this number of examples, the same in every run.
 
     The train set, the test set and the validation set share them in proportion, and within each set
     the natural clients, or else the classes; all of these keep an example where the number
-    suffices. Where natural clients would have fewer than ten examples on average, a part of the
-    clients stays.
+    suffices. Where natural clients would have fewer than ten examples on average, only some of the
+    clients are kept.
 
     Args:
-        dataset: The whole one.
+        dataset: The full dataset.
         limit: Examples of all sets together.
-        by_place: Whether classes count as one, so that no label decides on other examples.
-        train_only: Whether the limit is that of the train set, and the others and all clients stay.
+        by_place: Whether to ignore classes, so that no label affects which other examples are kept.
+        train_only: Whether the limit applies to the train set only; the other sets and all clients
+            are then kept.
 
     Raises:
         ValueError: Fewer than 2 examples, or data that are on other machines.
@@ -188,7 +193,7 @@ def limited(
     rng = np.random.default_rng(0)
     clients = np.unique([] if dataset.client_ids is None else dataset.client_ids)
     kept = rng.permutation(clients)[: None if train_only else max(1, limit // _OF_EACH)]
-    # Of the whole set only.
+    # The optimum is valid for the full dataset only.
     changed: dict[str, Any] = {"optimum": None}
     for part, y in sets.items():
         ids = owners[part]

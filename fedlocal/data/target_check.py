@@ -17,10 +17,10 @@ _BLOCK = 1 << 18
 
 
 def count_classes(labels: ArrayLike, where: str) -> int:
-    """Count classes as the largest label plus one, and say which of them stay empty.
+    """Count classes as the largest label plus one, and warn about classes without examples.
 
     Args:
-        labels: Of all examples, whole numbers [n].
+        labels: Integer labels of all examples, [n].
         where: The file, for messages.
 
     Raises:
@@ -46,7 +46,7 @@ def count_classes(labels: ArrayLike, where: str) -> int:
 
 
 def single(y: NDArray[Any]) -> NDArray[Any]:
-    """Return targets [n, 1], as Keras stores labels, as [n]; others stay as they are."""
+    """Squeeze targets [n, 1], as Keras stores labels, to [n]; return other shapes unchanged."""
     return y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
 
 
@@ -54,7 +54,7 @@ def first_label(labels: ArrayLike, num_classes: int | None) -> int:
     """Return 1 if labels are 1 to the number of classes, else 0.
 
     Args:
-        labels: Of all examples, whole numbers [n].
+        labels: Integer labels of all examples, [n].
         num_classes: None if every class has an example.
 
     >>> first_label([3, 1, 2, 1], None), first_label([3, 1, 0], None), first_label([3, 1], 3)
@@ -162,7 +162,7 @@ def contains(targets: Tensor, value: int) -> bool:
 
 
 def blocks_of(targets: Tensor) -> Iterator[Tensor]:
-    """Yield some rows of the targets [n, ...] at a time; those of a token file may be billions."""
+    """Yield the targets [n, ...] in blocks of rows; a token file may have billions."""
     step = max(1, _BLOCK // max(1, targets.shape[1:].numel()))
     return (targets[first : first + step] for first in range(0, len(targets), step))
 

@@ -7,9 +7,9 @@ MISSING = "(missing)"
 
 
 class Term(NamedTuple):
-    """One input: 1 where a column has a `level`, or without one (value - mean) / scale.
+    """One input feature: an indicator of a column's `level`, or else (value - mean) / scale.
 
-    filled: Training examples without a value in the column, which were given a usual one.
+    filled: Number of training examples whose missing value in the column was imputed.
     """
 
     column: str

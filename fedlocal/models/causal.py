@@ -87,7 +87,7 @@ def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
 
 @contextmanager
 def _quietly() -> Iterator[None]:
-    """Keep progress bars, reports and retries of the libraries out of a run's lines."""
+    """Keep the libraries' progress bars, reports and retries out of a run's log."""
     from huggingface_hub.utils import logging as of_hub
     from transformers.utils import logging as own
 
@@ -147,14 +147,14 @@ def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
         )
     if num_tokens > (known := model.get_input_embeddings().num_embeddings):
         raise ValueError(
-            f"model.name={name} knows {known} tokens, and the data have up to token"
+            f"model.name={name} has a vocabulary of {known} tokens, and the data have up to token"
             f" {num_tokens - 1}; tokenize the data with the model's tokenizer:"
             f" dataset.tokenizer={name}"
         )
     if num_tokens < known / 10:
         log.warning(
-            "model.name=%s knows %d tokens, and the data have %d: if they are characters, or of"
-            " another tokenizer, give dataset.tokenizer=%s",
+            "model.name=%s has a vocabulary of %d tokens, and the data have %d: if the data's"
+            " tokens are characters, or come from another tokenizer, give dataset.tokenizer=%s",
             *(name, known, num_tokens, name),
         )
 
@@ -165,7 +165,7 @@ def _check_causal(name: str, model: Any) -> None:
     tokens = torch.tensor([[1, 1], [1, model.get_input_embeddings().num_embeddings // 2 + 1]])
     one, other = (CausalLM(model.eval())(row[None])[0, 0] for row in tokens)
     if (one - other).abs().max() > 1e-5 * one.abs().max():
-        raise ValueError(_not_causal(name, "it reads the tokens that it is to predict"))
+        raise ValueError(_not_causal(name, "it attends to the later tokens that it should predict"))
 
 
 def _not_causal(name: str, why: str) -> str:

@@ -34,7 +34,7 @@ def logistic(
         input_shape: Shape of one example; it is flattened.
         num_outputs: Number of classes.
         bias: Whether each logit has an intercept.
-        l2: Deprecated; give it to the run.
+        l2: Deprecated; set the run's `l2` instead.
     """
     if not isinstance(bias, bool):
         # In earlier releases l2 preceded bias.
@@ -53,6 +53,6 @@ def linear(
         input_shape: Shape of one example; it is flattened.
         num_outputs: Width of the target.
         bias: Whether each output has an intercept.
-        l2: Deprecated; give it to the run.
+        l2: Deprecated; set the run's `l2` instead.
     """
     return FlatLinear(math.prod(input_shape), num_outputs, bias, l2)

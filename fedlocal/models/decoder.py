@@ -86,7 +86,7 @@ def _check_length(length: int, context: int) -> None:
 
 
 class GPT(nn.Module):
-    """Embeddings, blocks and a last map, which is the token embedding if `outputs` is None."""
+    """Embeddings, blocks and an output layer, tied to the token embedding if `outputs` is None."""
 
     def __init__(
         self,
@@ -156,10 +156,10 @@ def _block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
 
 
 class Recomputed(torch.autograd.Function):
-    """A function of tensors that keeps only these for its backward pass.
+    """Gradient checkpointing: a function that saves only its inputs for the backward pass.
 
-    `torch.utils.checkpoint` does not run within `torch.func`, and would compute again with the
-    module's own parameters, where a run has put those of a client for the forward pass alone.
+    `torch.utils.checkpoint` does not run within `torch.func`, and would recompute with the module's
+    own parameters, whereas a run substitutes a client's parameters for the forward pass only.
     """
 
     generate_vmap_rule = True
@@ -179,7 +179,7 @@ class Recomputed(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        """Return the gradient by each argument."""
+        """Return the gradient with respect to each argument."""
         # torch.func would record this pass for a second derivative, with all activations.
         with torch.no_grad():
             with torch.autocast(*ctx.autocast):

@@ -32,7 +32,7 @@ def image_shape(input_shape: Sequence[int], model: str, at_least: int) -> tuple[
 
 
 def with_channel(input_shape: Sequence[int]) -> list[nn.Module]:
-    """Return the first layers of a model of images: one that makes [H, W] a channel, or none."""
+    """Return the first layers of an image model: one that adds a channel to [H, W], or none."""
     return [nn.Unflatten(1, (1, input_shape[0]))] if len(input_shape) == 2 else []
 
 

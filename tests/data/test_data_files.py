@@ -55,7 +55,9 @@ def test_libsvm_of_scikit(tmp_path):
             data = libsvm(tmp_path / "d", test_fraction=0, num_features=num_features)
             assert data.x_train.tolist() == x.tolist()
     write(tmp_path / "d", "1 0:1\n2 3:1\n")
-    with pytest.raises(ValueError, match=r"from 0 to 3, which takes dataset\.num_features=4, got"):
+    with pytest.raises(
+        ValueError, match=r"from 0 to 3, which requires dataset\.num_features=4, got"
+    ):
         libsvm(tmp_path / "d", num_features=3)
 
 

@@ -115,7 +115,7 @@ def test_given_vocabulary(tmp_path):
         ("ab\n", {"speakers": False}, "the text has 81 characters to train on; set a smaller"),
         ("A:\n", {}, "no speaker has 81 characters"),
         ("A:\nabxc\u00e9\n", {"vocabulary": "abc\n"}, "has 2 characters that .* of 4 .* is 'x'"),
-        ("A:\nab\n", {"vocabulary": "aab"}, "must name every character once, got 'aab'"),
+        ("A:\nab\n", {"vocabulary": "aab"}, "must list every character once, got 'aab'"),
         ("A:\nab\n", {"sequence_length": 0}, "text: sequence_length and stride must be at least 1"),
         ("A:\nab\n", {"stride": 0}, "sequence_length and stride must be at least 1, got 80 and 0"),
         ("A:\nab\n", {"test_fraction": 1.0}, r"test_fraction must be in \[0, 1\), got 1.0"),

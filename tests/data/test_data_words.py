@@ -210,7 +210,7 @@ def test_bad_word_vectors(tmp_path, arrays, message):
         (
             "id,text\n1,a a\n2,a\n3,a\n",
             {},
-            "each of the 3 texts has a class of its own; the first column must be the class",
+            "each of the 3 texts has a different class; the first column must be the class",
         ),
         ("1\n", {}, "line 1: 1 columns, and 1 in the first row; a class and at least one text"),
         ("1,a\nx,b\n", {}, "line 2: the class is 'x'; it must be a whole number from 1 on"),

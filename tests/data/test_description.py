@@ -175,7 +175,10 @@ def test_files_that_are_taken_for_each_other(tmp_path, hospitals):
     (tmp_path / "a.json").write_text(json.dumps(describe(hospitals[0], "outcome")))
     with pytest.raises(ValueError, match=r"a\.json describes one table; join those of all"):
         read_preparation(tmp_path / "a.json")
-    with pytest.raises(ValueError, match=r"columns\.json as .* \(it is joined already\)"):
+    with pytest.raises(
+        ValueError,
+        match=r"columns\.json as .* \(it is already the result of joining descriptions\)",
+    ):
         read_description(hospitals[0].parent / "columns.json")
 
 
@@ -225,8 +228,8 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
     turned = read_as(here, "weight,age,y\n1,2,0\n2,3,1\n")
     others = read_as(here, "age,weight,y\n1,2,emu\n2,3,dog\n")
     for other, reason in {
-        turned: "a has the columns age, weight, and b weight, age; `fedlocal-deploy describe`",
-        others: "a has the classes cat, dog, and b dog, emu; list all of them in classes.txt",
+        turned: "a has the columns age, weight, and b has weight, age; `fedlocal-deploy describe`",
+        others: "a has the classes cat, dog, and b has dog, emu; list all of them in classes.txt",
         shared: (
             "a and b preprocess their tables with different statistics; each needs the same columns"
         ),

@@ -123,7 +123,7 @@ BAD = [
     ),
     (
         (np.zeros(3, [("size", float), ("age", int)]), Y),
-        "client 2: x is an array of records (size, age); make columns of them:"
+        "client 2: x is an array of records (size, age); convert the fields to columns:"
         " numpy.lib.recfunctions.structured_to_unstructured(array)",
     ),
     (

@@ -152,7 +152,7 @@ def test_the_latest_rows_are_tested_on(saved, form):
     cut = np.sort(frame.day)[-int(np.ceil(len(frame) / 5))]
     assert sorted(test) == sorted(frame.day[frame.day >= cut].astype(int))
     assert train.max() < test.min() and len(train) + len(test) == len(frame)
-    assert data.preparation.left_out["seen"] == "orders the split"
+    assert data.preparation.left_out["seen"] == "is the split_by column"
 
 
 def test_every_set_is_later_than_those_that_come_before(saved):
@@ -169,7 +169,7 @@ def test_a_date_and_groups(saved, caplog):
     tested = begins >= "2021-07-01"
     assert column(data.preparation, data.x_train, "day").tolist() == [*frame.day[~late] // 1]
     assert column(data.preparation, data.x_test, "day").tolist() == [*frame.day[tested] // 1]
-    assert f"left out: {(late & ~tested).sum()} rows (later ones" in data.preparation.lines()[1]
+    assert f"left out: {(late & ~tested).sum()} rows (later rows" in data.preparation.lines()[1]
     assert f"tested on {frame.seen[tested].min():%Y-%m-%d} to" in caplog.text
 
 
@@ -202,8 +202,8 @@ def test_what_a_date_takes_away_is_named(saved, caplog):
         (["2020-01-01"] * 2, {}, "leaves no rows on one side"),
         (["2020-01-01", "2020-01-02"], {"test_from": "2021-01-01"}, "2020-01-01 to 2020-01-02"),
         (["2020-01-01", "2020-01-02"], {"test_from": "May"}, "write dates as"),
-        ([2019, 2020], {"test_from": "2020-01-01"}, "it has numbers"),
-        ([2019, 2020], {"test": "t.csv"}, "leave one out"),
+        ([2019, 2020], {"test_from": "2020-01-01"}, "the column has numbers"),
+        ([2019, 2020], {"test": "t.csv"}, "set only one of the two"),
         ([2019, 2020], {"preparation": KNOWN}, "give test_from"),
     ],
 )

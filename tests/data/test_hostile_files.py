@@ -189,7 +189,7 @@ NAMED: dict[str, tuple[Callable[[Path], None], Callable[[Path], Any], str]] = {
     "gzip": (bomb, lambda at: data.text(at / "d.gz"), "1003 bytes.*; if .* unpack it: gunzip"),
     "npz": (large_archive, lambda at: data.npz(at / "d.npz"), "if .* write it with numpy.savez"),
     "pipe": (pipe, data.imagefolder, "pipe.png is no regular file but"),
-    "links in a circle": (circle, data.imagefolder, "n01 has already; delete the link"),
+    "links in a circle": (circle, data.imagefolder, "n01 already contains; delete the link"),
     "PostScript": (postscript, data.imagefolder, "cannot identify image file"),
     "index": (
         text("d", "1 1:1\n2 1000000000:1\n"),

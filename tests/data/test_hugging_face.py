@@ -242,7 +242,9 @@ def test_cmyk_becomes_rgb_with_a_line(caplog, mode):
 
 def test_grey_of_16_bits_is_not_cut_off_at_white():
     deep = Image.fromarray(np.full((2, 2), 4000, np.uint16))
-    with pytest.raises(ValueError, match=r"row 0 is of mode I;16; .* scale others to 0\.\.255"):
+    with pytest.raises(
+        ValueError, match=r"row 0 is of mode I;16; .* scale other images to 0\.\.255"
+    ):
         examples(pictures(deep, "RGB"), "client 0")
 
 

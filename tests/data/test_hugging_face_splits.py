@@ -87,8 +87,16 @@ def test_several_candidates_ask_for_a_choice(tmp_path, caplog, folder):
         ([f"train{ONE}", f"evaluation{ONE}"], [[0], [1]], "evaluation to test"),
         ([f"train{ONE}", f"validation_matched{ONE}"], [[0], [1]], "validation_matched to test"),
         ([f"train{ONE}", f"test{ONE}", f"eval{ONE}"], [[0], [1]], "splits not used: eval"),
-        (["train", "holdout"], [[0], [0]], "a part of it to test; splits not used: ./holdout"),
-        (["train_a", "train_b", "test"], [[0, 1], [2]], "train joins train_a.parquet, train_b"),
+        (
+            ["train", "holdout"],
+            [[0], [0]],
+            "a part of that split to test; splits not used: ./holdout",
+        ),
+        (
+            ["train_a", "train_b", "test"],
+            [[0, 1], [2]],
+            "train joins the files train_a.parquet, train_b",
+        ),
         (["train_test/train", "train_test/Test"], [[0], [1]], "test to test"),
     ],
 )

@@ -126,7 +126,7 @@ def test_files_as_people_save_them(tmp_path, content):
         ('{"instruction": "a", "output": ["b"]}', "output must be a text"),
         (json.dumps(chat("q")), "no answer; one message needs the role assistant"),
         (json.dumps(chat("q", "a")).replace("user", "critic"), "unknown role 'critic'"),
-        ('{"messages": [{"from": "gpt"}]}', "a message has the keys role and content"),
+        ('{"messages": [{"from": "gpt"}]}', "a message needs the keys role and content"),
         (json.dumps(chat("q", "\ud83d")), "surrogates not allowed"),
     ],
 )
@@ -139,7 +139,10 @@ def test_a_bad_example_is_named_by_its_line(tmp_path, line, message):
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ("{{ m.content }}</s>", "has no roles: it writes user and assistant alike"),
+        (
+            "{{ m.content }}</s>",
+            "has no roles: it renders user and assistant messages in the same way",
+        ),
         ("{{ m.role }}: {{ m.content }}.", "has no special token after an answer"),
         (
             "{{ m.role }}: {{ m.content * 2 }}</s>",

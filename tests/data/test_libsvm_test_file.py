@@ -34,7 +34,7 @@ def test_an_unused_test_file_and_other_labels_are_named(files, caplog):
     libsvm(files[0], test_fraction=0)
     assert f"a1a.t is not read; dataset.test={files[1]} makes it the test set" in caplog.text
     assert libsvm(files[0], test=files[1]).num_classes == 3
-    assert "lacks, each a class of its own: 0" in caplog.text
+    assert "lacks, and each becomes a separate class: 0" in caplog.text
 
 
 def test_the_training_file_is_no_test_file(files):

@@ -136,7 +136,7 @@ def test_pictures_of_some_classes(tmp_path):
     ("text", "reason"),
     [
         ("", "holds no table"),
-        ("y\n1\n", "a target and an input are needed, and there is y"),
+        ("y\n1\n", "a target and an input are needed, but the columns are only: y"),
         ("a,y,label\n1,2,3\n", "has the columns y and label"),
         ("a,y\n", "no examples below the header"),
         ("a,b,y\n1,2,0\n1,2\n", "line 3: 2 cells, and 3 in other lines"),
@@ -208,8 +208,8 @@ def test_what_is_not_there_is_named(tmp_path):
 
 
 NAMELESS = (
-    " has no name, as pandas writes an index; delete it, or name it in the first line if it is an"
-    " input"
+    " has no name, like an index that pandas wrote; delete it, or name it in the first line if it"
+    " is an input"
 )
 DESCRIBE = (
     "; `fedlocal-deploy describe` or dataset.preparation preprocesses such columns in the same way"
@@ -218,15 +218,15 @@ DESCRIBE = (
 REFUSED = [
     (",a,y\n0,1,0\n1,2,1\n", f": the column column 1{NAMELESS}"),
     ("Unnamed: 0,a,y\n7,1,0\n3,2,1\n", f": the column Unnamed: 0{NAMELESS}"),
-    ("ID,a,y\n5,1,0\n6,2,1\n7,2,1\n", ": the column ID counts the rows; delete it, or name it in"
+    ("ID,a,y\n5,1,0\n6,2,1\n7,2,1\n", ": the column ID is a row counter; delete it, or name it in"
      " the first line if it is an input"),
     ("a,Y,label\n1,2,0\n", ": has the columns Y and label; rename the one that is an input"),
     ("a,y\n1,0\n2,1,9\n", ", line 3: 3 cells, and 2 in other lines; quote cells that hold the"
      " separator"),
     ("a,y\n1,cat\n2,NA\n", ": example 2 has no y, the target; an empty cell, NA and None are"
      " missing values"),
-    ("a,y\n1,Cat\n2,cat\n", ": the classes Cat and cat differ in upper and lower case only; give "
-     "a class one name"),
+    ("a,y\n1,Cat\n2,cat\n", ": the classes Cat and cat differ in upper and lower case only; use "
+     "one spelling for each class"),
     ("a,b,y\n1,2,0\n2,,1\n", f": the column b has no value in example 2{DESCRIBE}"),
     ("a,b,y\n1,m,0\n2,f,1\n", f": the column b has 'm', which is not a number{DESCRIBE}"),
     ("a,t,y\n1,1506816000,0\n2,1506816001,1\n",
@@ -253,8 +253,8 @@ def test_columns_that_may_name_the_rows_are_named(tmp_path, caplog):
     path = write(tmp_path / "a.csv", "id,Nr,a,y\n133,1,5.5,1\n273,2,6,0\n175,3,7,1\n")
     assert load_local(path)[0].tolist() == [[133, 1, 5.5], [273, 2, 6], [175, 3, 7]]
     assert caplog.messages == [
-        f"{path}: a model may memorize the examples from id (another value in each"
-        " row), Nr (counts the rows); `fedlocal-deploy describe` leaves such columns out"
+        f"{path}: a model may memorize the examples from id (has a different value in each"
+        " row), Nr (is a row counter); `fedlocal-deploy describe` leaves such columns out"
     ]
 
 

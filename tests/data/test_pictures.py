@@ -197,8 +197,8 @@ def test_ambiguous_folders(folder, load):
     with pytest.raises(ValueError) as error:
         load(folder)
     assert str(error.value) == (
-        f"{folder}: the classes Bee and bee differ in upper and lower case only; give a class one"
-        " name"
+        f"{folder}: the classes Bee and bee differ in upper and lower case only; use one spelling"
+        " for each class"
     )
     (folder / "Bee").rename(folder / "cat")
     file = save(folder / "0.png", Image.new("RGB", (4, 4)))

@@ -52,7 +52,7 @@ def test_what_a_column_becomes(written):
     ]
     assert table.preparation.lines() == [
         "table.csv: the target outcome is one of 2 classes (ill, well); 7 inputs from 4 columns",
-        "left out: id (another value in each row)",
+        "left out: id (has a different value in each row)",
         "missing values filled by the median: age (1)",
         "categories encoded: sex (2), city (3)",
     ]
@@ -75,9 +75,9 @@ def test_only_training_examples_are_fitted(written):
 @pytest.mark.parametrize(
     ("column", "reason"),
     [
-        ([4, 5, 6, 7, 8, 9], "counts the rows"),
+        ([4, 5, 6, 7, 8, 9], "is a row counter"),
         ([6, 6, 6, 6, 6, 6], "one value"),
-        (["a b", "c", "d", "e", "f", "g"], "another text in each row"),
+        (["a b", "c", "d", "e", "f", "g"], "has a different text in each row"),
     ],
 )
 def test_columns_without_a_use_are_named(written, column, reason):
@@ -123,7 +123,7 @@ def test_files_may_differ_in_the_type_of_a_column(written):
     folder = written("a,b,label\n1,two,x\n0.5,3,y\n", "folder/two.csv").parent
     table = read_table(folder, task="classes")
     assert table.feature_names == ["a"]
-    assert table.preparation.left_out == {"b": "another text in each row"}
+    assert table.preparation.left_out == {"b": "has a different text in each row"}
 
 
 def test_a_class_that_is_not_known_is_refused(written):
@@ -184,7 +184,10 @@ def test_records_with_several_rows_are_no_input(written, caplog):
     rows = "".join(f"{1000 + k // 2},ward {k % 3},{k % 7},{'mf'[k % 2]}\n" for k in range(60))
     text = f"patient_id,ward_id,stay,sex\n{rows}1000,ward 0,3,M\n"
     table = read_table(written(text), target="stay", drop="ward_id")
-    assert table.preparation.left_out == {"ward_id": "as you say", "patient_id": "names 30 records"}
+    assert table.preparation.left_out == {
+        "ward_id": "listed in drop",
+        "patient_id": "names 30 records",
+    }
     assert "the column sex has M and m, which seem to be the same value" in caplog.text
     # Few values are those of a place.
     assert "ward_id=ward 0" in read_table(written(text), target="stay").feature_names

@@ -54,7 +54,10 @@ def workbook(content):
         (PLAIN.replace("neg", "a\xa0b", 1).replace("neg", "a b"), ""),
         (PLAIN.replace("neg", "1.0", 1).replace("neg", "1").replace("pos", "2"), ""),
         (NUMBERS.replace("2,", "2.0,"), ""),
-        ("id,text,label\n7,böse,neg\n,gut,pos\n8,böse gut,neg\n9,gut,pos\n", "and the text text"),
+        (
+            "id,text,label\n7,böse,neg\n,gut,pos\n8,böse gut,neg\n9,gut,pos\n",
+            "and the text is read from text",
+        ),
     ],
 )
 def test_forms_of_one_file(read, caplog, content, said):

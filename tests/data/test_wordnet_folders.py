@@ -10,7 +10,7 @@ from PIL import Image
 from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import imagenet, tiny_imagenet
-from fedlocal.data.loaders.vision.image_cache import crop, read_pictures
+from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.pixels import standardise
 from fedlocal.objective.augment import CropFlip
 from fedlocal.rounds.run_loop import initial_progress, run
@@ -151,13 +151,15 @@ def test_refusals(tiny, tmp_path, monkeypatch):
         ("val_0.JPEG n01443537\n", r"must have a file and a WordNet id, got \['val_0"),
         ("", r"must have a file and a WordNet id, got None"),
         ("val_9.JPEG\tn01443537\t0\n", r"no file .*/val/images/val_9.JPEG"),
-        ("val_0.JPEG\tn00000001\t0\n", r"val_0.JPEG is of the class n00000001, which train/"),
+        ("val_0.JPEG\tn00000001\t0\n", r"val_0.JPEG belongs to the class n00000001, which train/"),
     ):
         annotations.write_text(text)
         with pytest.raises((ValueError, FileNotFoundError), match=message):
             tiny_imagenet(root)
     annotations.unlink()
-    with pytest.raises(ValueError, match=r"is of the class images, which train/ does not have"):
+    with pytest.raises(
+        ValueError, match=r"belongs to the class images, which train/ does not have"
+    ):
         tiny_imagenet(root)
     for file in (root / "val/images").iterdir():
         file.rename(root / "val" / file.name)
@@ -169,4 +171,4 @@ def test_refusals(tiny, tmp_path, monkeypatch):
 
     monkeypatch.setattr(np, "empty", full)
     with pytest.raises(ValueError, match=r"1000000 images of 224 x 224 pixels take 151 GB"):
-        read_pictures("imagenet", [root] * 1_000_000, 224, crop)
+        read_images("imagenet", [root] * 1_000_000, 224, crop)

@@ -28,13 +28,13 @@ def as_dataset(made: Any, name: str) -> Dataset:
         made: A `Dataset`, an object with its fields, or (x_train, y_train) or (x_train, y_train,
             x_test, y_test) of tensors or arrays; or a map-style Dataset of torch of items (x, y) or
             a Dataset of Hugging Face, or one for training and one for tests. Inputs are [n, ...];
-            whole numbers [n] as targets are classes, counted from 0; floating ones, [n] or [n, d],
-            are what a regression predicts. Whole numbers [n, length] as both inputs and targets
-            are tokens of one vocabulary, and targets [n, H, W] of images are segmentation masks.
+            whole numbers [n] as targets are classes, counted from 0; floats, [n] or [n, d], are
+            regression targets. Whole numbers [n, length] as both inputs and targets are tokens of
+            one vocabulary, and targets [n, H, W] of images are segmentation masks.
         name: The loader's dotted path; its last part names the dataset.
 
     Raises:
-        ValueError: Something else, or data that a `Dataset` refuses.
+        ValueError: Another kind of value, or data that `Dataset` rejects.
 
     >>> as_dataset((torch.zeros(4, 3), torch.tensor([0, 1, 2, 0])), "mine.make_data")
     Dataset('make_data', 4 train, 0 test, input [3], 3 outputs)
@@ -59,7 +59,8 @@ def _report_unseen(dataset: Dataset) -> None:
     unseen = dataset.y_test[seen[dataset.y_test] == 0]
     if len(unseen):
         log.warning(
-            "dataset %s: %d test examples have classes without training examples, the first %d",
+            "dataset %s: %d test examples have classes without training examples, the first such"
+            " class is %d",
             *(dataset.name, len(unseen), int(unseen[0])),
         )
 
@@ -95,7 +96,7 @@ def _of_parts(made: Sequence[Any], name: str) -> Dataset:
 
 
 def _flat(made: Any, name: str) -> Any:
-    """Return the arrays of one or two sets, of train and test examples; anything else as it is."""
+    """Return the arrays of a training set and an optional test set; other values as they are."""
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
     if len(sets) > 2 or not all(map(_is_set, sets)):
         return made
@@ -107,7 +108,7 @@ def _flat(made: Any, name: str) -> Any:
 
 
 def _is_set(given: Any) -> bool:
-    """Return whether this is both inputs and targets of a set, and not one of them."""
+    """Return whether this is a whole set (inputs and targets) rather than one array."""
     if is_hugging_face(given):
         return True
     if isinstance(given, tuple):
@@ -117,7 +118,7 @@ def _is_set(given: Any) -> bool:
 
 
 def _targets(name: str, y: Tensor) -> Tensor:
-    """Return class indices as int64, and numbers as columns, as a model of one output has them."""
+    """Return class indices as int64, and regression targets [n] as a column [n, 1]."""
     if y.is_floating_point():
         if len(y) and bool((y == y.round()).all()):
             log.warning(

@@ -10,7 +10,7 @@ import torch
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.stratified_split import stratified_split
 
-# Of all pixels of all 1,797 images, after dividing by 16. Not per pixel: some are always 0.
+# Mean and std over all pixels of the 1,797 images, divided by 16. Not per pixel: some are always 0.
 _MEAN, _STD = 0.3053, 0.3760
 
 
@@ -44,7 +44,8 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
 def _table() -> np.ndarray:
     """Return the 64 pixels and the label of each image, [1797, 65].
 
-    It is a file of scikit-learn, whose import takes as long as that of torch.
+    scikit-learn's data file is read directly, as importing scikit-learn is as slow as importing
+    torch.
     """
     package = find_spec("sklearn")
     if package is None or package.origin is None:

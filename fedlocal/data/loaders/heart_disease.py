@@ -106,7 +106,7 @@ def heart_disease(
     test = [table[rows] for table, (_, rows) in zip(tables, splits, strict=True)]
     if preparation is None:
         pooled = _fit(np.concatenate(train))
-        # A hospital that is tested on as a whole takes the numbers of the others.
+        # A hospital that is held out entirely uses the statistics of the others.
         fits = [_fit(table) if per_hospital and len(table) else pooled for table in train]
         terms = (
             [] if per_hospital else _terms(pooled, np.isnan(np.concatenate(train)).sum(0).tolist())
@@ -137,11 +137,11 @@ def heart_disease(
 
 
 def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
-    """Return the preprocessing by public knowledge."""
+    """Return the preprocessing that the public-knowledge file defines."""
     if per_hospital:
         raise ValueError(
             "dataset heart_disease: per_hospital fits the statistics that preparation already"
-            " provides; leave one out"
+            " provides; set only one of the two"
         )
     public = replace(read_public(preparation), target=Target("disease", ("0", "1")))
     known = public.prepares(path, COLUMNS, COLUMNS)
@@ -151,7 +151,7 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
 
 
 def _by_public(tables: list[FloatArray], known: Preparation, indicators: bool) -> torch.Tensor:
-    """Return the inputs of all hospitals by public knowledge."""
+    """Return the inputs of all hospitals, preprocessed with public knowledge."""
     import pandas as pd
 
     table = np.concatenate(tables)
@@ -223,7 +223,7 @@ def _fit(table: FloatArray) -> _Fit:
 
 def _usual(name: str, measured: FloatArray) -> float:
     if name in LEVELS:
-        # Of equally frequent levels the lowest; so too where none was measured.
+        # The lowest level wins a tie, and is also used if none was measured.
         return max(LEVELS[name], key=lambda level: np.count_nonzero(measured == level))
     return float(np.median(measured)) if len(measured) else 0.0
 
@@ -244,7 +244,7 @@ def _inputs(tables: list[FloatArray], fits: list[_Fit], indicators: bool) -> tor
 
 
 def _missing(table: FloatArray) -> FloatArray:
-    """Return 1 where a value is missing, for the columns that may lack some."""
+    """Return missing-value indicators (1 = missing) for the columns that may have gaps."""
     return np.isnan(table[:, [name not in ALWAYS_THERE for name in COLUMNS]]) * 1.0
 
 

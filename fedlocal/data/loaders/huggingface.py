@@ -97,7 +97,7 @@ def huggingface(
         ends = np.cumsum([0, *map(len, used)]).tolist()
         rows = [np.arange(*pair) for pair in pairwise(ends)]
     else:
-        # Each owner has test examples of its own.
+        # Each client has its own test examples.
         strata = y.numpy() if num_classes else np.zeros(len(y), np.int64)
         rows = [*stratified_split(strata if owners is None else owners, test_fraction, seed)]
     if columns.kind == "text":
@@ -172,13 +172,13 @@ def _columns(
 def _used(
     path: Path, splits: Mapping[str, Any], columns: Columns, given: Mapping[str, str], reading: int
 ) -> list[Any]:
-    """Return the splits to train, to test and to validate on, and name all in a line."""
+    """Return the training, test and validation splits, and log the choice."""
     labelled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
     names = chosen(path, splits, labelled, given, reading)
     uses = [
         f"{name} to {use}" for name, use in zip(names, ("train", "test", "validate"), strict=False)
     ]
-    uses += ["a part of it to test"] * (len(names) == 1)
+    uses += ["a part of that split to test"] * (len(names) == 1)
     others = [
         name + " (no targets)" * (name not in labelled) for name in splits if name not in names
     ]
@@ -188,7 +188,7 @@ def _used(
 
 
 def _has_targets(part: Any, target: str) -> bool:
-    """Return whether a split has targets: those of a competition's test set are missing or -1."""
+    """Return whether a split has targets; in a competition's test set they are missing or -1."""
     if target not in part.column_names or len(part) == 0:
         return False
     return any(value not in (None, -1) for value in part.with_format(None)[target])
@@ -202,7 +202,7 @@ def _joined(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
 
 
 def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
-    """Return targets and the names of the classes, none for numbers to predict."""
+    """Return the targets and the class names; a regression has no class names."""
     values = column_of(whole, target, name)
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():

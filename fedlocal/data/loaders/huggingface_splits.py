@@ -22,7 +22,7 @@ USES = {
     "test": ("test", "testing", "eval", "evaluation"),
     "validation": ("validation", "val", "valid", "dev"),
 }
-# Those that reading=2 knows.
+# The split names that reading=2 recognizes.
 _FORMER = USES | {"test": ("test", "testing")}
 _SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
 
@@ -46,9 +46,11 @@ def files_of_splits(path: Path, files: Sequence[Path], reading: int) -> dict[str
     for split, some in splits.items():
         folders = sorted({str(path / name.parent) for name in some})
         if len(folders) > 1:
-            raise ValueError(f"{split} is in {' and '.join(folders[:2])}; give one of the folders")
+            raise ValueError(
+                f"the split {split} is in {' and '.join(folders[:2])}; give one of the folders"
+            )
         if len({*map(_stem, some)}) > 1:
-            log.warning("%s: the split %s joins %s", path, split, _listed(some))
+            log.warning("%s: the split %s joins the files %s", path, split, _listed(some))
     return {split: [path / name for name in some] for split, some in splits.items()}
 
 
@@ -74,7 +76,7 @@ def _first_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
 
 
 def _declared(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
-    """Return the splits that the head of README.md declares, as far as their files are there."""
+    """Return the splits that the YAML header of README.md declares, if their files exist."""
     import yaml
 
     card = path / "README.md"
@@ -126,7 +128,7 @@ def _by_shards(names: Sequence[Path]) -> dict[str, list[Path]]:
 
 
 def _by_words(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
-    """Return the splits by a word in the names of folders, or of files where these tell more."""
+    """Infer the splits from words in folder names, or in file names if these are more specific."""
     by_folder = {name: _uses(name.parent.as_posix()) for name in names}
     by_file = {name: _uses(name.name) for name in names}
     uses = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
@@ -145,7 +147,7 @@ def _uses(name: str) -> tuple[str, ...]:
 
 
 def candidates(splits: Collection[str], use: str) -> list[str]:
-    """Return the split with a usual name for this use; or else all that have such a word.
+    """Return the split with a usual name for this use, or else all whose name has such a word.
 
     >>> candidates(["train", "train_extra"], "train"), candidates(["test_a", "eval_b"], "test")
     (['train'], ['test_a', 'eval_b'])
@@ -162,23 +164,23 @@ def chosen(
     given: Mapping[str, str],
     reading: int,
 ) -> list[str]:
-    """Return the splits to train, to test and to validate on, as far as there are such.
+    """Return the training, test and validation splits, as far as they exist.
 
     Args:
         path: The folder, for messages.
         splits: Names of all splits.
-        labelled: Those with targets.
-        given: Those that the user has chosen, by their use.
+        labelled: Names of the splits with targets.
+        given: The splits that the user has chosen, by their use.
         reading: See `fedlocal.data.huggingface`.
 
     Raises:
-        ValueError: A choice that the user must make, or one that cannot be used.
+        ValueError: The splits are ambiguous, or the user's choice cannot be used.
     """
     for use, name in given.items():
         if name not in labelled or [*given.values()].count(name) > 1:
             raise ValueError(
-                f"{path}: dataset.{use}_split={name} must be a split with targets and no other use;"
-                f" those with targets are {', '.join(labelled) or 'none'}"
+                f"{path}: dataset.{use}_split={name} must be a split with targets and no other"
+                f" use; the splits with targets are {', '.join(labelled) or 'none'}"
             )
     if len(splits) == 1:
         return [*splits]

@@ -22,7 +22,7 @@ from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.text.public_vocabulary import public_characters, public_words
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts
-from fedlocal.data.loaders.vision.image_cache import read_pictures, stretch
+from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
@@ -32,8 +32,8 @@ log = logging.getLogger(__name__)
 
 # The 80 characters of LEAF's Shakespeare, by code point: a part of its users has as many classes.
 _CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
-# Of CelebA, in the folder `data` of the dataset; LEAF trains on images of this size.
-_PICTURES, _SIZE = "raw/img_align_celeba", 84
+# CelebA's image folder within the dataset's folder `data`, and the image size that LEAF trains on.
+_IMAGES, _SIZE = "raw/img_align_celeba", 84
 # Place of the text among the fields of a tweet, and the number of words that LEAF takes.
 _TWEET, _WORDS = 4, 25
 _MOST_WORDS = 20_000
@@ -166,7 +166,7 @@ def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
             "x must be lists of numbers, names of images or tweets, with whole numbers as y, or"
             " windows of characters with the next one as y"
         )
-    # Those of FEMNIST.
+    # FEMNIST's images.
     shape = (1, 28, 28) if inputs.shape[1:] == (784,) else inputs.shape[1:]
     return inputs.astype(np.float32).reshape(-1, *shape), labels
 
@@ -182,7 +182,7 @@ def _code_points(texts: list[str]) -> NDArray[np.uint32]:
 
 
 def _alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
-    """Return LEAF's characters, or those of the public text or the examples if there are others."""
+    """Return LEAF's alphabet, or else the characters of the public text or of the examples."""
     found = set[int]().union(*(np.unique(part).tolist() for user in users for part in user[1:]))
     characters = {*map(chr, found)}
     known = _CHARACTERS if preparation is None else public_characters(preparation, "leaf")
@@ -191,13 +191,13 @@ def _alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
             return "".join(sorted(characters))
         raise ValueError(
             f"{path}: has {len(unknown)} characters that {preparation} does not have, the first is"
-            f" {unknown[0]!r}; add them there"
+            f" {unknown[0]!r}; add them to that file"
         )
     return known
 
 
 def _learnt(kind: str, alphabet: str | None) -> tuple[str, ...]:
-    """Return what was taken from the examples; `kind` is numpy's, of the inputs."""
+    """Return the statistics taken from the examples; `kind` is the inputs' `dtype.kind`."""
     if alphabet not in (None, _CHARACTERS):
         return ("the characters of the texts",)
     return LEARNT if kind == "O" else ()
@@ -206,7 +206,7 @@ def _learnt(kind: str, alphabet: str | None) -> tuple[str, ...]:
 def _joined(
     users: list[_User], ids: Mapping[str, int], alphabet: str | None
 ) -> tuple[NDArray[Any], Tensor, NDArray[np.int64]]:
-    """Return inputs and targets of all users, and the id of the owner of each."""
+    """Return inputs and targets of all users, and the user id of each example."""
     x, y = (np.concatenate([user[part] for user in users]) for part in (1, 2))
     owners = np.repeat([ids[user.name] for user in users], [len(user.y) for user in users])
     if alphabet is not None:
@@ -221,8 +221,8 @@ def _inputs(
     """Return the inputs to train and to test on, and the vocabulary of tweets."""
     kind = parts[0].dtype.kind
     if kind == "U":
-        files = [[path / _PICTURES / name for name in part.tolist()] for part in parts]
-        return [read_pictures("leaf", each, _SIZE, stretch) for each in files], []
+        files = [[path / _IMAGES / name for name in part.tolist()] for part in parts]
+        return [read_images("leaf", each, _SIZE, stretch) for each in files], []
     if kind != "O":
         return [torch.from_numpy(part) for part in parts], []
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.

@@ -77,7 +77,7 @@ def libsvm(
         raise ValueError(f"{path}: every label is {trained[0]:g}; at least two classes needed")
     elif len(unseen := np.setdiff1d(classes, trained)):
         log.warning(
-            "%s has labels that %s lacks, each a class of its own: %s",
+            "%s has labels that %s lacks, and each becomes a separate class: %s",
             *(files[1], path, listed([f"{label:g}" for label in unseen])),
         )
     if test is None:
@@ -150,7 +150,7 @@ def _matrix(files: list[Path], read: list[_Entries], num_features: int | None) -
     width, count = num_features or last + 1 - first, sum(len(each.labels) for each in read)
     if last - first >= width:
         raise ValueError(
-            f"{path}: the indices run from 0 to {last}, which takes"
+            f"{path}: the indices run from 0 to {last}, which requires"
             f" dataset.num_features={last + 1}, got {num_features}"
         )
     if num_features is None:

@@ -15,9 +15,9 @@ log = logging.getLogger(__name__)
 
 
 def unified_names(spellings: Iterable[str], where: str) -> dict[str, str]:
-    """Return the name that each spelling stands for.
+    """Map each spelling to its canonical name.
 
-    Unicode forms, outer spaces, kinds of spaces and full-width letters make no different name.
+    Unicode forms, outer spaces, kinds of spaces and full-width letters do not distinguish names.
     Letter case does, with a warning.
 
     Args:

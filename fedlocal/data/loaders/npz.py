@@ -81,8 +81,8 @@ def npz(
         floating = arrays["y_train"].dtype.kind == "f"
         task = task or ("regression" if floating else "classification")
     else:
-        pictures = {key: arrays[key] for key in _INPUTS if key in arrays}
-        arrays |= {key: channels_first(x, f"{path}: {key}") for key, x in pictures.items()}
+        images = {key: arrays[key] for key in _INPUTS if key in arrays}
+        arrays |= {key: channels_first(x, f"{path}: {key}") for key, x in images.items()}
     _check_alike(path, arrays)
     given = {key: without_channel(arrays["x_train"], arrays[key]) for key in _Y if key in arrays}
     classes = _is_classification(path, [*given.values()], num_classes, task)
@@ -141,7 +141,7 @@ def _read(
 def _numbered(
     path: Path, given: dict[str, np.ndarray], unify: bool
 ) -> tuple[list[str] | None, dict[str, np.ndarray]]:
-    """Return the sorted names of classes or owners, if any, and the arrays as their indices."""
+    """Return the sorted class or client names, if any, and the arrays as indices into them."""
     if not given or any(names.dtype.kind != "U" for names in given.values()):
         return None, given
     where = f"{path}: {' and '.join(given)}"
@@ -154,7 +154,7 @@ def _numbered(
 
 
 def _check_alike(path: Path, arrays: dict[str, np.ndarray]) -> None:
-    """Refuse bytes beside numbers, and whole numbers beside fractions: they mean something else."""
+    """Reject training and test arrays whose dtypes would be interpreted differently."""
     pairs = [(names[0], other) for names in (_INPUTS, _Y) for other in names[1:]]
     for train, test in pairs:
         if test in arrays and _meaning(train, arrays[train]) != _meaning(test, arrays[test]):
@@ -216,7 +216,8 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
     """Read a .npz file, or a folder with a .npy file for each array.
 
     Raises:
-        ValueError: A file that cannot be read, or two arrays that mean the same.
+        ValueError: A file that cannot be read, or two arrays whose names are aliases of the same
+            array.
     """
     if path.is_dir():
         arrays = {file.stem: read_array(file) for file in sorted(path.glob("*.npy"))}
@@ -233,7 +234,7 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
 
 
 def usual_name(name: str) -> str:
-    """Return the name that an array of inputs or targets has in `dataset=npz`; others stay.
+    """Return the canonical `dataset=npz` name of an input or target array; others unchanged.
 
     >>> [usual_name(name) for name in ("X", "train_images", "y-valid", "client_ids")]
     ['x_train', 'x_train', 'y_val', 'client_ids']

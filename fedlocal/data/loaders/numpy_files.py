@@ -29,7 +29,7 @@ def read_array(path: Path) -> NDArray[Any]:
 
 
 def read_archive(path: Path, *names: str) -> dict[str, NDArray[Any]]:
-    """Read these arrays of a .npz file; without names all that are in it.
+    """Read the named arrays of a .npz file; all arrays if no names are given.
 
     Raises:
         ValueError: As `fedlocal.utils.reading.read_npz`.

@@ -30,7 +30,7 @@ def quadratic(
         heterogeneity: Standard deviation of a coordinate of the clients' minimizers; 0 makes
             all clients agree.
         condition: Condition number of every Hessian, >= 1.
-        seed: Same seed, same problem.
+        seed: Random seed. The same seed gives the same problem.
 
     Returns:
         float64 data, `client_ids` 0..num_clients-1, no test set. `optimum` [dim] is the minimizer

@@ -1,7 +1,8 @@
 """Synthetic(alpha, beta): the generated federated dataset of FedProx.
 
 Each client has a softmax model of its own, which labels inputs from a distribution of its own.
-alpha moves the models apart, beta the inputs. Sizes are heavy-tailed.
+alpha sets how much the clients' models differ, and beta how much their inputs differ. Sizes are
+heavy-tailed.
 
     T. Li, Sahu, Zaheer, Sanjabi, Talwalkar, Smith. Federated Optimization in Heterogeneous
     Networks. MLSys 2020. https://arxiv.org/abs/1812.06127
@@ -43,7 +44,7 @@ def synthetic(
         num_clients: Number of clients; the paper has 30.
         alpha: Standard deviation (not variance) of u_k, the mean of client k's model.
         beta: Standard deviation (not variance) of B_k, the mean of client k's input mean.
-        seed: Same seed, same data.
+        seed: Random seed. The same seed gives the same data.
         iid: One N(0, 1) model and input mean 0 for all clients; alpha and beta are not used.
         test_fraction: Share of each client's examples, rounded up, in the test set.
 

@@ -23,7 +23,7 @@ BLOCK = 1 << 17
 
 
 class BadCell(ValueError):
-    """Cell that its column cannot have; `row` is its label in the frame."""
+    """Error for a cell that is invalid for its column; `row` is its index label in the frame."""
 
     def __init__(self, cells: Column, why: str) -> None:
         super().__init__(f"the column {cells.name} has {cells.iloc[:1].tolist()[0]!r}, {why}")
@@ -31,7 +31,7 @@ class BadCell(ValueError):
 
 
 def listed(names: Collection[str], most: int = SHOWN) -> str:
-    """Return the names in a line, the first of them if there are many."""
+    """Join names for a message; a long list is truncated."""
     shown = ", ".join([*names][:most])
     return shown + (f" and {len(names) - most} more" if len(names) > most else "")
 
@@ -70,7 +70,7 @@ def find_columns(
 
 
 def meant(columns: Collection[str], given: str) -> list[str]:
-    """Return the columns that a stored name or pattern means in a table; there may be none."""
+    """Return the table's columns that match a stored name or pattern; there may be none."""
     return (
         [given] if given in columns else matching(columns, given) or [*other_case(columns, [given])]
     )
@@ -91,7 +91,7 @@ def other_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, s
 
 
 def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
-    """Return a frame with other cells in these columns; `assign` takes quadratic time for it."""
+    """Return a frame with these columns replaced; `assign` would take quadratic time."""
     import pandas as pd
 
     if not changed:
@@ -157,7 +157,7 @@ def in_one_case(column: Column) -> Column:
 
 
 def codes_of(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
-    """Return the place of each value among these, -1 where it is none of them or missing.
+    """Return the index of each cell among the given values; -1 if it is unknown or missing.
 
     1.0 is 1, and TRUE is True, unless both are among them.
     """

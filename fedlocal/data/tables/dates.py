@@ -22,11 +22,12 @@ YEARS = 1700, 2200
 def times_of(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
     """Return the time of each row of all files, [n], and whether these are dates, in seconds.
 
-    Each file has a form of its own. Other numbers than 20240131, such as years, stay as they are.
+    Each file may have its own date format. Numbers that are not of the form 20240131, such as
+    years, stay as they are.
 
     Raises:
-        ValueError: No date, one whose day and month no cell of its file tells apart, or dates
-            beside other numbers.
+        ValueError: A cell that is not a date, an ambiguous order of day and month, or dates mixed
+            with other numbers.
     """
     times, kinds = [], dict[bool, str]()
     for sheet in sheets:
@@ -46,7 +47,7 @@ def times_of(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
 
 
 def _as_text(cells: Column) -> Column | None:
-    """Return cells that are dates as text; None for numbers whose order is that of time."""
+    """Return date cells as text; None for numbers that are already in chronological order."""
     if cells.dtype.kind not in "bif":
         return cells
     texts = texts_of(cells.drop_duplicates())
@@ -84,7 +85,7 @@ def _seconds(cells: Column) -> FloatArray:
 
 
 def _forms(some: list[str]) -> list[str]:
-    """Return the forms that these cells may have."""
+    """Return the date formats that these cells may have."""
     from pandas.tseries.api import guess_datetime_format
 
     if re.match(r"\d{4}(-|\d{4}$)", some[0]):
@@ -100,7 +101,7 @@ def time_given(given: str | float, are_dates: bool) -> float:
     """Return the time of `test_from`, on the scale of `times_of`.
 
     Raises:
-        ValueError: A date for a column of numbers, or none for one of dates.
+        ValueError: A date for a column of numbers, or another value for a column of dates.
     """
     import pandas as pd
 
@@ -109,5 +110,5 @@ def time_given(given: str | float, are_dates: bool) -> float:
             return float(given)
         return pd.to_datetime(str(given), format="ISO8601", utc=True).timestamp()
     except ValueError:
-        fix = _ISO if are_dates else "it has numbers"
+        fix = _ISO if are_dates else "the column has numbers"
         raise ValueError(f"test_from={given} cannot be compared with the column; {fix}") from None

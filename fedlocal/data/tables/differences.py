@@ -19,14 +19,14 @@ FEW, ENOUGH = 5, 10_000
 CLIENTS, COLUMNS = 20, 1000
 # Values of a column of categories, at most: of text, and of numbers.
 TEXTS, NUMBERS = 100, 5
-# Chance below which a client lacks a category for a reason.
+# Probability below which a client's lack of a category is not attributed to chance.
 CHANCE = 1e-3
 
 Span = Sequence[float]
 
 
 def sample(values: NDArray[Any]) -> NDArray[Any]:
-    """Return enough values from all parts of each line, [..., n]."""
+    """Return an evenly spread sample of each row of values, [..., n]."""
     return values[..., :: max(1, values.shape[-1] // ENOUGH)]
 
 
@@ -47,7 +47,7 @@ def span_of(values: FloatArray) -> Span | None:
 
 
 def apart(spans: Mapping[str, Span | None]) -> str:
-    """Return two ranges that a gap parts, with their names; "" if there is none.
+    """Describe two ranges that do not overlap, with their names; "" if there are none.
 
     >>> apart({"a": (36, 39), "b": (97, 102), "c": (35, 38), "d": None})
     '36 to 39 in a, 97 to 102 in b'
@@ -63,7 +63,7 @@ def apart(spans: Mapping[str, Span | None]) -> str:
 def between(
     frame: Frame, columns: Sequence[str], owners: IntArray, names: Sequence[str]
 ) -> list[str]:
-    """Return lines on the columns that differ between the owners of the rows."""
+    """Return warnings about the columns that differ between clients."""
     largest: list[int] = np.argsort(-np.bincount(owners), kind="stable")[:CLIENTS].tolist()
     rows = {names[k]: sample(np.flatnonzero(owners == k)) for k in sorted(largest)}
     ranges, lone = dict[str, str](), dict[str, list[str]]()
@@ -80,7 +80,7 @@ def between(
 
 
 def said(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list[str]:
-    """Return lines on what is `apart` in each column, and on the holders of some categories."""
+    """Return warnings about disjoint ranges, and about categories that only some clients have."""
     found = {
         "ranges that do not overlap; are the units the same?": [
             f"{name} ({spans})" for name, spans in ranges.items() if spans
@@ -93,7 +93,7 @@ def said(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list
 
 
 def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, list[str]]:
-    """Return the holders of each category that one owner has, or that one lacks for a reason."""
+    """Return the clients with each category that only one has, or that one improbably lacks."""
     import pandas as pd
 
     codes, values = pd.factorize(column, sort=True)

@@ -26,17 +26,17 @@ log = logging.getLogger(__name__)
 
 # Texts with more different values are names or sentences, and no categories.
 MOST_CATEGORIES = 100
-# A column's way to inputs, or the reason why it has none.
+# A column's preprocessing rule, or the reason why the column is not an input.
 Fitted = Number | Category | str
 
 
 def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dict[str, Fitted]:
-    """Return how each of these columns becomes inputs.
+    """Fit the preprocessing rule of each of these columns.
 
     Args:
         frame: The training examples of all clients.
-        columns: Those that may be inputs.
-        kept: Columns that are inputs also with one value, or with many different texts.
+        columns: Candidate input columns.
+        kept: Columns that stay inputs even if they are constant or have many different texts.
 
     Raises:
         BadCell: An infinite number.
@@ -58,7 +58,7 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
 def split_fitted(
     fitted: dict[str, Fitted], target: str, left_out: dict[str, str]
 ) -> tuple[tuple[Number | Category, ...], dict[str, str]]:
-    """Return the inputs, and all that is left out with its reason.
+    """Return the input columns, and the excluded columns with their reasons.
 
     Raises:
         ValueError: There is no input.
@@ -104,7 +104,7 @@ def _different(ordered: NDArray[np.floating]) -> FloatArray:
 
 
 def _medians(values: FloatArray, some: FloatArray) -> FloatArray:
-    """Return the median of each line, for which its sorted sample tells where to look.
+    """Return the median of each row of values, using its sorted sample to narrow the search.
 
     >>> _medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
     array([2.5])
@@ -142,7 +142,7 @@ def _of_text(column: Column, kept: bool) -> Fitted:
     if {value.lower() for value in values} <= TRUTH.keys():
         return Number(name, fill=float(numbers_of(column.dropna()).mean() >= 0.5), missing=missing)
     if len(values) == len(column) > 2 and not kept:
-        return "another text in each row"
+        return "has a different text in each row"
     if len(values) > min(MOST_CATEGORIES, max(MANY, len(column) // 2)) and not kept:
         return f"{len(values)} different texts"
     return Category(name, (*values, *([None] if missing else [])))

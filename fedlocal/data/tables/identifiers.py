@@ -8,35 +8,35 @@ import numpy as np
 from fedlocal.data.tables.columns import Column, Frame, of_kind, texts_of
 from fedlocal.utils.arrays import IntArray
 
-# Names of records where no value repeats: id, PassengerId, customerID, Patient No.
+# Column names of identifiers if no value repeats: id, PassengerId, customerID, Patient No.
 ID = re.compile(
     r"(.*[\W_])?(?i:id|uuid|guid|index|nr\.?|no\.?|number)|.*[a-z](Id|ID)|(?i:unnamed: ?\d+)"
 )
-# Names of records where there are many values, which may repeat; few are those of a place.
+# Column names of identifiers if there are many values, which may repeat; few values mean sites.
 RECORD = re.compile(r"(.*[\W_])?(?i:id|uuid|guid)|.*[a-z](Id|ID)|(?i:.*nummer|name)")
 _WHO = r"pat|patient(en)?|subj(ect)?|participant|proband(en)?|person"
-# Names of persons and their cases, however few there are.
+# Column names that identify persons or their cases, however few values there are.
 PERSON = re.compile(
     rf"(?i)({_WHO}|case|fall|encounter|record|chart|nhs|versicherten)[\W_]?"
     r"(id|nr|no|nbr|num|number|nummer|name)\.?"
     r"|(.*[\W_])?(mrn|ssn)|medical.?record.*|usubjid|row.?names?"
     r"|(sur|last|first|family|given|full|nach|vor|familien)[\W_]?name"
 )
-# Names of persons where the values are numbered or many; a subject may be one at school.
+# Column names that identify persons if values are numbered or many; "subject" may be a school one.
 WHO = re.compile(rf"(?i){_WHO}")
-NAMELESS = "has no name, as pandas writes an index"
-# Rows from which numbers without gaps count records, in whatever order they stand.
+NAMELESS = "has no name, like an index that pandas wrote"
+# Minimum number of rows for which consecutive integers in any order are a row counter.
 MANY = 10
-# Values of a column of places, at most.
+# Maximum number of distinct values in a column of sites.
 PLACES = 20
 
 
 def record_names(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, str]:
-    """Return those of these columns that name records, each with the reason.
+    """Return the columns that are record identifiers, each with the reason.
 
     Args:
-        frames: One for each file.
-        columns: Those that may be inputs.
+        frames: One frame per file.
+        columns: Candidate input columns.
     """
     found = _nameless([*frames[0].columns])
     found = {name: found[name] for name in columns if name in found}
@@ -47,16 +47,16 @@ def record_names(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, s
     for name in [name for name in columns if name not in found]:
         parts = (frame[name] for frame in frames)
         if name in counters:
-            found[name] = "counts the rows"
+            found[name] = "is a row counter"
         elif ID.fullmatch(name) and all(_is_unique(frame[name]) for frame in frames):
-            found[name] = "another value in each row"
+            found[name] = "has a different value in each row"
         elif _may_name(name) and (many := max(map(_records, parts), default=0)):
             found[name] = f"names {many} records"
     return found
 
 
 def say_groups(frame: Frame, columns: Collection[str], owners: IntArray | None) -> list[str]:
-    """Return a line for the column that seems to name persons with several rows, if one does."""
+    """Return a warning about a column that seems to identify persons with several rows, if any."""
     import pandas as pd
 
     named = [name for name in columns if _may_name(name) and _records(frame[name])]
@@ -68,7 +68,7 @@ def say_groups(frame: Frame, columns: Collection[str], owners: IntArray | None) 
         if count > len(frame) / 2 * ("name" in name.lower()):
             return [
                 f"{count} rows share their {name} with others; if these rows belong to one person,"
-                f" dataset.group={name} keeps them from being both trained and tested on"
+                f" dataset.group={name} keeps them from being in both the training and the test set"
             ]
     return []
 
@@ -89,7 +89,7 @@ def _nameless(names: Sequence[str]) -> dict[str, str]:
 
 
 def _counters(frame: Frame, columns: Collection[str]) -> list[str]:
-    """Return the columns whose whole numbers have no gaps; few rows must stand in their order."""
+    """Return the columns of consecutive integers; in a short table they must be in order."""
     whole = frame[of_kind(frame, columns, "i")]
     spans = whole.max() - whole.min()
     return [
@@ -100,7 +100,7 @@ def _counters(frame: Frame, columns: Collection[str]) -> list[str]:
 
 
 def _records(column: Column) -> int:
-    """Return how many records a column names; 0 for fractions, and for too few for its name."""
+    """Return the number of distinct identifiers; 0 for fractions, or for too few values."""
     values, name = column.dropna().drop_duplicates(), str(column.name)
     if column.dtype.kind == "f" and (values % 1).any():
         return 0

@@ -26,13 +26,14 @@ class Number:
     """Column of numbers, or of truth values: (value - mean) / scale.
 
     Attributes:
-        name: Of the column.
+        name: Name of the column.
         fill: Median of the training examples, in place of missing values.
-        mean: Subtracted.
+        mean: Mean, which is subtracted.
         scale: Standard deviation; 1 for truth values, which stay 0 and 1.
         missing: Number of training examples without a value.
         merged: Whether float32 cannot tell some of its values apart.
-        unique: Whether each training example has another whole number, as names of records do.
+        unique: Whether each training example has a different integer, as in a column of
+            identifiers.
         usual: Range of most training examples, with which other rows are compared; or None.
     """
 
@@ -58,13 +59,13 @@ class Number:
 
 @dataclass(frozen=True)
 class Range:
-    """Column of numbers between known bounds, which become -1 and 1.
+    """Numeric column with known bounds, which are scaled to -1 and 1.
 
     Attributes:
-        name: Of the column.
-        low: Smallest value; smaller ones count as this.
-        high: Largest value; larger ones count as this.
-        fill: In place of missing values.
+        name: Name of the column.
+        low: Lower bound; smaller values are clipped.
+        high: Upper bound; larger values are clipped.
+        fill: Value that replaces missing values.
     """
 
     name: str
@@ -96,12 +97,12 @@ class Range:
 
 @dataclass(frozen=True)
 class Category:
-    """Column of text: one input for each value, 1 where it holds.
+    """Categorical column, which is one-hot encoded.
 
     Attributes:
-        name: Of the column.
-        values: Those of the training examples, in order; None, the last, for a missing one. Any
-            other value has zeros only.
+        name: Name of the column.
+        values: Categories of the training examples, in order; a final None means a missing value.
+            Any other value is encoded as all zeros.
     """
 
     name: str
@@ -122,7 +123,7 @@ class Category:
 
     @property
     def known(self) -> list[str]:
-        """Its values but the missing one."""
+        """The categories, except the one for missing values."""
         return [value for value in self.values if value is not None]
 
     def unknown(self, column: Column) -> list[str]:
@@ -143,14 +144,14 @@ Kind = Number | Range | Category
 
 
 def kind_of(stored: Mapping[str, Any]) -> Kind:
-    """Return a column from its fields, as JSON has them."""
+    """Build a column's preprocessing rule from its JSON fields."""
     if "values" in stored:
         return Category(stored["name"], tuple(stored["values"]))
     return Range(**stored) if "low" in stored else Number(**stored)
 
 
 def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDArray[np.float32]:
-    """Return the inputs of these columns, then 1 where a `marked` one has no value, [n, d].
+    """Return the inputs of these columns, then missing-value indicators of `marked`, [n, d].
 
     Raises:
         BadCell: Text in place of a number, or an infinite one.

@@ -45,8 +45,8 @@ def without_codes(
     Args:
         sheet: The table.
         codes: See `codes_given`.
-        columns: Those that they count in.
-        texts: Columns that stay text; others become numbers if only these are left.
+        columns: Columns in which the codes apply.
+        texts: Columns that stay text; other columns become numeric if only numbers remain.
     """
     coded_by, changed, units = dict[str, set[Any]](), {}, {**sheet.units}
     for pattern, value in (code.split(":", 1) for code in codes):
@@ -75,7 +75,7 @@ def _are(column: Column, values: Collection[Any]) -> Column:
 
 
 def say_codes(frame: Frame, columns: Collection[str]) -> list[str]:
-    """Return a line on the values that lie far from all others of their column, if some do."""
+    """Return a warning about outliers that may be missing-value codes, if there are any."""
     found = []
     for names, block in blocks(frame, of_kind(frame, columns, "if")) if len(frame) else ():
         ends = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
@@ -102,7 +102,7 @@ def _may_be_far(block: FloatArray, ends: FloatArray) -> FloatArray:
 
 
 def _far(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:
-    """Yield the values of a column that may be codes, and how often each stands there."""
+    """Yield the values of a column that may be missing-value codes, with their counts."""
     suspects = np.union1d(ends, CODES[(ends[0] <= CODES) & (ends[1] >= CODES)])
     some = sample(values)
     for end in ends:

@@ -42,7 +42,7 @@ class Notation:
         return cls(codes_given(missing), texts, dict(units))
 
     def __or__(self, other: "Notation") -> "Notation":
-        """Return what either of two says."""
+        """Return the union of two notations."""
         missing = tuple(dict.fromkeys(self.missing + other.missing))
         conversions = tuple(dict.fromkeys(self.conversions + other.conversions))
         return Notation(missing, conversions, {**self.units, **other.units})
@@ -51,7 +51,7 @@ class Notation:
         """Return the notation with names as the table writes them.
 
         Raises:
-            ValueError: It names a column that is none of these.
+            ValueError: It names a column that is not among these columns.
         """
 
         def named(setting: str, name: str, rest: str) -> str:
@@ -74,8 +74,8 @@ class Notation:
         Args:
             sheet: The table; it may lack some of the columns.
             columns: Inputs, target and date.
-            texts: Those that stay text.
-            names: Columns of clients and groups, in which only codes count that name them.
+            texts: Columns that stay text.
+            names: Client and group columns, in which only codes given for that column apply.
         """
         present = [name for name in columns if name in sheet.frame] if self != Notation() else []
         if self.missing:
@@ -88,7 +88,7 @@ class Notation:
         return sheet
 
     def unused(self, sheets: Sequence[Sheet], columns: Collection[str]) -> list[str]:
-        """Return a line on the codes and conversions that find no cell in these tables, if any."""
+        """Return a warning about the codes and conversions that match no cell, if any."""
         parts = {code.removeprefix("*:"): Notation((code,)) for code in self.missing}
         parts |= {text: Notation((), (text,)) for text in self.conversions}
         # One conversion may lead to the next.
@@ -111,13 +111,13 @@ class Notation:
         return has_unit(sheet, conversion(self.conversions[0]), columns)
 
     def lines(self) -> dict[str, list[str]]:
-        """Return what was said, by a heading for each kind."""
+        """Return the codes and conversions for the log, under a heading for each kind."""
         codes = [code.removeprefix("*:").replace(":", " ", 1) for code in self.missing]
         return {"counted as missing": codes, "converted": [*self.conversions]}
 
 
 def with_names(sheet: Sheet, wanted: Collection[str]) -> Sheet:
-    """Return a table whose columns have these names where they differ in letter case alone."""
+    """Rename a table's columns to these names where they differ in letter case only."""
     names = other_case([*sheet.frame.columns], wanted)
     if not names:
         return sheet

@@ -20,10 +20,11 @@ FAR = 4
 
 
 def losses(sheet: Sheet, made: Preparation) -> list[str]:
-    """Return what the inputs do not tell of an adopted table, or may tell wrongly.
+    """Return warnings about what preprocessing loses or may distort in another table's rows.
 
     Raises:
-        ValueError: Only one of both states the unit of a column, and their numbers are far apart.
+        ValueError: Only one of the table and the training data states a column's unit, and their
+            numbers are far apart.
     """
     lines, ranges, frame = [], dict[str, str](), sheet.frame
     for place, column in enumerate(made.columns):
@@ -44,7 +45,7 @@ def losses(sheet: Sheet, made: Preparation) -> list[str]:
 
 
 def _apart(sheet: Sheet, column: Number, unit: str) -> str:
-    """Return the ranges of a table's numbers and of the training examples if a gap parts them."""
+    """Return the ranges of a table's numbers and of the training examples if they are disjoint."""
     values, here = numbers_of(sheet.frame[column.name]), str(sheet.path)
     spans = {TRAINED: column.usual, here: span_of(values)}
     far = values[abs(values - column.mean) > FAR * column.scale]
@@ -57,7 +58,7 @@ def _apart(sheet: Sheet, column: Number, unit: str) -> str:
 
 
 def say_losses(sheet: Sheet, made: Preparation) -> None:
-    """Name the `losses` of a table, rows that are left out, and values that may be codes."""
+    """Log the `losses` of a table, rows left out, and values that may be missing-value codes."""
     with located([sheet]):
         lines = losses(sheet, made)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]

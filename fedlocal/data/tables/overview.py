@@ -26,11 +26,11 @@ Counts = dict[tuple[str, str], NDArray[Any]]
 
 
 class Overview(NamedTuple):
-    """Counts of each client.
+    """Summary statistics of each client's rows.
 
     Attributes:
-        names: Of the clients.
-        counts: Each is [1 + K].
+        names: Names of the clients.
+        counts: For each statistic, its value over all rows and for each client, [1 + K].
         target: Column to predict.
         natural: Whether the table names the clients; otherwise a partition has made them.
     """
@@ -115,7 +115,7 @@ def counted(
     group: object,
     parts: Sequence[IntArray],
 ) -> Counts:
-    """Return the counts of some parts of a frame, which are places of its rows."""
+    """Return the statistics of some parts of a frame, each given by its row positions."""
     import pandas as pd
 
     rows, ids = np.concatenate(parts), np.repeat(np.arange(len(parts)), [*map(len, parts)])
@@ -147,6 +147,6 @@ def overview_here(frame: Frame, target: Target, inputs: Sequence[str], group: ob
 
 
 def shown_classes(target: Target) -> Mapping[int, str]:
-    """Return the name of a line for each class; of two classes for the positive one."""
+    """Return the row label for each class; in binary classification, only for the positive one."""
     lines = {place: f"{target.name} = {name}" for place, name in enumerate(target.classes or ())}
     return {1: lines[1]} if len(lines) == 2 else lines

@@ -27,7 +27,7 @@ from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, parsing, read_json
 
-# File of a run folder, and that beside the data of each machine.
+# File names in a run folder, and next to the data of each machine.
 PREPARATION, COLUMNS = "preparation.json", "columns.json"
 # Most columns that are named one by one when they are left out.
 REASONS = 40
@@ -36,17 +36,17 @@ TRAINED = "the training examples"
 
 @dataclass(frozen=True)
 class Preparation:
-    """What is known of the columns of a table.
+    """The fitted preprocessing of a table's columns.
 
     Attributes:
         target: Column to predict.
         columns: Inputs, in the order of the table, or of the file that states them.
-        left_out: Reason for each column that is no input, and for rows that are no examples.
+        left_out: Reason for each column that is not an input, and for rows that are dropped.
         source: The file, and how it was read.
-        learnt: What of this was taken exactly from its rows; see `Dataset.learnt`.
+        learnt: Exact statistics of the rows that the preprocessing uses; see `Dataset.learnt`.
         notation: Codes for missing values, and units.
-        marked: Columns with a further input, after all others, that is 1 for a missing number.
-        group: Column whose rows of one value stay together in every split, or None.
+        marked: Columns with a missing-value indicator; the indicators follow all other inputs.
+        group: Grouping column, or None. Rows with the same value stay together in every split.
         layouts: How each file was read, by its name; see `Sheet.layout`.
     """
 
@@ -74,14 +74,15 @@ class Preparation:
 
     @property
     def texts(self) -> list[str]:
-        """Names of the columns whose cells count as they are written."""
+        """Names of the categorical columns, whose cells are read as text."""
         return [column.name for column in self.columns if isinstance(column, Category)]
 
     def inputs(self, frame: Frame) -> NDArray[np.float32]:
         """Return the inputs of a model for other rows, [n, d].
 
         Args:
-            frame: Its columns may stand in any order; others than the inputs are not read.
+            frame: The rows. Columns may be in any order, and columns that are not inputs are
+                ignored.
 
         Raises:
             ValueError: A column is missing, has another unit, or text in place of numbers.
@@ -93,11 +94,11 @@ class Preparation:
         return given_sheet(frame, {column.name for column in self.columns} - {*self.texts})
 
     def adopted(self, sheet: Sheet, *others: str) -> Sheet:
-        """Return a table with these names and in this notation.
+        """Adapt a table to this preprocessing: column names, missing-value codes and units.
 
         Args:
             sheet: The table.
-            others: Columns that are needed beside the inputs, such as the target.
+            others: Columns that are needed in addition to the inputs, such as the target.
 
         Raises:
             ValueError: A column is missing, or has another unit.
@@ -116,16 +117,16 @@ class Preparation:
         return encoded(frame, self.columns, self.marked)
 
     def answers(self, outputs: FloatArray, index: Any = None) -> Frame:
-        """Return what outputs of a model mean.
+        """Convert model outputs to predictions in the terms of the table.
 
         Args:
             outputs: Logits or log-probabilities, [n, classes], or one logit of the second class,
                 [n, 1]; for numbers the scaled prediction, [n, 1].
-            index: Of the rows.
+            index: Index of the returned frame.
 
         Returns:
-            The column of the target, with classes that are whole numbers as such; for classes also
-            `probability of CLASS` for each.
+            The column of the target, as integers if all class names are integers; for
+            classification also a column `probability of CLASS` for each class.
         """
         import pandas as pd
 
@@ -166,14 +167,17 @@ class Preparation:
         )
 
     def lines(self) -> list[str]:
-        """Return in few words what was done: target, inputs, what was left out, filled, encoded."""
+        """Return log lines on the target, the inputs, and what was left out, filled or encoded."""
         target, numbers = self.target, [c for c in self.columns if isinstance(c, Number)]
         if target.classes is not None:
             kind = f"one of {len(target.classes)} classes ({listed(target.classes)})"
         elif target.scale == 1:
             kind = "a number"
         else:
-            kind = f"a number, in losses (value - {target.mean:.6g}) / {target.scale:.6g}"
+            kind = (
+                f"a number, standardized for the loss as (value - {target.mean:.6g}) /"
+                f" {target.scale:.6g}"
+            )
         size, count = len(self.feature_names), len(self.columns)
         inputs = f"{size} input{'s' if size > 1 else ''}"
         if size != count:
@@ -206,7 +210,7 @@ class Preparation:
 
 
 def _units_in(stored: Mapping[str, Any]) -> dict[str, str]:
-    """Return the units that format 3 has in its words on the source: `t.csv (dose in mg)`."""
+    """Return the units that format 3 stores in its `source` text: `t.csv (dose in mg)`."""
     notes = re.findall(r"(?:\(|[,;] )(.+?) in (\S+?)(?=[,;] |\)$)", stored["source"])
     return {name.rpartition(", ")[2]: unit for name, unit in reversed(notes)}
 

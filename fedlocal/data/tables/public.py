@@ -28,14 +28,14 @@ class Public:
     """Ranges and categories of columns, and the classes of the target.
 
     Attributes:
-        name: Of the file, for messages.
+        name: Name of the file, for messages.
         columns: Inputs. `pixel*` stands for all columns of such names.
         target: Column to predict; None where the dataset knows it.
         empty: Columns that the file names without saying more.
-        learnt: What was taken from the rows of `source`; nothing if it was written by hand.
-        source: Table of these rows.
+        learnt: Statistics taken from the rows of `source`; empty if the user wrote the file.
+        source: The table that these statistics come from.
         notation: Codes for missing values, and units.
-        marked: Columns whose missing numbers have inputs of their own.
+        marked: Columns with a missing-value indicator.
         group: Column whose rows stay together on machines.
     """
 
@@ -58,7 +58,7 @@ class Public:
         """Return the target.
 
         Raises:
-            ValueError: The file has none, or the user has given the name of another one.
+            ValueError: The file has no target, or the user has set a different target.
         """
         if self.target is None:
             raise ValueError(f"{self.name}: {_NO_TARGET}")
@@ -80,8 +80,8 @@ class Public:
         Args:
             path: The table.
             names: Its columns.
-            free: Those that may be inputs.
-            indicators: Whether missing numbers are marked, in all columns of numbers.
+            free: Candidate input columns.
+            indicators: Whether to add a missing-value indicator for every numeric column.
 
         Raises:
             ValueError: The file names a column that the table lacks, or none that is an input.
@@ -117,7 +117,7 @@ class Public:
         )
 
     def check(self, path: Path, rows: Rows, made: Preparation) -> None:
-        """Say what the inputs do not tell of the rows of a table; see `prepares`.
+        """Warn about what this preprocessing loses in the rows of a table; see `prepares`.
 
         Raises:
             ValueError: An unknown class, text where the file states numbers, or another unit.
@@ -147,18 +147,18 @@ class Public:
     def _meant(
         self, path: Path, given: str, names: Collection[str], unstated: Sequence[str]
     ) -> list[str]:
-        """Return the column with this name, or the `unstated` columns that this pattern means."""
+        """Return the column with this name, or the `unstated` columns that match this pattern."""
         if given in names:
             return [given]
         if alike := [name for name in unstated if fnmatchcase(name, given)]:
             return alike
         raise ValueError(
             f"{path}: there is no column {given}{did_you_mean(given, names)}, which {self.name}"
-            " has; use the same name in both, or delete it there"
+            f" has; use the same name in both, or delete the column from {self.name}"
         )
 
     def _learnt_from(self, path: Path) -> tuple[str, ...]:
-        """Return what the file has from the table itself."""
+        """Return the statistics that the file took from the table itself."""
         if not self.learnt or path.name not in re.split(r", | \(", self.source):
             return ()
         log.warning(

@@ -35,11 +35,11 @@ def read_public(given: str | Path | Mapping[str, Any], task: str = "auto") -> Pu
 
     Args:
         given: A JSON file, or its content.
-        task: "classes" or "numbers" where the user says what the target has.
+        task: "classes" or "numbers" if the user sets the type of the target.
 
     Raises:
         FileNotFoundError: No such file.
-        ValueError: Something else in it; the message names the key and the fix.
+        ValueError: Invalid content; the message names the key and the fix.
     """
     name, content = "preparation", given
     if isinstance(given, str) and given.lstrip().startswith("{"):
@@ -82,7 +82,7 @@ def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _of_other_data(name: str, content: Mapping[str, Any]) -> Public:
-    """Return what a run, or the machines of a deployment, have stored."""
+    """Return the preprocessing that a run or a deployment has stored, as public knowledge."""
     made = preparation_in(Path(name), content)
     # What the other rows lacked says nothing of these.
     columns = tuple(
@@ -95,7 +95,7 @@ def _of_other_data(name: str, content: Mapping[str, Any]) -> Public:
 
 
 def _named(name: str, key: str, given: Any) -> dict[str, Any]:
-    """Return what is said of each column, by names as those of tables are read."""
+    """Return the entry of each column, with names normalized like those of a table."""
     if not isinstance(given, Mapping):
         raise ValueError(f'{name}: {key} must be {{"NAME": [...]}}, got {json.dumps(given)[:40]}')
     return {" ".join(normalize("NFC", str(each)).split()): spec for each, spec in given.items()}

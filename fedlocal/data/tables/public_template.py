@@ -9,8 +9,9 @@ from fedlocal.data.loaders.heart_disease import COLUMNS, LEVELS
 from fedlocal.data.tables.unprepared import Unprepared
 
 ABOUT = (
-    "Fill in what is known without these rows: for numbers the smallest and the largest value, else"
-    " all categories. Columns that stay empty are left out."
+    "Fill in what is publicly known, without looking at the rows: the smallest and the largest"
+    " value of a numeric column, and all categories of any other column. Columns that stay empty"
+    " are left out."
 )
 
 

@@ -42,9 +42,9 @@ class Roles:
     """A user's settings for the columns; see `fedlocal.data.csv`.
 
     Attributes:
-        inputs: Target and inputs where a file has chosen them; no name or value decides then.
+        inputs: Target and inputs if a file has chosen them; they are then not inferred.
         chosen_by: Name of that file.
-        texts: Columns whose cells count as they are written.
+        texts: Columns whose cells are read as text.
     """
 
     target: str | int | None = None
@@ -70,12 +70,12 @@ class Rows:
     Attributes:
         sheets: The table of each file.
         frame: The examples; its index counts the rows of all files.
-        roles: With the names that the table has.
+        roles: The roles, with column names spelled as in the table.
         inputs: Columns that may be inputs.
-        left_out: Reason for each other one.
+        left_out: Reason for each column that is left out.
         owners: Client of each example, an index of `names`; None without clients.
-        names: Of the clients.
-        lost: Reason for rows that are no examples, by their number in words.
+        names: Names of the clients.
+        lost: Reason for dropped rows, keyed by a phrase such as "3 rows".
     """
 
     sheets: Sequence[Sheet]
@@ -93,7 +93,7 @@ class Rows:
         return str(self.roles.target)
 
     def only(self, kept: NDArray[np.bool_], why: str) -> "Rows":
-        """Return these of the examples, with the reason for the loss of others."""
+        """Keep only these examples, and record why the others were dropped."""
         if kept.all():
             return self
         count = f"{(~kept).sum()} {'more ' * len(self.lost)}rows"
@@ -102,11 +102,11 @@ class Rows:
 
 
 def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) -> Rows:
-    """Return the rows that have a target, and name what in them may mislead.
+    """Return the rows that have a target, and warn about anything misleading in them.
 
     Args:
         path: A file, or a folder with one for each client.
-        roles: What the user says.
+        roles: The user's settings for the columns.
         read: Returns the table of each file.
 
     Raises:
@@ -124,8 +124,8 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     if roles.target is None and any(goal.dtype.kind == "O" and goal.hasnans for goal in goals):
         # The words for missing values may be classes.
         return read_rows(path, replace(roles, target=named.target), read)
-    left_out = dict.fromkeys(find_columns([*present], roles.drop, "drop"), "as you say")
-    others = {named.group: "names the groups", named.split_by: "orders the split"}
+    left_out = dict.fromkeys(find_columns([*present], roles.drop, "drop"), "listed in drop")
+    others = {named.group: "is the group column", named.split_by: "is the split_by column"}
     kept = {*find_columns([*present], roles.keep, "keep")}
     left_out |= {str(name): why for name, why in others.items() if name not in {None, *kept}}
     free = [name for name in present if name not in left_out]
@@ -160,7 +160,10 @@ def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles
     taken = dropped | {name for key, name in found.items() if key != "target"}
     free = dict.fromkeys(name for name in columns if name not in taken)
     if len(free) < 2 - bool(roles.keep):
-        raise ValueError(f"{path}: a target and an input are needed, and there is {listed(free)}")
+        raise ValueError(
+            f"{path}: a target and an input are needed, but the usable columns are only:"
+            f" {listed(free)}"
+        )
     if roles.target is None:
         goals = {find_target([name for name in each.frame if name in free]) for each in sheets}
         if len(goals) > 1:
@@ -175,7 +178,7 @@ def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles
 def _owners(
     path: Path, sheets: Sequence[Sheet], frame: Frame, client: str | int | None
 ) -> tuple[IntArray | None, tuple[str, ...]]:
-    """Return the client of each row, and the names of all; rows without one are a client."""
+    """Return each row's client, and all client names; rows without a name form one client."""
     import pandas as pd
 
     if client is None:
@@ -193,8 +196,8 @@ def _owners(
 def _unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
     """Return warnings about columns that seem to name the clients or the splits."""
     lines = [
-        f"the column {name} seems to name the clients, but is not used for that; give"
-        f" dataset.client={name}"
+        f"the column {name} seems to name the clients, but is not used to assign rows to clients;"
+        f" give dataset.client={name}"
         for name in (rows.frame if rows.owners is None else ())
         if _CLIENT.fullmatch(name) and name not in (rows.target, rows.roles.group)
     ]
@@ -211,7 +214,7 @@ def _unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
 
 
 def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
-    """Return the notation with the units of target and inputs, and name what in them may mislead.
+    """Return the notation with the units of target and inputs; warn about suspicious values.
 
     Raises:
         ValueError: Files have different units.

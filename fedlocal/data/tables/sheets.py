@@ -82,7 +82,7 @@ def owners_of_files(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]
 
 
 def check_columns(sheets: Sequence[Sheet], needed: Collection[str], others: str = "") -> None:
-    """Raise ValueError if a file lacks one of these columns; `others` says who has it."""
+    """Raise ValueError if a file lacks one of these columns; `others` says what needs it."""
     for sheet in sheets:
         present = {*sheet.frame.columns}
         for name in [name for name in needed if name not in present]:
@@ -99,7 +99,7 @@ def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str,
     """Return the unit of each of these columns that has one in some file.
 
     Raises:
-        ValueError: Another file has another unit; or none, and numbers of another size.
+        ValueError: Another file has another unit; or no unit, and numbers of a different magnitude.
     """
     units, stated = dict[str, str](), {name for sheet in sheets for name in sheet.units}
     for name in [name for name in columns if name in stated]:
@@ -117,7 +117,7 @@ def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str,
 
 
 def say_twins(sheets: Sequence[Sheet]) -> list[str]:
-    """Return a line for each file that has the same table as one before it."""
+    """Return a warning for each file that has the same table as an earlier file."""
     seen, lines = dict[str, Sheet](), []
     for sheet in sheets if len(sheets) > 1 else ():
         first = seen.setdefault(repr([len(sheet.frame), sheet.frame.iloc[:1, :20].values]), sheet)
@@ -146,7 +146,7 @@ def joined(sheets: Sequence[Sheet]) -> Frame:
 
 @contextmanager
 def located(sheets: Sequence[Sheet]) -> Iterator[None]:
-    """Put file and line before what is said of a cell of their `joined` rows."""
+    """Prefix an error about a cell of the `joined` rows with its file and line."""
     try:
         yield
     except BadCell as error:

@@ -29,17 +29,17 @@ from fedlocal.data.tables.unprepared import Draft
 
 log = logging.getLogger(__name__)
 
-# Stands before the names of test files, which may be those of the others.
+# Prefix for the names of test files, which may equal the names of training files.
 TEST = "test/"
 
 
 @dataclass(frozen=True)
 class Source:
-    """A table with all that is said of it; see `fedlocal.data.csv`.
+    """A table with all of its settings; see `fedlocal.data.csv`.
 
     Attributes:
         reading: `header`, `encoding` and `decimal`.
-        public: Knowledge in place of what the rows tell.
+        public: Public knowledge that replaces statistics of the rows.
         stored: The preprocessing of a resumed run, which replaces all guesses.
         joins_files: Whether files of a folder that have the same name are one client.
     """
@@ -120,21 +120,21 @@ class Source:
         return Draft(rows, known, self.indicators, self.public is not None)
 
     def with_target(self, draft: Draft, column: Column) -> Draft:
-        """Return a draft with the classes of this column, or knowing that it has numbers."""
+        """Return a draft with the classes of this target column, or marked as a regression."""
         known = draft.known
         with located(draft.rows.sheets):
             target = known.target if known.columns else fit_target(column, self.task)
         return replace(draft, known=replace(known, target=target.with_positive(self.positive)))
 
     def tests(self, path: Path, draft: Draft) -> tuple[Draft, Rows]:
-        """Read test examples, whose columns are the same; the draft learns how they were read."""
+        """Read test examples with the same columns; the draft records how they were read."""
         rows, known = draft.rows, draft.known
         roles, needed = rows.roles, [each.name for each in known.columns] or rows.inputs
         needed = [*needed, rows.target]
         others = [str(name) for name in (roles.client, roles.group) if name is not None]
         sheets = self._sheets(path, replace(roles, texts=[*roles.texts, *others[:1]]), TEST)
         sheets = [with_names(sheet, [*needed, *others]) for sheet in sheets]
-        check_columns(sheets, needed, "the examples have")
+        check_columns(sheets, needed, "the training examples have")
         bare = replace(known, columns=())
         sheets = [bare.adopted(sheet, *needed) for sheet in sheets]
         common_units(sheets, needed)
@@ -157,6 +157,6 @@ class Source:
         return replace(draft, rows=rows, known=replace(known, layouts=layouts)), tests
 
     def say_lost(self, rows: Rows) -> None:
-        """Name the rows that are no examples, whose number public preprocessing does not store."""
+        """Log the dropped rows, whose number public preprocessing does not store."""
         for line in say_left_out(rows.lost) if self.public is not None else ():
             log.warning("%s: %s", self.path, line)

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 def groups_of(column: Column) -> IntArray:
-    """Return the group of each row, in the order of the rows; one without a value is alone."""
+    """Return the group of each row, in row order; a row without a value is its own group."""
     import pandas as pd
 
     groups, values = pd.factorize(in_one_case(column))
@@ -57,11 +57,11 @@ def at_random(
     """Return training and test examples of each class and client; each client keeps one to train.
 
     Args:
-        labels: Class of each example, [n]; None where no label may decide on other examples.
+        labels: Class of each example, [n]; None if labels must not affect the split.
         owners: Client of each, [n].
-        ties: With them groups stand in place of examples.
+        ties: If given, whole groups are split in place of examples.
         fraction: Share to test on.
-        seed: Of the split.
+        seed: Seed of the split.
     """
     if ties is not None:
         each = None if labels is None else ties.rarest(labels)
@@ -86,7 +86,7 @@ def by_date(
         start: The time, as the user has given it.
 
     Raises:
-        ValueError: One of both would be empty.
+        ValueError: The training or the test set would be empty.
     """
     assert ties.times is not None
     check_test_fraction(fraction)
@@ -111,7 +111,9 @@ def by_date(
             f" {span(np.arange(len(column)))}"
         )
     if len(test):
-        log.warning("by %s: trained on %s, tested on %s", column.name, span(train), span(test))
+        log.warning(
+            "split by %s: trained on %s, tested on %s", column.name, span(train), span(test)
+        )
     return train, test
 
 
@@ -120,8 +122,8 @@ def owners_of_tests(
 ) -> IntArray | None:
     """Return the client of each row of a test file, or of a folder; None if nobody is named.
 
-    A file names clients by the same column, a folder by its files. Rows of others have the number
-    after the last client.
+    A file names clients by the same column, a folder by its files. Rows of unknown clients get the
+    number after the last client.
     """
     import pandas as pd
 

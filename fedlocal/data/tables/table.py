@@ -222,7 +222,7 @@ def csv(
     elif ties is not None and ties.times is not None:
         train, tested = by_date(rows, ties, test_fraction, test_from)
         kept = np.isin(np.arange(len(y)), np.r_[train, tested])
-        lost = rows.only(kept, f"later ones of a {rows.roles.group} that is trained on").lost
+        lost = rows.only(kept, f"later rows of a {rows.roles.group} in the training set").lost
         draft = replace(draft, rows=replace(rows, lost=lost))
     else:
         labels = None if draft.public else y if goal.classes else np.zeros(len(y), np.int64)
@@ -261,7 +261,7 @@ def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> 
     if split_by is None and test_from is not None:
         raise ValueError(f"test_from={test_from} needs the column of dates; give split_by=COLUMN")
     if split_by is not None and test is not None:
-        raise ValueError("test and split_by both define the test set; leave one out")
+        raise ValueError("test and split_by both define the test set; set only one of the two")
     if split_by is not None and test_from is None and preparation is not None:
         raise ValueError(
             "with public preprocessing (preparation), the split date cannot be derived from the"

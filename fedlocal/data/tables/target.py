@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import BadCell, Column, codes_of, listed, numbers_of, texts_of
 
-# Names of a target, the first one first.
+# Names of a target column, in order of preference.
 TARGETS = ("target", "label", "class", "y")
 TASKS = ("auto", "classes", "numbers")
 # Whole numbers with more different values are numbers to predict, and no classes.
@@ -19,7 +19,7 @@ MOST_CLASSES = 20
 class Target:
     """Column that a model predicts: classes by name, or numbers as (value - mean) / scale.
 
-    Of two classes the second one counts as positive.
+    In binary classification the second class is the positive one.
     """
 
     name: str
@@ -56,7 +56,7 @@ class Target:
         """Return the target with this class as the second one; None leaves it as it is.
 
         Raises:
-            ValueError: It is none of two classes.
+            ValueError: The target is not binary, or does not have this class.
 
         >>> Target("outcome", ("ill", "well")).with_positive("ill").classes
         ('well', 'ill')
@@ -76,7 +76,7 @@ class Target:
 def find_target(columns: Sequence[str]) -> str:
     """Return the column whose name says that it is the target, else the last one.
 
-    `y` beside `x` is a coordinate.
+    If there is a column `x`, then `y` is a coordinate and not the target.
 
     >>> find_target(["label", "a", "b"]), find_target(["X", "Y", "area"])
     ('label', 'area')
@@ -92,7 +92,7 @@ def fit_target(column: Column, task: str) -> Target:
     """Decide whether a column has classes or numbers.
 
     Args:
-        column: Of all examples, without missing values.
+        column: Target values of all examples, without missing values.
         task: "classes", "numbers", or "auto": text, truth values and few whole numbers that
             repeat are classes.
 

@@ -18,7 +18,7 @@ _EQUATION = re.compile(f"{_SIDE}={_SIDE}")
 
 
 class Conversion(NamedTuple):
-    """Numbers of some columns in the unit `source` are `factor * number + shift` in `unit`."""
+    """Unit conversion: a number in the unit `source` is `factor * number + shift` in `unit`."""
 
     columns: str
     source: str
@@ -28,10 +28,10 @@ class Conversion(NamedTuple):
 
 
 def conversion(text: str) -> Conversion:
-    """Read one equation, or two where the units begin at different points.
+    """Parse one conversion equation, or two for units with different zero points.
 
     Raises:
-        ValueError: Something else.
+        ValueError: The text cannot be parsed.
 
     >>> conversion("fever: 32 F = 0 C, 212 F = 100 C")[:4]
     ('fever', 'F', 'C', 0.5555555555555556)
@@ -119,7 +119,7 @@ def _by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[
 
 
 def say_mixed(sheet: Sheet, columns: Collection[str]) -> list[str]:
-    """Return a line for each column of text whose cells are numbers in a few different units."""
+    """Return a warning for each text column whose cells are numbers in a few different units."""
     lines = []
     for name in columns:
         some = sheet.frame[name].iloc[:: 1 + len(sheet.frame) // 1000].dropna().unique()
@@ -144,12 +144,14 @@ def common_unit(
     """Return the unit of a column, or "".
 
     Args:
-        name: Of the column.
-        units: That of each table with numbers in it, by a name for messages; "" for none.
+        name: Name of the column.
+        units: The column's unit in each table where it has numbers, keyed by a name for messages;
+            "" for none.
         span: Returns the usual range of a table.
 
     Raises:
-        ValueError: Two units; or one and none, with ranges that do not overlap.
+        ValueError: Two different units; or tables with and without a unit, with ranges that do not
+            overlap.
     """
     first, known = next(((table, unit) for table, unit in units.items() if unit), ("", ""))
     for table, unit in sorted(units.items(), key=lambda each: not each[1]):

@@ -87,7 +87,7 @@ class TokenStream:
         """Raise FileRefused if the tokens may differ from those that were scanned."""
 
     def release_pages(self) -> None:
-        """Give back what a long read has made resident."""
+        """Release the memory pages that a long read has made resident."""
 
 
 class MappedStream(TokenStream):

@@ -91,7 +91,7 @@ class WindowTable:
             raise ValueError(
                 f"{source.spans[0].name}: {rows:,} windows are needed at once and take"
                 f" {needed / 1e9:.3g} GB, more than half of the {free / 1e9:.3g} GB that are free;"
-                f" take the start of each file: dataset.max_tokens={fitting}"
+                f" read only the start of each file: dataset.max_tokens={fitting}"
             )
         if not self._has_warned:
             self._has_warned = True

@@ -22,7 +22,7 @@ from fedlocal.data.loaders.vision.image_cache import read_rgb, say_cmyk
 from fedlocal.data.loaders.vision.imagefolder import (
     check_case,
     class_names,
-    pictures_of,
+    images_of,
     shared_inside,
 )
 from fedlocal.data.pixels import IMAGENET, standardise
@@ -46,7 +46,7 @@ def load_local(
     num_classes: int | None = None,
     columns: str | Path | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Return inputs and targets of what one machine holds; see `read_local`."""
+    """Return the inputs and targets of one machine's local data; see `read_local`."""
     data = read_local(path, classes, num_classes, columns)
     return data.x_train, data.y_train
 
@@ -58,7 +58,7 @@ def read_local(
     columns: str | Path | Preparation | Public | None = None,
     regression: bool = False,
 ) -> Dataset:
-    """Read what one machine holds, so that inputs and classes are the same on every machine.
+    """Read a machine's local data, so that inputs and classes are the same on every machine.
 
     Args:
         path: One of
@@ -70,13 +70,14 @@ def read_local(
             none the sorted names found here, which agree only between machines that hold all
             classes. Targets that are whole numbers are indices already, unless the names are
             whole numbers too.
-        num_classes: Over all machines, where known. Without a list in `classes` this machine must
-            hold all of them, as indices would differ from those of other machines otherwise.
+        num_classes: Number of classes over all machines, if known. Without a list in `classes` this
+            machine must hold all of them, as indices would differ from those of other machines
+            otherwise.
         columns: File with the preprocessing of the tables of all machines, which has the classes,
-            too; or public knowledge about them. None takes `columns.json` beside the table. Without
-            one a table needs numbers in all cells, which stay as they are, and the target is the
-            column `y`, or `label`, or else the last one.
-        regression: Whether whole numbers in a table are numbers to predict, and no classes.
+            too; or public knowledge about them. None takes `columns.json` next to the table.
+            Without such a file a table needs numbers in all cells, which stay as they are, and the
+            target is the column `y`, or `label`, or else the last one.
+        regression: Whether whole numbers in a table are regression targets rather than classes.
 
     Returns:
         Training examples only: float32 inputs [n, ...] (images [n, 3, H, W], standardized like
@@ -96,7 +97,7 @@ def read_local(
     names = _class_names(path, classes)
     made = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
-        x, y = _read_pictures(path, names)
+        x, y = _read_images(path, names)
     elif path.suffix.lower() == ".npz":
         x, y = _read_npz(path)
     elif is_table:
@@ -133,7 +134,7 @@ def _class_names(path: Path, classes: str | Path | Sequence[str] | None) -> list
 def _targets(
     path: Path, y: NDArray[Any], names: list[str] | None, num_classes: int | None
 ) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
-    """Return class indices, their number and names, () for none; or numbers, None and None."""
+    """Return class indices, class count and names (or ()); for regression targets, None, None."""
     if y.dtype.kind == "f":
         return _numbers(path, y, names), None, None
     found = [normalize("NFC", str(name)) for name in np.unique(y)]
@@ -193,8 +194,8 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
     return as_numbers(channels_first(x, f"{path}: x"), f"{path}: x").float(), single(y)
 
 
-def _read_pictures(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArray[np.str_]]:
-    found, listed = class_names(folder), pictures_of(folder)
+def _read_images(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArray[np.str_]]:
+    found, listed = class_names(folder), images_of(folder)
     if not listed:
         raise FileNotFoundError(
             f"{folder}: no images; it should hold one subfolder of images per class, and has the"
@@ -203,13 +204,13 @@ def _read_pictures(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArr
     if names is None and (inside := shared_inside(folder, listed)):
         log.warning(
             "%s: the folders %s are treated as the classes, but share the subfolders %s; if these"
-            " are the classes, give the folder of this machine",
+            " subfolders are the classes, give the folder of this machine",
             *(folder, ", ".join(found), ", ".join(inside)),
         )
     files = [file for file, _ in listed]
     read = [read_rgb(file) for file in files]
     say_cmyk(str(folder), files, [mode for _, mode in read])
-    images = [np.asarray(picture) for picture, _ in read]
+    images = [np.asarray(image) for image, _ in read]
     odd = next((i for i, image in enumerate(images) if image.shape != images[0].shape), None)
     if odd is not None:
         raise ValueError(

@@ -42,7 +42,7 @@ _DESCRIBE = (
 def shared_columns(
     data: str | Path | None, columns: str | Path | Preparation | Public | None = None
 ) -> Preparation | Public | None:
-    """Return the preprocessing of all machines from a file, by default the one beside the data."""
+    """Read the preprocessing that all machines share, by default from next to the data."""
     if isinstance(columns, Preparation | Public):
         return columns
     if columns is None:
@@ -52,7 +52,7 @@ def shared_columns(
 
 
 def prepared(path: Path, given: Preparation | Public) -> Dataset:
-    """Read a table as all machines do."""
+    """Read a table with the preprocessing that all machines share."""
     made = given.alone() if isinstance(given, Public) else given
     goal, group = made.target.name, made.group
     keep = [goal] if any(name in MISSING for name in made.target.classes or ()) else []
@@ -88,7 +88,7 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
 
 
 def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
-    """Return inputs and targets of a table as they stand, and the names of its columns."""
+    """Return a table's inputs and targets without preprocessing, and its column names."""
     sheet = read_named(path, _TARGETS)
     frame = sheet.frame
     say_odd(path, sheet.odd)
@@ -116,7 +116,9 @@ def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
 
 def _target(path: Path, names: list[str]) -> str:
     if len(names) < 2:
-        raise ValueError(f"{path}: a target and an input are needed, and there is {listed(names)}")
+        raise ValueError(
+            f"{path}: a target and an input are needed, but the columns are only: {listed(names)}"
+        )
     named = [name for name in names if name.lower() in _TARGETS]
     if len(named) > 1:
         raise ValueError(
@@ -133,7 +135,7 @@ def _target(path: Path, names: list[str]) -> str:
 
 
 def _check_numbers(path: Path, column: Column) -> None:
-    """Refuse what needs the other machines: categories, missing values, and large numbers."""
+    """Reject what needs shared preprocessing: categories, missing values and large numbers."""
     from pandas.api.types import is_integer_dtype, is_numeric_dtype
 
     missing = column.isna()
@@ -150,7 +152,7 @@ def _check_numbers(path: Path, column: Column) -> None:
 
 
 def _check_records(path: Path, frame: Frame, inputs: list[str]) -> None:
-    """Refuse what tells a model where an example stands, and name what may."""
+    """Reject row-index columns, and warn about columns that may be record identifiers."""
     records = record_names([frame], inputs)
     for name, reason in records.items():
         counter = name.lower() in _COUNTERS and bool((frame[name].diff()[1:] == 1).all())

@@ -27,7 +27,7 @@ class OwnTableError(ValueError):
 
     @property
     def where(self) -> str:
-        """Line and column, as far as they are known."""
+        """Line and column of the error, as far as they are known."""
         line, cell = re.search(r", line \d+", str(self)), self.__cause__
         while cell is not None and not isinstance(cell, BadCell):
             cell = cell.__cause__
@@ -156,7 +156,7 @@ def _with_settings(
     positive: object,
     indicators: bool,
 ) -> Preparation | Public:
-    """Return what all machines know of their tables, with what the run says."""
+    """Return the shared preprocessing of the tables, extended by the run's settings."""
     if common is None:
         raise ValueError(
             "dataset.group, missing, units, positive and indicators are for tables with"
@@ -180,7 +180,7 @@ def _with_settings(
 def _ties(
     counts: Sequence[int], own: int, mine: Dataset | None, tested: Sequence[int] | None
 ) -> Ties | None:
-    """Return a machine's groups among placeholders; for the server two that split as these do."""
+    """Return a machine's groups among placeholders; on the server, two groups per machine."""
     if mine is not None and mine.ties is not None:
         before, after = sum(counts[:own]), sum(counts[own + 1 :])
         others = mine.ties.count + np.arange(before + after)
@@ -193,7 +193,7 @@ def _ties(
 
 
 def _as_it_stands(test: Preparation | None, num_classes: int | None) -> Preparation | None:
-    """Return how a run folder keeps that tables are read as they stand; None for other data."""
+    """Return the stored record that tables are read without preprocessing; None for other data."""
     if test is None or not test.columns:
         return None
     if num_classes is None or test.target.classes:
@@ -219,6 +219,6 @@ def _check(path: str, data: Dataset, shape: tuple[int, ...], num_classes: int | 
     if (num_classes is None) != y.is_floating_point():
         kind = "numbers" if y.is_floating_point() else "class indices"
         raise ValueError(
-            f"{path}: the targets are {kind}, dataset.num_classes is {num_classes}; it is the"
+            f"{path}: the targets are {kind}, dataset.num_classes is {num_classes}; set it to the"
             " number of classes, or null for regression"
         )

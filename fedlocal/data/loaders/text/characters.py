@@ -123,15 +123,16 @@ def tiny_shakespeare(
 
 
 def speeches(text: str, path: Path, reading: int = 3) -> dict[str, str]:
-    r"""Return all that each speaker says, in the order in which they first speak.
+    r"""Return the text of each speaker, in the order in which they first speak.
 
     A speech begins after an empty line (or at the start) with a line that ends in a colon and
     names the speaker; that line is not part of the words. Paragraphs that begin otherwise continue
-    the speech. Mind prose: a paragraph whose first line ends in a colon is taken for a speech.
+    the speech. In prose, note that a paragraph whose first line ends in a colon is taken for a
+    speech.
 
     Args:
         text: The whole file, lines ended by one newline character.
-        path: Of the file, for the message.
+        path: Path of the file, for the error message.
         reading: Up to 2, spellings of one name are different speakers; 1 also takes lines of spaces
             as words. See `fedlocal.data.text`.
 
@@ -238,7 +239,7 @@ def _read(
 def _codes(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
     """Yield the index of every character of each stream."""
     if len(set(alphabet)) < len(alphabet):
-        raise ValueError(f"vocabulary must name every character once, got {alphabet!r}")
+        raise ValueError(f"vocabulary must list every character once, got {alphabet!r}")
     unknown = sorted(set().union(*streams) - set(alphabet))
     if unknown:
         raise ValueError(

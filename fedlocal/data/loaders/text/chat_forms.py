@@ -32,7 +32,7 @@ _FIELDS = "dataset.fields maps other names, as in dataset.fields.{}=KEY"
 
 
 class Turn(NamedTuple):
-    """A message as a template takes it, and whether it is an answer to train on."""
+    """A message in the form that a chat template takes, and whether it is trained on."""
 
     message: dict[str, str]
     is_target: bool
@@ -83,8 +83,8 @@ class FormReader:
             turns = self._of_instruction(place, record, rest)
         else:
             raise FileRefused(
-                f"{place}: an example has a list of messages, or instruction and output, and this"
-                f" one {described(record)}; {_FIELDS.format('instruction')}"
+                f"{place}: an example needs a list of messages, or instruction and output, but"
+                f" this one {described(record)}; {_FIELDS.format('instruction')}"
             )
         has_system = any(turn.message["role"] == "system" for turn in turns)
         is_text = isinstance(rest.get(self._key(rest, "system")), str | None)
@@ -115,8 +115,8 @@ class FormReader:
         rest = {**given} if isinstance(given, dict) else {}
         if not (self._key(rest, "role") and self._key(rest, "content")):
             raise FileRefused(
-                f"{place}: a message has the keys role and content, and one {described(given)};"
-                f" {_FIELDS.format('role')}"
+                f"{place}: a message needs the keys role and content, but one message"
+                f" {described(given)}; {_FIELDS.format('role')}"
             )
         role = _role(place, self._take(rest, "role"))
         if rest.pop("tool_calls", None):
@@ -156,7 +156,7 @@ class FormReader:
 
 
 def _may_be(field: str, key: str, record: Mapping[str, Any]) -> bool:
-    """Return whether another usual key of a field holds that field, and not metadata."""
+    """Return whether an alternative key of a field holds that field rather than metadata."""
     if field == "messages":
         return isinstance(record[key], list) and not {"instruction", "output"} <= record.keys()
     return field != "input" or isinstance(record[key], str | None)
@@ -181,9 +181,9 @@ def _role(place: str, given: Any) -> str:
 
 
 def _take_marks(rest: dict[str, Any], role: str) -> bool:
-    """Remove the marks that are obeyed, and return whether all of them allow training.
+    """Remove the supported training flags, and return whether all of them allow training.
 
-    Those that stay are values other than yes and no, and requests to train on another role.
+    Flags stay if their value is not Boolean, or if they ask to train on another role.
     """
     wishes = {
         key: truth == _MARKS[key]

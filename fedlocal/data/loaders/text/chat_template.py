@@ -35,9 +35,9 @@ class Chat:
     """A tokenizer of transformers with a template.
 
     Attributes:
-        tokenizer: One that tells the characters of each token.
+        tokenizer: A fast tokenizer, which gives the character offsets of each token.
         template: Jinja; None for the tokenizer's.
-        name: Of the template, in messages.
+        name: Name of the template in messages.
         ends: Tokens that may end an answer.
     """
 
@@ -59,14 +59,15 @@ class Chat:
             the template leaves out.
 
         Raises:
-            ValueError: The template refuses the messages, leaves one out, or ends no answer.
+            ValueError: The template rejects the messages, omits a message, or has no end token
+                after an answer.
         """
         with parsing(Path(example.place), f"messages for {self.name}"):
             text = self.text(example.messages)
             spans = answer_spans(self.text, example.messages, example.answers, text)
             if spans is None:
                 raise self._refusal(example, "does not write the answer as one contiguous text")
-            # A half of an emoji fails here with its cause, and in the tokenizer without.
+            # Half an emoji (a lone surrogate) fails here more clearly than in the tokenizer.
             text.encode()
             cut = self.tokenizer(
                 text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
@@ -92,7 +93,7 @@ class Chat:
     def _places(
         self, example: Conversation, text: str, ids: IntArray, ends: IntArray, span: tuple[int, int]
     ) -> range:
-        """Return the tokens of an answer with the one that ends it, which may follow a space."""
+        """Return the positions of an answer and of its end token, which may follow a space."""
         start, end = span
         follows = next(_SPACES.finditer(text, end)).end()
         first, last = np.searchsorted(ends, [start, follows], "right")
@@ -143,7 +144,7 @@ def _tokenizer(name: str) -> Any:
 
 @contextmanager
 def _without_retries_told() -> Iterator[None]:
-    """Leave out the twenty lines that precede the error of a hub that cannot be reached."""
+    """Silence the twenty retry log lines that precede the error of an unreachable Hub."""
     hub = logging.getLogger("huggingface_hub")
     before = hub.level
     hub.setLevel(logging.ERROR)
@@ -154,7 +155,7 @@ def _without_retries_told() -> Iterator[None]:
 
 
 def _plain(name: str, tokenizer: Any) -> str:
-    """Return the plain template, with a first token if the tokenizer gives one to every text."""
+    """Return the plain template, with a BOS token if the tokenizer adds one to every text."""
     if tokenizer.eos_token is None:
         raise ValueError(
             f"dataset.tokenizer={name} has no end-of-sequence token; use the tokenizer of a causal"
@@ -179,5 +180,6 @@ def _check_roles(chat: Chat) -> None:
         swapped = said("assistant", "user")
     if usual == swapped:
         raise ValueError(
-            f"{chat.name} has no roles: it writes user and assistant alike, {usual!r:.80}; {_OTHER}"
+            f"{chat.name} has no roles: it renders user and assistant messages in the same way,"
+            f" {usual!r:.80}; {_OTHER}"
         )

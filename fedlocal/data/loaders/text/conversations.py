@@ -19,10 +19,10 @@ _DECODER = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=lambd
 
 
 class Conversation(NamedTuple):
-    """An example.
+    """One example of a chat file.
 
     place: File and line, for messages. messages: Each has a role, a content and perhaps reasoning.
-    answers: Indices of the messages to train on. client: Name of its owner; "" for none.
+    answers: Indices of the messages to train on. client: Name of its client; "" for none.
     """
 
     place: str
@@ -38,14 +38,14 @@ def read_conversations(
     fields: Mapping[str, str | None] | None = None,
     reading: int = 2,
 ) -> list[Conversation]:
-    """Return the examples of a file, and name the keys that are not read in a line.
+    """Return the examples of a file, and log the keys that are not read.
 
     Args:
         path: JSON lines, or an array.
-        client: Key that names the owner of an example; None for none.
+        client: Key that names the client of an example; None for none.
         required: Whether every example must have this key.
         fields: See `fedlocal.data.instructions`.
-        reading: See there.
+        reading: See `fedlocal.data.instructions`.
 
     Raises:
         ValueError: No example, or a malformed one, named by its line.
@@ -68,7 +68,7 @@ def read_conversations(
 
 
 def _records(path: Path) -> Iterator[tuple[str, Any]]:
-    """Yield each value of a file, or of the array that it is, with the line where it begins."""
+    """Yield each value of a JSON Lines file or a JSON array, with the line where it begins."""
     text = read_text(path).rstrip()
     if text.lstrip().startswith("[") and text.endswith("]"):
         text = text.replace("[", " ", 1)[:-1]

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 # Names of the column of the class, in lower case.
 _CLASS = ("label", "labels", "class", "category", "target", "sentiment", "y")
-# Names of columns that say whose a row is, or to which split it belongs.
+# Names of columns that give a row's client or split.
 _ABOUT_ROWS = re.compile(r"split|subset|fold|(client|site|user)([ _]?id)?", re.IGNORECASE)
 # Rows that decide which columns are text, and most rows above a table.
 _SAMPLE, _TITLES = 100, 10
@@ -33,10 +33,11 @@ _OTHER = {
 
 
 class _Columns(NamedTuple):
-    """Choices by which rows are read.
+    """The layout with which rows are read.
 
-    separator: Between columns. titles: Rows above the table. target: Column of the class. left_out:
-    Columns without text, and that of the class. name: Of the class's column; empty without a name.
+    separator: Column separator. titles: Rows above the table. target: Column of the class.
+    left_out: Columns without text, and the class column. name: Name of the class column; empty if
+    it has none.
     """
 
     separator: str
@@ -144,7 +145,7 @@ def _is_class(name: str, target: str | None) -> bool:
 def _numbers(
     path: Path, names: list[str], target: int, sample: list[list[str]], reading: int
 ) -> set[int]:
-    """Return the columns of numbers, which are no text, and name the others in a line."""
+    """Return the numeric columns, which are not read as text, and log the columns that are."""
     numbers = set[int]()
     for place in range(len(names)):
         cells = [row[place] for row in sample if place < len(row)]
@@ -156,7 +157,12 @@ def _numbers(
     texts = [name for place, name in enumerate(names) if place not in {target, *numbers}]
     if sample and not texts:
         raise ValueError(f"{path} has no column of text; for a table of numbers use dataset=csv")
-    log.warning("%s: the class is %s, and the text %s", path, names[target], ", ".join(texts))
+    log.warning(
+        "%s: the class column is %s, and the text is read from %s",
+        path,
+        names[target],
+        ", ".join(texts),
+    )
     if unread := [names[place] for place in sorted(numbers - {target}) if sample and names[place]]:
         log.warning("%s: columns of numbers are not read: %s", path, ", ".join(unread)[:200])
     if misread := [name for name in texts if _ABOUT_ROWS.fullmatch(name.strip())]:
@@ -171,7 +177,7 @@ def _numbers(
 def _rows(
     path: Path, content: str, columns: _Columns, first_class: int, reading: int
 ) -> Iterator[Row]:
-    """Yield the rows below the header, and name all others in a line."""
+    """Yield the rows below the header, and log the rows that are skipped."""
     # Strict: an open quote would swallow the rest of the file.
     rows = _cells(content, columns.separator, reading, strict=True)
     first, odd = list[str](), defaultdict[str, list[int]](list)

@@ -144,7 +144,7 @@ def _numbers_in_order(name: str) -> tuple[int, str]:
 
 
 def _owners(examples: Sequence[Conversation], names: Sequence[str]) -> IntArray:
-    """Return the index of each example's client, [n]; -1 for one that is not named."""
+    """Return the index of each example's client, [n]; -1 for an example without a known client."""
     index = {name: at for at, name in enumerate(names)}
     return np.array([index.get(one.client, -1) for one in examples], np.int64)
 
@@ -152,7 +152,7 @@ def _owners(examples: Sequence[Conversation], names: Sequence[str]) -> IntArray:
 def _rows(
     path: str | Path, examples: Sequence[Conversation], chat: Chat, context: int
 ) -> tuple[Tensor, Tensor]:
-    """Return inputs and targets [n, context], and say in a line what the context does to them."""
+    """Return inputs and targets [n, context], and log how many are truncated or dropped."""
     # Two tensors of int64, and their copies when they are split.
     if (needed := 32 * len(examples) * context) > (free := free_memory()):
         raise ValueError(
@@ -190,7 +190,7 @@ def _tell(path: str | Path, lengths: IntArray, answered: np.ndarray, context: in
 
 
 def _check_left(path: str | Path, owners: IntArray, names: Sequence[str], context: int) -> None:
-    """Refuse a file, or a client of it, of which no example is left."""
+    """Reject a file, or a client in it, that has no example left."""
     for lost in np.setdiff1d(np.arange(len(names)), owners):
         whose = f" of client {names[lost]}" if len(owners) else ""
         raise ValueError(

@@ -47,12 +47,12 @@ def whole(cell: str) -> str:
 
 
 def is_missing(cell: str) -> bool:
-    """Return whether a cell among numbers stands for none."""
+    """Return whether a cell in a numeric column means a missing value."""
     return _MISSING.fullmatch(cell.strip()) is not None
 
 
 def tell(path: Path, lines: Sequence[int], what: str, column: str = "") -> None:
-    """Say in one line what is the matter with these lines of a file, if there are any."""
+    """Log one warning about a problem in these lines of a file, if there are any."""
     if lines:
         more = f" and {len(lines) - 1} more" * (len(lines) > 1)
         place = f", column {column}" * bool(column)
@@ -60,7 +60,7 @@ def tell(path: Path, lines: Sequence[int], what: str, column: str = "") -> None:
 
 
 def labelled(path: Path, rows: list[Row], column: str) -> list[Row]:
-    """Return the rows that have a class, and name the others and those without text.
+    """Return the rows that have a class, and warn about rows without a class or a text.
 
     Among class numbers NA and null are missing values; among names they are names.
     """
@@ -78,7 +78,7 @@ def labelled(path: Path, rows: list[Row], column: str) -> list[Row]:
 
 
 def tell_doubtful(path: Path, rows: list[Row], column: str) -> None:
-    """Name classes that may be slips: other spellings, names among numbers, single examples."""
+    """Warn about likely typos: variant spellings, names among numbers, single-example classes."""
     spelling, lines = _spellings([row.cell for row in rows]), defaultdict[str, list[int]](list)
     for row in rows:
         lines[spelling[row.cell]].append(row.line)
@@ -105,10 +105,10 @@ def tell_doubtful(path: Path, rows: list[Row], column: str) -> None:
 
 
 def check_shared(path: Path, rows: list[Row]) -> None:
-    """Refuse numbers of rows in place of classes; two texts of two classes are a first try."""
+    """Reject row numbers in the class column; two texts with two classes are allowed."""
     if 2 < len(rows) == len({row.cell for row in rows}):
         raise ValueError(
-            f"{path}: each of the {len(rows)} texts has a class of its own; the first column must"
+            f"{path}: each of the {len(rows)} texts has a different class; the first column must"
             " be the class, not a row number; or set dataset.target to the name of the class"
             " column in the header"
         )
@@ -135,7 +135,7 @@ def classes_of(
 def _spellings(cells: list[str]) -> dict[str, str]:
     """Return for each cell one spelling of its class: the plain one, or else the commonest.
 
-    Spaces and the width of letters make no other class, and 1.0 is 1 among whole numbers.
+    Spaces and the width of letters do not distinguish classes, and 1.0 is 1 among whole numbers.
     """
     plain = {
         cell: " ".join(normalize("NFKC", cell).split()) for cell, _ in Counter(cells).most_common()

@@ -10,12 +10,12 @@ from fedlocal.utils.reading import read_text
 
 
 def public_words(path: str | Path, name: str, max_words: int, reading: int) -> list[str]:
-    """Return the words of a text by falling frequency, or of a list of words in the alphabet.
+    """Return a text's words by descending frequency, or a word list in alphabetical order.
 
     Args:
         path: The text, plain or gzipped.
-        name: Of the dataset, for messages.
-        max_words: Most words.
+        name: Name of the dataset, for messages.
+        max_words: Maximum number of words.
         reading: See `fedlocal.data.loaders.text.vocabulary.words_of`.
 
     Raises:
@@ -28,7 +28,7 @@ def public_words(path: str | Path, name: str, max_words: int, reading: int) -> l
 
 
 def public_characters(path: str | Path, name: str) -> str:
-    """Return the different characters of a text by their code points; see `public_words`."""
+    """Return the distinct characters of a text, sorted by code point; see `public_words`."""
     path = _file(path, name)
     characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
     if not characters:
@@ -37,4 +37,6 @@ def public_characters(path: str | Path, name: str) -> str:
 
 
 def _file(path: str | Path, name: str) -> Path:
-    return existing_file(path, name, "a public text with the words and characters to know,")
+    return existing_file(
+        path, name, "a public text with the words and characters of the vocabulary,"
+    )

@@ -15,7 +15,7 @@ VOCABULARY = "vocabulary.json"
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """The meaning of indices. A field is empty where it does not apply or is not known.
+    """What token and class indices mean. A field is empty if it does not apply or is unknown.
 
     Attributes:
         characters: The character of each token.

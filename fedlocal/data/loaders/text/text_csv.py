@@ -95,8 +95,8 @@ def text_csv(
         )
     if word_vectors is not None and preparation is not None:
         raise ValueError(
-            "dataset text_csv: word_vectors and preparation both define the vocabulary; leave one"
-            " out"
+            "dataset text_csv: word_vectors and preparation both define the vocabulary; set only"
+            " one of the two"
         )
     path = Path(path).expanduser()
     files = (path / "train.csv", path / "test.csv") if path.is_dir() else (path,)

@@ -84,7 +84,7 @@ def _binary(path: Path, most: int | None) -> np.memmap[Any, Any]:
     # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
     if len(start) >= 64 and start[1::2].max() < 4 and start[::2].max() >= 16:
         raise FileRefused(
-            f"{path}: every second number of uint16 is near 0, as if its tokens had 32 or 64 bits;"
+            f"{path}: every second uint16 value is near 0, as if its tokens had 32 or 64 bits;"
             " write them with numpy.save to a .npy, which records their dtype"
         )
     return stream
@@ -115,12 +115,13 @@ def _map_start(
             raise
         raise FileRefused(
             f"{path}: mapping {min(count, most or count):,} tokens needs more address space than"
-            " this process has; raise `ulimit -v`, or take the start with dataset.max_tokens"
+            " this process has; raise `ulimit -v`, or read only the start of the file with"
+            " dataset.max_tokens"
         ) from error
 
 
 def _text(path: Path, bytes_each: int, most: int | None = None) -> str:
-    """Return a whole text, if the memory suffices to cut its first `most` characters."""
+    """Return a whole text, if there is enough memory to tokenize its first `most` characters."""
     text = read_text(path, zeros_are_text=True)
     count = min(len(text), most or len(text))
     if (needed := bytes_each * count) > (free := free_memory()):
@@ -186,7 +187,7 @@ def _tokenizer(name: str) -> Any:
 
 
 def _for_whole_texts(tokenizer: Any) -> Any:
-    """Return what encodes without the truncation and padding that its file may ask for."""
+    """Return an encoder without the truncation and padding that the tokenizer file may set."""
     if hasattr(tokenizer, "compile"):
         # From version 1.0 of the package on.
         tokenizer.truncation = tokenizer.padding = None

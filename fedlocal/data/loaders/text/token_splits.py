@@ -96,7 +96,7 @@ def owners_of_tests(files: SplitFiles) -> list[int] | None:
 
 
 def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) -> None:
-    """Name the validation and test files that belong to a training file, except the `used` ones."""
+    """Warn about the validation and test files of a training file, except the `used` ones."""
     _, validation, test = _companions(path)
     _warn_unused(path.parent, [file for file in (*validation, *test) if file not in used], advice)
 
@@ -194,7 +194,7 @@ def _unread_folders(folder: Path) -> list[Path]:
 
 
 def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
-    """Name the tokens and texts in and around a folder that are in no split."""
+    """Warn about token and text files in and around a folder that belong to no split."""
     used, places = {*chain(*found)}, (folder, *_split_folders(folder, *SplitFiles._fields))
     unused = [file for one in places for file in _listed(one, NUMBERS + _TEXTS) if file not in used]
     _warn_unused(
@@ -207,7 +207,7 @@ def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
 
 
 def _warn_of_split_folders(path: Path) -> None:
-    """Name the validation and test folders next to a training file or folder."""
+    """Warn about unread validation and test folders next to a training file or folder."""
     path = path.absolute()
     inner = next((one for one in (path, path.parent) if _is_train_folder(one)), None)
     if inner or path.is_file():
@@ -230,7 +230,10 @@ def _around(path: Path, reading: int, needs_test: bool) -> SplitFiles:
     if needs_test and not (validation or val or test):
         _, *others = _by_split(_of_same_type(path))
         unused = [file for files in others for file in files if file != path]
-        advice = f"the names do not match {path.name}, so only dataset.test reads one"
+        advice = (
+            f"the names do not match {path.name}, so such a file is read only if dataset.test"
+            " names it"
+        )
         _warn_unused(path.parent, unused, advice)
     return SplitFiles([path], validation or val, test)
 
@@ -241,7 +244,7 @@ def _val_next_to(path: Path) -> list[Path]:
 
 
 def _companions(path: Path) -> SplitFiles:
-    """Return a training file with the files whose names differ from it in the split."""
+    """Return a training file with the files whose names differ only in the split word."""
     own = _Name.of(path)
     files = _of_same_type(path) if own.split == "train" else []
     names = {file: _Name.of(file) for file in files}

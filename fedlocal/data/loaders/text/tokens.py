@@ -211,13 +211,13 @@ def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None
         fitting = free // 2 // _WINDOW_BYTES * context // len(spans)
         raise ValueError(
             f"{path}: the indices of {count:,} windows take {count * _WINDOW_BYTES / 1e9:.3g} GB,"
-            f" and {free / 1e9:.3g} GB are free; give a larger dataset.context, or take the start"
-            f" of each file: dataset.max_tokens={fitting}"
+            f" and {free / 1e9:.3g} GB are free; give a larger dataset.context, or read only the"
+            f" start of each file: dataset.max_tokens={fitting}"
         )
 
 
 def _ends_apart(spans: Sequence[Span], fraction: float) -> tuple[list[Span], list[Span]]:
-    """Return the start and the end of each whole stream."""
+    """Split each stream into its start, for training, and its end, for testing."""
     starts, ends = [], []
     for name, stream, _, stop in spans:
         cut = stop - math.ceil(fraction * stop)
@@ -247,7 +247,7 @@ def _evaluated(source: WindowSource, most: int | None) -> tuple[Tensor, Tensor]:
 
 
 def evenly_spaced(count: int, most: int | None) -> slice | list[int]:
-    """Return the places of at most so many of some windows, the same in every run."""
+    """Return the indices of a limited number of evenly spaced windows, the same in every run."""
     return (
         slice(None) if most is None or count <= most else [i * count // most for i in range(most)]
     )
@@ -272,7 +272,7 @@ def _check(span: Span, context: int, size: int | None) -> None:
 
 
 def _parts(count: int, num_clients: int | None, path: str | Path) -> IntArray:
-    """Return the owner of each window: consecutive parts whose sizes differ by at most one."""
+    """Return the client of each window: consecutive parts whose sizes differ by at most one."""
     parts = min(8, count) if num_clients is None else num_clients
     check_whole("K", parts, 1)
     if parts > count:

@@ -95,7 +95,7 @@ class Texts:
 
 
 def _have_escapes(texts: Collection[str]) -> bool:
-    r"""Return whether most backslashes before letters begin an escape, and say so in a line.
+    r"""Return whether most backslashes before letters begin an escape, and log the decision.
 
     Yelp's reviews have good\nfood for a break. AG News has a backslash alone, as in dwindling\band,
     so that its a\new is a and new; so it is in paths and in LaTeX.
@@ -147,7 +147,7 @@ def words_of(text: str, reading: int = 3) -> list[str]:
 
 
 def parts_of(word: str, known: Collection[str]) -> list[str]:
-    """Part a word that has no vector before its endings that have one.
+    """Split a word without a vector before those of its endings that have a vector.
 
     >>> [parts_of(word, {"n't", "'s", "it's"}) for word in ("doesn't", "ann's", "it's", "we'll")]
     [['does', "n't"], ['ann', "'s"], ["it's"], ["we'll"]]
@@ -176,8 +176,8 @@ def read_word_vectors(
     Args:
         path: Text, plain or gzipped, with a word and its numbers in each line; or a file that
             `numpy.savez("vectors.npz", words=[...], vectors=...)` has written.
-        limit: Number of words that are read of a text, whose first words are the most frequent. Of
-            a .npz all are.
+        limit: Number of words to read from a text file, which lists the most frequent words first.
+            A .npz is read completely.
 
     Returns:
         The words and their vectors, [n, d].
@@ -216,7 +216,7 @@ def _lines(path: Path, packed: bool) -> Iterator[Iterator[str]]:
     """Stream the lines that are not blank; only the start of several gigabytes may be needed."""
     with gzip.GzipFile(path) if packed else path.open("rb") as file:
         mark, encoding = find_encoding(file.read(SAMPLE_BYTES))
-        # Former readings of `text_csv` have the mark of UTF-8 in their first word.
+        # Older loader versions of `text_csv` have the mark of UTF-8 in their first word.
         file.seek(0 if encoding == "utf-8" else mark)
         with io.TextIOWrapper(file, encoding, newline="\n") as text:
             yield (line for line in text if not line.isspace())

@@ -32,13 +32,13 @@ Colour = tuple[int, int, int] | tuple[()]
 
 
 def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]":
-    """Read one image as RGB, and say in which mode the file has it.
+    """Read one image as RGB, and return it with the Pillow mode of the file.
 
     It stays as it is stored: a rotation that a camera has noted (EXIF) is not applied.
 
     Args:
-        file: Of the image.
-        background: What transparent pixels lie on; None refuses them.
+        file: Path of the image.
+        background: Background color for transparent pixels; None rejects them.
 
     Raises:
         ValueError: More than 8 bits a channel, transparent pixels, several frames, or a file that
@@ -48,39 +48,39 @@ def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]
 
     with (
         parsing(file, "an image", "save or download it again"),
-        Image.open(regular_file(file), formats=_FORMATS) as picture,
+        Image.open(regular_file(file), formats=_FORMATS) as image,
     ):
-        _check_lossless(file, picture)
-        return _on(file, picture, background).convert("RGB"), picture.mode
+        _check_lossless(file, image)
+        return _on(file, image, background).convert("RGB"), image.mode
 
 
-def is_deep(picture: "Image") -> bool:
+def is_deep(image: "Image") -> bool:
     """Return whether an image that is opened, and not yet loaded, has more than 8 bits a channel.
 
-    Pillow cuts such channels off: gray at white, and colors at their high byte.
+    Pillow truncates such channels: it clips grayscale at 255, and keeps the high byte of colors.
     """
-    return picture.mode[0] in "IF" or ";16" in str(getattr(picture, "tile", ""))
+    return image.mode[0] in "IF" or ";16" in str(getattr(image, "tile", ""))
 
 
-def _check_lossless(file: Path, picture: "Image") -> None:
-    if is_deep(picture):
+def _check_lossless(file: Path, image: "Image") -> None:
+    if is_deep(image):
         raise FileRefused(
-            f"{file} has more than 8 bits per channel (mode {picture.mode}), which RGB cannot"
+            f"{file} has more than 8 bits per channel (mode {image.mode}), which RGB cannot"
             " represent; convert it to 8 bits per channel, or load the raw values with dataset=npz"
         )
     # A camera's MPO is a JPEG with previews behind it.
-    frames = getattr(picture, "n_frames", 1)
-    if frames > 1 and picture.format != "MPO":
+    frames = getattr(image, "n_frames", 1)
+    if frames > 1 and image.format != "MPO":
         raise FileRefused(f"{file} has {frames} frames; an image of one frame is needed")
 
 
-def _on(file: Path, picture: "Image", background: Colour | None) -> "Image":
+def _on(file: Path, image: "Image", background: Colour | None) -> "Image":
     """Return the image without transparent pixels."""
     from PIL import Image
 
-    if background == () or not picture.has_transparency_data:
-        return picture
-    layer = picture.convert("RGBA")
+    if background == () or not image.has_transparency_data:
+        return image
+    layer = image.convert("RGBA")
     if layer.getchannel("A").getextrema() == (255, 255):
         return layer
     if background is None:
@@ -91,19 +91,19 @@ def _on(file: Path, picture: "Image", background: Colour | None) -> "Image":
     return Image.alpha_composite(Image.new("RGBA", layer.size, (*background, 255)), layer)
 
 
-def stretch(picture: "Image", size: int) -> "Image":
+def stretch(image: "Image", size: int) -> "Image":
     """Resize the whole image to a square, whatever its shape."""
-    return picture.resize((size, size))
+    return image.resize((size, size))
 
 
-def crop(picture: "Image", size: int) -> "Image":
+def crop(image: "Image", size: int) -> "Image":
     """Resize the shorter side to `size` and cut the middle of the image as a square."""
     from PIL import Image, ImageOps
 
-    return ImageOps.fit(picture, (size, size), Image.Resampling.BILINEAR)
+    return ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)
 
 
-def read_pictures(
+def read_images(
     name: str,
     files: Sequence[Path],
     size: int,
@@ -115,12 +115,13 @@ def read_pictures(
 
     Args:
         name: The dataset's name, for messages.
-        files: Of the images, in this order.
+        files: Paths of the images, in output order.
         size: Height and width in pixels.
         fit: `stretch` or `crop`.
-        cache: A folder that keeps the bytes for the next run: an .npy file for these files, as long
-            and as old as they are, this size and this fit. It is mapped into memory and not read,
-            so that what does not fit into memory still runs on the CPU. None keeps nothing.
+        cache: Folder that caches the decoded images for the next run, in an .npy file keyed by the
+            files' paths, sizes and modification times, `size` and `fit`. The cache is
+            memory-mapped, so that data larger than memory still run on the CPU. None disables the
+            cache.
         background: See `read_rgb`; not together with `cache`.
 
     Raises:
@@ -163,10 +164,10 @@ def _decode(
 ) -> None:
     def one(row: int) -> str:
         try:
-            picture, mode = read_rgb(files[row], background)
+            image, mode = read_rgb(files[row], background)
         except ValueError as error:
             raise ValueError(f"dataset {name}: {error}") from error
-        images[row] = np.asarray(fit(picture, size)).transpose(2, 0, 1)
+        images[row] = np.asarray(fit(image, size)).transpose(2, 0, 1)
         return mode
 
     modes: list[str] = []
@@ -178,7 +179,7 @@ def _decode(
 
 
 def say_cmyk(name: str, files: Sequence[Path], modes: Sequence[str]) -> None:
-    """Log how many images were printers' colors, whose conversion is approximate."""
+    """Log how many images were CMYK, whose conversion to RGB is approximate."""
     if "CMYK" in modes:
         log.warning(
             "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"

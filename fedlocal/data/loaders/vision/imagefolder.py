@@ -16,7 +16,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.vision.image_cache import Colour, read_pictures, stretch
+from fedlocal.data.loaders.vision.image_cache import Colour, read_images, stretch
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.stratified_split import stratified_split
 
@@ -111,7 +111,7 @@ class _Pictures(NamedTuple):
 
 
 def _parts(path: Path, reading: int) -> tuple[Path, Path] | None:
-    """Return the folders to train and to test on, if there are such."""
+    """Return the training and test folders, if they exist."""
     train, test = train_and_test(path, reading)
     if train and test:
         others = [name for name, part in subfolders(path) if part not in (train, test)]
@@ -139,10 +139,10 @@ def _read(
     listed = [
         (owner_of[owner], (file, class_of[name]))
         for owner, place in places
-        for file, name in pictures_of(place, reading)
+        for file, name in images_of(place, reading)
     ]
-    pictures = [picture for _, picture in listed]
-    labels = [name for _, name in pictures]
+    labeled = [entry for _, entry in listed]
+    labels = [name for _, name in labeled]
     empty = sorted(set(classes) - set(labels))
     if empty:
         raise FileNotFoundError(
@@ -150,7 +150,7 @@ def _read(
             " in a format that is read, such as PNG; convert them, or move folders that are not"
             " classes elsewhere"
         )
-    inside = shared_inside(folder, pictures) if clients is None else []
+    inside = shared_inside(folder, labeled) if clients is None else []
     if inside:
         log.warning(
             "dataset imagefolder: the folders %s are treated as the classes, but share the"
@@ -158,14 +158,14 @@ def _read(
             " dataset.clients=true, otherwise false",
             *(", ".join(classes), ", ".join(inside)),
         )
-    files = [file for file, _ in pictures]
-    images = read_pictures("imagefolder", files, size, stretch, background=background).numpy()
+    files = [file for file, _ in labeled]
+    images = read_images("imagefolder", files, size, stretch, background=background).numpy()
     client_ids = _places([owner for owner, _ in listed], owners)
     return _Pictures(images, _places(labels, classes), client_ids, classes, owners)
 
 
 def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
-    """Return the name that each name of a folder stands for."""
+    """Map each folder name to its canonical spelling."""
     if reading < 3:
         return {name: name for name in spellings}
     return unified_names(sorted(spellings), where)
@@ -189,7 +189,7 @@ def _colour(background: Sequence[int] | None) -> Colour | None:
 
 
 def subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
-    """List those that are not hidden, with their names in one Unicode form.
+    """List the subfolders that are not hidden, with their names in one Unicode form.
 
     With reading=1 names stay as they are, see `fedlocal.data.imagefolder`.
     """
@@ -212,12 +212,12 @@ def train_and_test(folder: Path, reading: int = 2) -> tuple[Path | None, Path | 
 def class_names(folder: Path, reading: int = 2) -> list[str]:
     """List the names of the subfolders, which are the classes, in their order.
 
-    Hidden ones (`.ipynb_checkpoints`, `__MACOSX`) are none. Macs and other systems write accents
-    in different code points, which make no different class.
+    Hidden folders (`.ipynb_checkpoints`, `__MACOSX`) are not classes. Macs and other systems write
+    accents in different code points, which do not distinguish classes.
 
     Raises:
-        ValueError: Names that differ in case only, the parts of a dataset in place of classes, or
-            images beside the subfolders.
+        ValueError: Names that differ in case only, train and test folders in place of classes, or
+            images outside the subfolders.
     """
     names = sorted({name for name, _ in subfolders(folder, reading)})
     check_case(names, str(folder))
@@ -227,7 +227,7 @@ def class_names(folder: Path, reading: int = 2) -> list[str]:
             f"{folder} has the splits {parts[0]} and {parts[1]}, which are not classes; give the"
             " folder of one of them"
         )
-    beside = sorted(path.name for path in folder.iterdir() if path.is_file() and _is_picture(path))
+    beside = sorted(path.name for path in folder.iterdir() if path.is_file() and _is_image(path))
     if beside:
         raise ValueError(
             f"{folder} has {len(beside)} images outside of the class folders, the first is"
@@ -236,29 +236,29 @@ def class_names(folder: Path, reading: int = 2) -> list[str]:
     return names
 
 
-def pictures_of(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
-    """List each image in the class folders, however deep, with its class; hidden ones are none.
+def images_of(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
+    """List each image in the class folders, at any depth, with its class; skip hidden files.
 
-    A warning counts the files that are no images, or in formats that are not read.
+    A warning counts the files that are not images, or in formats that are not read.
     """
     files = [(file, name) for name, path in subfolders(folder, reading) for file in _below(path)]
-    left = [file for file, _ in files if not _is_picture(file)]
+    left = [file for file, _ in files if not _is_image(file)]
     if left:
         endings = sorted({file.suffix.lower() or "without ending" for file in left})
         log.warning(
             "%s: %d files are left out (%s), the first is %s; convert images to PNG",
             *(folder, len(left), ", ".join(endings), left[0].relative_to(folder)),
         )
-    return [(file, name) for file, name in files if _is_picture(file)]
+    return [(file, name) for file, name in files if _is_image(file)]
 
 
-def shared_inside(folder: Path, pictures: Iterable[tuple[Path, str]]) -> list[str]:
+def shared_inside(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]:
     """Return the subfolders that class folders share, as CLIENT/CLASS/image does.
 
     There are none where class folders hold images themselves, or each a single folder `images`.
     """
     depth = len(folder.parts) + 1
-    inside = {(name, file.parts[depth:-1][:1]) for file, name in pictures}
+    inside = {(name, file.parts[depth:-1][:1]) for file, name in images}
     found = {inner for _, inner in inside}
     shared = () not in found and 1 < len(found) < len(inside)
     return sorted(name for (name,) in found) if shared else []
@@ -271,7 +271,7 @@ def check_case(names: list[str], where: str) -> None:
     if twice:
         raise ValueError(
             f"{where}: the classes {twice[0]} and {twice[1]} differ in upper and lower case only;"
-            " give a class one name"
+            " use one spelling for each class"
         )
 
 
@@ -288,17 +288,19 @@ def _below(folder: Path) -> Iterator[Path]:
 
 
 def _folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
-    """Yield each folder with its files; links are followed, and none may lead to one of them."""
+    """Yield each folder with its files; links are followed, but not to a folder already seen."""
     seen = set[str]()
     for root, _, names in os.walk(folder, followlinks=True):
         real = os.path.realpath(root)
         if real in seen:
-            raise ValueError(f"{root} links to {real}, which {folder} has already; delete the link")
+            raise ValueError(
+                f"{root} links to {real}, which {folder} already contains; delete the link"
+            )
         seen.add(real)
         yield root, names
 
 
-def _is_picture(path: Path) -> bool:
+def _is_image(path: Path) -> bool:
     from torchvision.datasets.folder import IMG_EXTENSIONS
 
     return path.suffix.lower() in IMG_EXTENSIONS and not hidden(path)

@@ -13,7 +13,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.vision.image_cache import crop, read_pictures
+from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.loaders.vision.imagefolder import hidden
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.utils.reading import read_text
@@ -76,7 +76,7 @@ def _load(name: str, root: str | Path, size: int, cache: str | None) -> Dataset:
     val = _annotated(name, root / "val") if annotated else _by_folder(name, root / "val")
     parts: list[Tensor] = []
     for listed in (train, val):
-        parts.append(read_pictures(name, [file for file, _ in listed], size, crop, cache))
+        parts.append(read_images(name, [file for file, _ in listed], size, crop, cache))
         parts.append(_indices(name, classes, listed))
     return DatasetWithVocabulary(
         name,
@@ -133,6 +133,7 @@ def _indices(name: str, classes: list[str], listed: list[tuple[Path, str]]) -> T
     unknown = next((pair for pair in listed if pair[1] not in index), None)
     if unknown is not None:
         raise ValueError(
-            f"dataset {name}: {unknown[0]} is of the class {unknown[1]}, which train/ does not have"
+            f"dataset {name}: {unknown[0]} belongs to the class {unknown[1]}, which train/ does"
+            " not have"
         )
     return torch.from_numpy(np.array([index[wnid] for _, wnid in listed], dtype=np.int64))

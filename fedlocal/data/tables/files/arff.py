@@ -16,7 +16,7 @@ NAME = re.compile(r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{
 
 
 def arff_as_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
-    """Return ARFF as CSV with names, and how many more lines the names took; None for others."""
+    """Convert ARFF to CSV with a header, and count the extra header lines; None for other text."""
     first = next((line for line in _lines(file, 1 << 16) if line.strip()[:1] not in "%"), "")
     if not re.match(r"\W*@relation\s", first, re.I):
         return None

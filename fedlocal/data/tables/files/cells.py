@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import filterfalse
 from typing import Any
 
-# A missing value in any column, beside an empty cell: a question mark, and the words of pandas.
+# Missing values in any column, in addition to empty cells: a question mark, and pandas' NA words.
 MISSING = (
     *("?", "NA", "N/A", "n/a", "<NA>", "#N/A", "#N/A N/A", "#NA", "NULL", "null", "None", "NaN"),
     *("nan", "-NaN", "-nan", "1.#IND", "1.#QNAN", "-1.#IND", "-1.#QNAN"),
@@ -84,11 +84,11 @@ def decimal_sign(cells: Iterable[str]) -> str | None:
 def clean(column: Any, decimal: str | None) -> tuple[Any, str]:
     """Return a column of text as float64, int64, bool, or text in NFC without outer spaces.
 
-    The unit that all of its numbers have comes beside it: 20 % is 20. `decimal` is the file's sign,
-    None if no cell shows it.
+    A unit that all numbers share is returned separately: 20 % is 20. `decimal` is the file's
+    decimal separator, or None if no cell shows it.
 
     Raises:
-        ValueError: The cells are numbers, and the decimal sign decides which.
+        ValueError: The cells are numbers, and their values depend on the unknown decimal separator.
     """
     import numpy as np
     import pandas as pd
@@ -128,7 +128,7 @@ def _texts(cells: list[str], codes: Any, column: Any) -> Any:
 
 
 def with_twins(cells: list[str]) -> list[str]:
-    """Return the cells; one in full-width letters becomes its twin, if that is among them."""
+    """Replace each full-width cell by its normal-width form, if that form is among the cells."""
     known = {*cells}
     return [twin if (twin := cell.translate(_TYPED)) in known else cell for cell in cells]
 
@@ -145,7 +145,7 @@ def meaning(cell: str) -> str | float:
 
 
 def clean_text(value: Any) -> str:
-    """Return a cell as text in NFC, without outer spaces, and with common ones for all others."""
+    """Return a cell as text in NFC, stripped, and with special spaces made ordinary spaces."""
     return _SPACES.sub(" ", unicodedata.normalize("NFC", str(value)).strip(_BLANK))
 
 

@@ -14,7 +14,7 @@ from fedlocal.data.tables.files.packing import Source
 
 
 def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, str], str]:
-    """Return the parsed columns with a name or a value, names by their places, and a note on gaps.
+    """Return the parsed columns with a name or a value, their names by position, and a note.
 
     Raises:
         ValueError: A row is damaged.
@@ -40,7 +40,8 @@ def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, 
 def _names_rows(first: Any) -> bool:
     """Return whether the first column names or counts the rows.
 
-    Otherwise a cell more than names may come from a decimal comma between commas.
+    Otherwise, rows with one more cell than the header may be due to a decimal comma in a
+    comma-separated file.
     """
     if first.dtype == "int64":
         return first.tolist() == list(range(1, len(first) + 1))
@@ -62,7 +63,7 @@ def unique(given: Iterable[str]) -> list[str]:
 
 
 def places_of(names: list[str], *wanted: str | int | None, patterns: bool = False) -> set[int]:
-    """Return places of columns by name or number from 1; in any letter case if none is exact."""
+    """Return column positions for names or numbers from 1; ignore case if no name is exact."""
     exact = {name: place for place, name in enumerate(names)}
     folded: dict[str, list[int]] = {}
     for name, place in exact.items() if any(wanted) else ():

@@ -50,7 +50,7 @@ def floats_of(frame: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def with_whole_numbers(frame: Any) -> Any:
-    """Make integers of 1.0, 2.0, ..., which programs write where a cell was missing once."""
+    """Convert columns of 1.0, 2.0, ... to integers; programs write these after a missing cell."""
     import pandas as pd
 
     def whole(values: Any) -> Any:
@@ -75,14 +75,14 @@ def _replaced(frame: Any, parts: list[Any]) -> Any:
 
 
 def odd_cells(frame: Any, decimal: str, lines: Callable[[list[int]], list[int]]) -> dict[str, str]:
-    """Name the cells that make text of each column of numbers; `lines` are those of the index."""
+    """Describe the cells that make numeric columns text; `lines` gives the rows' line numbers."""
     found = {name: odd for name, column in frame.items() if len(odd := _odd(column, decimal))}
     first = lines([odd.index[0] for odd in found.values()])
     return {name: _told(found[name], line) for name, line in zip(found, first, strict=True)}
 
 
 def _odd(column: Any, decimal: str) -> Any:
-    """Return the cells that are no numbers, if most are, or if all stand for some."""
+    """Return the non-numeric cells, if most cells are numbers or all of these stand for numbers."""
     # A look at the first ones spares columns of text the time.
     for some in ((present := column.dropna()).head(1000), present):
         others = [cell for cell in some.unique() if not is_number(cell, decimal)]

@@ -45,7 +45,7 @@ def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]
 
 
 def are_regular(source: Source, layout: Layout, width: int) -> bool:
-    """Whether it is plain that all rows have as many cells, by the separators outside of quotes."""
+    """Whether all rows clearly have equally many cells, counting separators outside quotes."""
     import numpy as np
 
     if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
@@ -66,9 +66,9 @@ def are_regular(source: Source, layout: Layout, width: int) -> bool:
 
 
 def check_rows(source: Source, layout: Layout, width: int) -> None:
-    """Refuse a row with cells beyond `width`, or with too few, as any of them may be missing.
+    """Reject a row with more than `width` cells, or with too few, as any cell may be missing.
 
-    A single text below the table is a note, and no row.
+    A single text below the table is a note, not a row.
     """
 
     def refused(row: Row, others: int, advice: str) -> FileRefused:
@@ -91,9 +91,9 @@ def check_rows(source: Source, layout: Layout, width: int) -> None:
 
 
 def check_end(source: Source, layout: Layout, column: Any) -> None:
-    """Refuse a file that is cut off in its last cell, by which a class may come into being.
+    """Reject a file that is truncated in its last cell, which could create a spurious class.
 
-    Its last line has no end, and the cell begins like others of the column.
+    Such a file has no final line break, and its last cell is a prefix of other cells of the column.
     """
     last, others = column.iloc[-1], column.iloc[:-1]
     if not isinstance(last, str) or any((some == last).any() for some in (others[:1000], others)):
@@ -107,7 +107,7 @@ def check_end(source: Source, layout: Layout, column: Any) -> None:
 
 
 def check_quotes(source: Source, layout: Layout) -> None:
-    """Refuse a quote without its partner, which makes one cell of several lines."""
+    """Reject an unmatched quote, which would merge several lines into one cell."""
     last = 0
     with text_of(source, layout) as text:
         try:

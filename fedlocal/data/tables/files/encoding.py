@@ -8,7 +8,7 @@ from typing import BinaryIO
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
-# Of files in neither UTF-8 nor UTF-16: western Windows, Excel on a Mac, eastern Windows.
+# Encodings other than UTF-8 and UTF-16: western Windows, Excel on a Mac, eastern Windows.
 _LIKELY = ("cp1252", "mac_roman", "cp1250", "cp1251")
 # What no western language writes: letters of other encodings as they look in cp1252.
 _OTHER = re.compile(
@@ -34,12 +34,12 @@ _KINDS = {
     ),
     r'\s*(\{\s*"|\[\s*[\[{])': "JSON; pandas.read_json(FILE).to_csv(...) may make a table of it",
 }
-# Characters that no text has, beside the zeros and the end of file that old programs write.
+# Characters that no text has, except the zeros and the end-of-file mark that old programs write.
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x19\x1b-\x1f]")
 
 
 def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str, str]:
-    """Return the length of the byte order mark, the encoding, and the beginning, however odd.
+    """Return the length of the byte order mark, the encoding, and the start of the text.
 
     Raises:
         ValueError: The file is of a kind that cannot be a table of text.
@@ -59,7 +59,7 @@ def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str,
 
 
 def check_western(path: Path, file: BinaryIO, encoding: str) -> None:
-    """Refuse a file that is not in this encoding, unless it is plainly text in cp1252, not UTF-8.
+    """Reject a file that is not in this encoding, unless it is clearly cp1252 and not UTF-8.
 
     Spreadsheets write cp1252 in western Europe and in America.
     """

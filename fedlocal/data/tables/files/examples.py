@@ -39,7 +39,7 @@ def without_empty_rows(frame: Any) -> Any:
 
 
 def _without_names(frame: Any, names: Mapping[int, str]) -> Any:
-    """Return the rows that do not repeat the names of the columns at these places."""
+    """Return the rows that do not repeat the header in the columns at these positions."""
     rows = frame.index if names and all(kind.kind == "O" for kind in frame.dtypes[[*names]]) else []
     for place, name in names.items():
         if len(rows):
@@ -48,7 +48,7 @@ def _without_names(frame: Any, names: Mapping[int, str]) -> Any:
 
 
 def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Choices, list[str]]:
-    """Return the examples, how many rows are `below` and `totals`, as given or guessed; notes."""
+    """Return the example rows, the given or guessed counts of `below` and `totals`, and notes."""
     others = _without_names(frame, names)
     rows, ends = without_empty_rows(others), {"below": list[str](), "totals": list[str]()}
     repeated, empty = len(frame) - len(others), len(others) - len(rows)
@@ -76,9 +76,9 @@ def _is_note(frame: Any, decimal: str) -> bool:
 
 
 def _is_totals(frame: Any, decimal: str) -> bool:
-    """Return whether the last row has totals for certain.
+    """Return whether the last row is certainly a row of totals.
 
-    Its name stands among numbers, or a column is empty there and nowhere else.
+    That is so if its label is in a numeric column, or if a column is empty in this row only.
     """
     last, others = frame.iloc[-1], frame.iloc[:-1]
     place = last.first_valid_index()

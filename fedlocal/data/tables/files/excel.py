@@ -39,21 +39,21 @@ def sheet_as_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, s
 
 
 def _plain(cell: Any) -> Any:
-    """Return a number so that it is not taken for thousands beside texts with decimal commas."""
+    """Format a number so that its decimals are not mistaken for a thousands group."""
     return (
         f"{cell}0" if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)) else cell
     )
 
 
 def _has_merged_cells(path: Path) -> bool:
-    """Return whether a sheet has some; the reader of plain values does not tell."""
+    """Return whether a sheet has merged cells, which the read-only reader does not report."""
     with ZipFile(path) as book:
         parts = (name for name in book.namelist() if "worksheets/" in name)
         return any(b"mergeCell " in book.read(part) for part in parts)
 
 
 def _fill_down(path: Path, sheets: dict[str, Any]) -> None:
-    """Write the value of merged cells into each of their rows: one may name many rows' client."""
+    """Copy the value of merged cells into each of their rows, e.g. a client's name."""
     from openpyxl import load_workbook
 
     for sheet in load_workbook(path).worksheets:

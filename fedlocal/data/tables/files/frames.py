@@ -30,15 +30,15 @@ class Sheet(NamedTuple):
         path: The file.
         frame: Columns of float64, int64, bool or text, with unique names; `column 1`, `column 2`,
             ... where the file has none. Missing values are NaN; dates are text.
-        notes: What is unlike an ordinary CSV file, in a line.
+        notes: One line on how the file differs from an ordinary CSV file.
         units: Unit of each column of numbers whose cells, or a line below the names, state one.
-        odd: Cells that make text of a column of numbers, with line and remedy, by its name.
+        odd: For each column name, the cells that make a numeric column text, with line and remedy.
         layout: Choices by which the file was read, as JSON holds them. Parquet has `decimal`;
             others also `encoding`, `separator`, lines `above` the table, whether it has a `header`
             and `units`, its rows of `totals` and of notes `below`; a workbook its `sheet`.
             Files of a folder that are one client have its name as `owner`.
         line: Returns the line, or the sheet's row, at which a row of the frame begins; reads again.
-        places: Of the frame's rows among those below the names, which count empty ones; or None.
+        places: Positions of the frame's rows below the header, counting empty rows; or None.
     """
 
     path: Path
@@ -67,23 +67,23 @@ def read_sheet(
     Args:
         path: The file. Its content decides, not its name.
         header: Whether the first line names the columns. By default its cells decide.
-        encoding: Of text that is neither UTF-8 nor UTF-16, for example "cp1250". By default cp1252
-            where the letters are those of western languages.
+        encoding: Encoding of text that is neither UTF-8 nor UTF-16, for example "cp1250". By
+            default cp1252 where the letters are those of western languages.
         decimal: The decimal sign, "." or ",". By default the numbers decide.
         texts: Names or patterns of columns that stay text, whatever their cells mean. Here and
-            below a name that no column has stands for one in other letter case.
+            below, a name without an exact match is matched ignoring case.
         target: Column of classes, by name or number. The log says how many words for missing values
             it has, such as None and NA.
-        client: Column that names clients; as `target`, and 01234 is another one than 1234.
-        keep: Of these two columns those where such words are names.
+        client: Column that names clients; as `target`, and 01234 and 1234 are different clients.
+        keep: The target or client columns in which such words are names, not missing values.
         layout: Choices of an earlier reading of this file, which are not guessed again. `header`,
-            `encoding` and `decimal` go before them.
+            `encoding` and `decimal` take precedence.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
         ModuleNotFoundError: An .xlsx or .parquet file needs a package that is not installed.
-        ValueError: No table, a damaged one, one that does not fit into memory, or a choice that
-            one of the arguments must make.
+        ValueError: No table, a damaged one, one that does not fit into memory, or an ambiguity that
+            one of the arguments must resolve.
     """
     said = {"header": header, "encoding": encoding, "decimal": decimal}
     given = {**(layout or {}), **{key: value for key, value in said.items() if value is not None}}
@@ -102,10 +102,10 @@ def read_sheet(
 
 
 def say_odd(path: Path, odd: Mapping[str, str]) -> None:
-    """Name the cells that make text of columns; see `Sheet.odd`."""
+    """Warn about the cells that make numeric columns text; see `Sheet.odd`."""
     told = [f"column {name} is text because of {why}" for name, why in odd.items()]
     if told:
-        more = f"; so are {len(told) - 5} more columns" * (len(told) > 5)
+        more = f"; {len(told) - 5} more columns are also text" * (len(told) > 5)
         log.warning("%s: %s%s", path, "; ".join(told[:5]), more)
 
 
@@ -166,7 +166,7 @@ def _sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
 
 
 def _parsed(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[int]]:
-    """Return all rows, and the places of classes or clients whose names are codes."""
+    """Return all rows, and the positions of class or client columns whose names are codes."""
     names = unique([""] * layout.shifted + (layout.names or [""] * layout.width))
     find = partial(places_of, names)
     # A target of numbers is left to pandas.

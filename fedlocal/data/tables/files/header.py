@@ -15,7 +15,7 @@ BRACKETS = re.compile(r"\[([^][]*)\]|\(([^()]*)\)")
 
 
 def find_head(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row, bool, bool]:
-    """Return the number of titles, the next row, whether it has names, and if units follow."""
+    """Return the title row count, the next row, whether it is a header, and if units follow."""
     header = given.get("header")
     titles = sum(row.line <= given.get("above", 0) for row in rows[:-1])
     if "above" not in given and header is not False:
@@ -41,7 +41,7 @@ def find_head(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row
 
 
 def _count_titles(rows: list[Row]) -> int:
-    """Return how many rows stand above the table: they fill half of its columns at most."""
+    """Count the title rows above the table; they fill at most half of its columns."""
     width = usual(rows)
     for place, row in enumerate(rows):
         if not row.cells[-1] and _are_names(rows[place + 1 :], width):
@@ -79,7 +79,7 @@ def _likely_examples(first: Row, rows: list[Row]) -> list[Row]:
 
 
 def _has_header(row: Row, rows: list[Row]) -> bool | None:
-    """Return whether a row names the columns, by what stands below its cells; None if in doubt."""
+    """Return whether a row is a header, judging by the cells below it; None if in doubt."""
     first, count, texts = row.some, _count(row.cells), not any(map(is_numeric, row.some))
     below = [each.some for each in rows[_has_units(rows) :] if each.some != first or not texts]
     names = examples = certain = 0
@@ -103,7 +103,7 @@ def _has_header(row: Row, rows: list[Row]) -> bool | None:
 
 
 def _has_units(rows: list[Row]) -> bool:
-    """Whether the first row has no number, and stands above two columns of them or in brackets.
+    """Whether the first row holds units: no numbers, and bracketed or above two numeric columns.
 
     A date, a time of day, `<5` or a value of its column is no unit: that row is an example.
     """
@@ -132,7 +132,7 @@ def _present(rows: list[list[str]], place: int) -> list[str]:
 
 
 def _count(cells: list[str]) -> int:
-    """Return how many numbers count the columns from 0, as pandas names them, or years."""
+    """Count the header numbers that are pandas' default column names (0, 1, ...) or years."""
     numbers = [int(cell) for cell in cells if cell.isdecimal() and len(cell) < 5]
     rising = bool(numbers) and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
     return len(numbers) if rising and (numbers[0] == 0 or 1900 <= numbers[0] <= 2100) else 0

@@ -21,7 +21,7 @@ SAMPLE, LINES, MOST_LINES = 1 << 18, 20, 500
 
 
 class Layout(NamedTuple):
-    """Choices by which the examples are read."""
+    """The layout with which the examples of a text table are read."""
 
     encoding: str
     separator: str
@@ -39,10 +39,10 @@ class Layout(NamedTuple):
 
 
 def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Layout:
-    """Decide what is not `given` by the first lines, which follow `mark` bytes.
+    """Infer the layout that is not `given` from the first lines, after `mark` bytes of BOM.
 
     Raises:
-        ValueError: Nothing in it, or a choice that its user must make.
+        ValueError: An empty file, or an ambiguity that the user must resolve.
     """
     lines, whole = _first_lines(source.file, mark, encoding)
     _check_width(source, lines)

@@ -10,10 +10,10 @@ log = logging.getLogger(__name__)
 
 
 def names_in(path: Path, name: str, column: Any, kept: bool) -> Any:
-    """Return a column without words for missing values, and name these in a line.
+    """Return a column with words such as NA as missing values, and warn about these words.
 
     R writes NA for a missing label, and others write None for a class: only a user knows.
-    `kept` says that they are names.
+    `kept` says that the words are names.
     """
     words = column.isin(MISSING)
     if kept or not words.any():

@@ -31,7 +31,7 @@ class Source(NamedTuple):
 
 
 class _Gzip(gzip.GzipFile):
-    """Refuses what unpacks to far too much."""
+    """A gzip reader that rejects a file whose unpacked content is far too large."""
 
     def read(self, size: int | None = -1) -> bytes:
         data = super().read(size)
@@ -40,7 +40,7 @@ class _Gzip(gzip.GzipFile):
 
 
 def first_bytes(path: Path) -> bytes:
-    """Return what tells the kind of a file; refuse one that is larger than the free memory."""
+    """Return the first bytes, which identify the file type; reject a file larger than free RAM."""
     size, free = regular_file(path).stat().st_size / 1e9, free_memory() / 1e9
     if size > free:
         raise FileRefused(f"{path} has {size:.1f} GB, and {free:.1f} GB of memory are free")
@@ -50,7 +50,7 @@ def first_bytes(path: Path) -> bytes:
 
 @contextmanager
 def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
-    """Open a file by its content, not its name; `sheet` is that of a workbook, None to decide."""
+    """Open a file by its content, not its name; `sheet` selects a worksheet, None detects it."""
     magic = first_bytes(path)
     check_unpacked(path)
     if magic == b"\xd0\xcf\x11\xe0":

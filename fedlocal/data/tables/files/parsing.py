@@ -23,9 +23,9 @@ WIDE, AT_ONCE = 1000, 1 << 28
 
 
 def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
-    """Return the examples, with a column more than the sample has, which catches longer rows.
+    """Parse the examples, with one more column than the sample has, to detect longer rows.
 
-    Columns are called by their places. Cells of `named` ones stay as they are written, `NA` too.
+    Columns are labeled by position. Cells of `named` columns stay as they are written, `NA` too.
     """
     import pandas as pd
 
@@ -63,7 +63,7 @@ def _largest(values: Any) -> Any:
 
 
 def _is_rounded(column: Any) -> bool:
-    """Whether missing cells, or parts of the file, have made floats of long whole numbers."""
+    """Whether missing cells or chunked parsing have turned long integers into floats."""
     long = column.abs().between(LARGEST, float("inf"), "left").any()
     return long and (column.hasnans or (column % 1 == 0).all())
 

@@ -60,7 +60,7 @@ def usual(rows: list[Row]) -> int:
 
 
 def find_separator(lines: list[str]) -> str:
-    """Return what splits the first lines most regularly; a comma if all have one cell."""
+    """Return the separator that splits the first lines most regularly; a comma for one column."""
     lines = lines[:LINES]
     text = "".join(lines)
     present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]

@@ -15,9 +15,9 @@ log = logging.getLogger(__name__)
 
 
 def outline(preparation: Preparation | None, tested: int | None = None) -> str:
-    """Return what machines must have alike, as JSON: names, categories and scaling, but no rows.
+    """Return what all machines must agree on, as JSON: names, categories and scaling; no rows.
 
-    `tested` is how many examples the machine sets aside, where its groups decide on that.
+    `tested` is how many examples the machine holds out, if its groups determine that number.
     """
     if preparation is None:
         return ""
@@ -48,7 +48,7 @@ def read_outline(text: str) -> dict[str, Any]:
     """Return what `outline` has written; nothing for "".
 
     Raises:
-        ValueError: Something else.
+        ValueError: The text is not an outline.
     """
     told = json.loads(text or "{}")
     texts = ("classes", "columns", "learnt") if isinstance(told, dict) else ()
@@ -67,7 +67,7 @@ def check_alike(outlines: Mapping[str, str]) -> None:
         outlines: See `outline`, by the machines' names for messages.
 
     Raises:
-        ValueError: One line that names two machines and the mend.
+        ValueError: One line that names two machines and the remedy.
     """
     told = {machine: read_outline(text) for machine, text in outlines.items()}
 
@@ -87,17 +87,17 @@ def check_alike(outlines: Mapping[str, str]) -> None:
     if found := differing("classes"):
         one, other, a, b = found
         raise ValueError(
-            f"{one} has the classes {listed(a)}, and {other} {listed(b)}; list all of them in"
+            f"{one} has the classes {listed(a)}, and {other} has {listed(b)}; list all of them in"
             " classes.txt next to the data, the same on every machine"
         )
     if found := differing("columns"):
         one, other, a, b = found
         if sorted(a) == sorted(b):
             raise ValueError(
-                f"{one} has the columns {listed(a)}, and {other} {listed(b)}; `fedlocal-deploy"
-                " describe` gives them one order"
+                f"{one} has the columns {listed(a)}, and {other} has {listed(b)}; `fedlocal-deploy"
+                " describe` puts them in the same order"
             )
         log.warning(
-            "%s has the columns %s, and %s %s; the columns are matched by position",
+            "%s has the columns %s, and %s has %s; the columns are matched by position",
             *(one, listed(a), other, listed(b)),
         )

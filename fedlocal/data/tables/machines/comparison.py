@@ -25,12 +25,12 @@ Parts = Mapping[str, Mapping[str, Any]]
 
 
 def texts_in(parts: Parts) -> set[str]:
-    """Return the texts of a column that any machine names."""
+    """Return the text values of a column that any machine's description lists."""
     return {text for part in parts.values() for text in part.get("values", ())}
 
 
 def differences(columns: Mapping[str, Parts]) -> list[str]:
-    """Return lines on ranges that do not overlap, texts that some machines lack, rare classes."""
+    """Return warnings about disjoint ranges, texts that some machines lack, and rare classes."""
     ranges, lone = dict[str, str](), dict[str, list[str]]()
     for name, parts in columns.items():
         ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
@@ -55,7 +55,7 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
 
 
 def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
-    """Return the overview of all machines, as far as their descriptions tell it."""
+    """Return the overview of all machines, as far as their descriptions allow."""
     told, target = [*descriptions.values()], made.target
     rows, goals = np.array([each["rows"] for each in told]), [each["target"] for each in told]
     counts: dict[tuple[str, str], Any] = {ROWS: rows}

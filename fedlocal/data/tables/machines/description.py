@@ -31,7 +31,7 @@ LEAST = 5
 # Columns whose texts name persons, however often each stands there.
 PERSONS = re.compile(r"(?i).*(name|patient|person)")
 
-# Kinds of columns, and what is told of each beside name, kind and number of known values. The last
+# Kinds of columns, and their fields in addition to name, kind and number of known values. The last
 # one goes with all others.
 NUMBERS, TEXTS, CLASSES, FEW = "numbers", "texts", "classes", "too few values"
 TOLD = {
@@ -62,11 +62,12 @@ def described(
 ) -> tuple[dict[str, Any], Overview]:
     """Return the description of a table, and its overview, which stays where the rows are.
 
-    `least` rows, or groups, must share a text or class before it is named. See `fedlocal.data.csv`.
+    `least` rows, or groups, must share a text or class before the description lists it. See
+    `fedlocal.data.csv`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
-        ValueError: No such column, or what the reader refuses.
+        ValueError: No such column, or a file that cannot be parsed.
     """
     import pandas as pd
 
@@ -106,17 +107,17 @@ def described(
 
 
 def _names_rows(column: Column) -> str:
-    """Return why the texts of a column must stay where they are; "" if they may be named."""
+    """Return why a column's texts must not leave the machine; "" if they may be listed."""
     import pandas as pd
 
     if pd.api.types.is_numeric_dtype(column):
         return ""
     name, different = str(column.name), column.nunique()
     if different == len(column) > 2:
-        return "another text in each row"
+        return "has a different text in each row"
     if different > MOST_CATEGORIES:
         return f"{different} different texts"
-    return "may name persons" if PERSONS.fullmatch(name) or ID.fullmatch(name) else ""
+    return "may identify persons" if PERSONS.fullmatch(name) or ID.fullmatch(name) else ""
 
 
 def _described(column: Column, who: Column, least: int, classes: bool = False) -> dict[str, Any]:
@@ -152,7 +153,7 @@ def _described(column: Column, who: Column, least: int, classes: bool = False) -
 
 
 def lines(description: Mapping[str, Any]) -> list[str]:
-    """Return in few words what a description tells, and what it leaves out."""
+    """Return log lines that summarize what a description contains and what it leaves out."""
     parts = [description["target"], *description["columns"]]
     texts = [
         f"{part['name']} ({', '.join(part['values'])})" for part in parts if part.get("values")
@@ -178,7 +179,7 @@ def read_description(path: Path) -> dict[str, Any]:
     with parsing(path, "the description of a table", "`fedlocal-deploy describe TABLE` makes one"):
         check_format(path, stored["format"])
         if "rows" not in stored:
-            raise ValueError("it is joined already")
+            raise ValueError("it is already the result of joining descriptions")
         for part in (stored["target"], *stored["columns"]):
             for key in ("name", "known", *TOLD[part["kind"]]):
                 part[key]

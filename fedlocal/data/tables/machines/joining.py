@@ -31,17 +31,18 @@ def join(
     positive: str | None = None,
     indicators: bool = False,
 ) -> Preparation:
-    """Return the preprocessing of all machines, and name how their columns differ.
+    """Return the preprocessing for all machines, and warn about how their columns differ.
 
     Mean and standard deviation are those of all rows together. Missing numbers become the mean of
-    the machines' medians, weighted by their values. What one machine leaves out is no input. What
-    one says of missing values, units and groups holds for all.
+    the machines' medians, weighted by their numbers of values. A column that any machine leaves out
+    is not an input. Any machine's settings for missing values, units and groups apply to all
+    machines.
 
     Args:
-        descriptions: By names for messages, such as their files.
-        drop: Further columns that are no inputs.
-        positive: Of two classes the one with the index 1.
-        indicators: Whether missing numbers are marked by inputs of their own.
+        descriptions: The descriptions, keyed by a name for messages, such as the file name.
+        drop: Further columns to exclude from the inputs.
+        positive: The positive class (index 1) in binary classification.
+        indicators: Whether to add missing-value indicators for numeric columns.
 
     Raises:
         ValueError: A column that a machine lacks, or has as another kind or in another unit.
@@ -52,7 +53,7 @@ def join(
         if first == second:
             log.warning("%s and %s are the same; their rows are counted twice", one, other)
     left_out = {name: why for each in told for name, why in each["left_out"].items()}
-    left_out |= dict.fromkeys(find_columns([*columns], drop, "drop"), "as you say")
+    left_out |= dict.fromkeys(find_columns([*columns], drop, "drop"), "listed in --drop")
     gone = {name.casefold() for name in left_out} - {goal.casefold()}
     columns = {name: parts for name, parts in columns.items() if name.casefold() not in gone}
     for name, parts in columns.items():
@@ -82,7 +83,7 @@ def join(
 
 
 def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
-    """Return the name of the target, and the parts of all columns, as the first one spells them."""
+    """Return the target's name and each column's parts, spelled as in the first description."""
     columns, goals = dict[str, dict[str, Any]](), dict[str, str]()
     for file, each in descriptions.items():
         parts: dict[str, Any] = {one["name"]: one for one in (each["target"], *each["columns"])}
@@ -104,7 +105,7 @@ def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
 
 
 def _one(setting: str, given: Iterable[str | None]) -> str | None:
-    """Return what all descriptions say that say anything."""
+    """Return the value of a setting, on which all descriptions that set it must agree."""
     values = {value.casefold(): value for value in given if value is not None}
     if len(values) > 1:
         raise ValueError(
