@@ -6,7 +6,7 @@ defaults:
 _target_: fedlocal.data.on_nodes
 num_clients: ${K}
 columns: null       # for tables: the server's columns.json, from `fedlocal-deploy describe`
-preparation: null   # the server's file of public knowledge, in place of columns.json
+preparation: null   # the server's preprocessing file of public knowledge; replaces columns.json
 input_shape: null   # shape of one input, such as [8,8]; null takes it from columns.json
 num_classes: null   # null for regression, or to take the number from columns.json
 test: null          # the server's test data: a table, an .npz file or a folder of images

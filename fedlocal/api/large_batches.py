@@ -50,13 +50,13 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
     )
     # A custom loss may do without logits.
     if sim.start.is_cpu and has_known_weights(objective.loss) and needed > free_memory():
-        raise ValueError(f"{message}. Give a smaller dataset.max_tokens")
+        raise ValueError(f"{message}. Set a smaller dataset.max_tokens")
     log.warning("%s", message)
     return sim
 
 
 def _cause_of_large_batches(sim: Simulation, has_large_chunks: bool) -> str:
-    """Return what makes large batches; "" if nothing does.
+    """Return the setting or computation that causes large batches; "" if there is none.
 
     Args:
         sim: A run whose largest client has too many windows for one batch.
@@ -79,6 +79,9 @@ def _why_not_split(sim: Simulation) -> str:
         return ""
     # A trial on a few windows cannot show that a custom loss is a mean: it may skip a rare token.
     if not has_known_weights(objective.loss) or objective.random[1]:
-        return "if the loss is a mean over targets, set accumulate=2 to allow any number of them"
+        return (
+            "if the loss is a mean over targets, set accumulate=2 to allow any number of"
+            " micro-batches"
+        )
     rows = torch.arange(_TRIAL_WINDOWS, device=sim.start.device) % len(objective.y)
     return why_not_accumulated(objective, sim.start, sim.own, rows)

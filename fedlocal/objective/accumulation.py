@@ -10,14 +10,14 @@ from fedlocal.objective.gradients import Batch, StepGradient
 from fedlocal.objective.random_stream import Stream
 from fedlocal.vectors.trees import Tree, take, tree_map
 
-# Tokens of a batch above which gradient accumulation reads a token file part by part.
+# With gradient accumulation, a batch of more tokens than this is read one micro-batch at a time.
 _TOKENS_AT_ONCE = 1 << 20
 # A batch of up to this many times `micro_batch` examples is not split into micro-batches.
 _UNSPLIT = 16
 
 
 class Divisible(NamedTuple):
-    """The examples of a batch, which can be read in parts.
+    """The examples of a batch, which can be read one micro-batch at a time.
 
     Attributes:
         size: Number of examples.
@@ -60,16 +60,16 @@ def accumulated(
     batch: Batch,
     parts: int,
 ) -> StepGradient:
-    """Return the mean of gradient and loss over parts, weighted by the targets that count.
+    """Return the mean gradient and loss of micro-batches, weighted by their non-ignored targets.
 
     Args:
-        gradient: Function of a part's inputs, targets and batch; it changes no buffer.
+        gradient: Function of a micro-batch's inputs, targets and `Batch`; changes no buffer.
         examples: The examples of the batch.
-        batch: Its mask and key.
-        parts: Number of parts, if there are as many examples.
+        batch: The batch, with its padding mask and random key.
+        parts: Number of micro-batches; capped at the number of examples.
     """
     parts = min(parts, examples.size)
-    # With one key all parts would drop the same units.
+    # With a single key, dropout would drop the same units in every micro-batch.
     keys = () if batch.key == () else Stream(batch.key).bits((parts,))
 
     total_count = examples.weight(slice(None))

@@ -16,18 +16,18 @@ from fedlocal.vectors.trees import leaves
 
 log = logging.getLogger(__name__)
 
-# Standard deviation of the change of the parameters: at the start all outputs may be equal.
+# Standard deviation of the noise added to the parameters: initially all outputs may be equal.
 MOVED = 0.02
 
 
 def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> None:
-    """Raise ValueError if parts give another gradient; say if they draw other random numbers.
+    """Raise ValueError if micro-batches change the gradient; warn if random numbers differ.
 
     Args:
         objective: Model, loss and examples.
         x: The initial shared parameters, [P].
-        own: The other parts of the model at the start.
-        rows: Examples of a trial, [B].
+        own: The initial personal parameters and buffers.
+        rows: Indices of the examples on which the gradients are compared, [B].
     """
     given = f"accumulate={objective.accumulate}"
     if reason := why_not_accumulated(objective, x, own, rows):
@@ -44,13 +44,13 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
 
 
 def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
-    """Return why micro-batches give another gradient than the batch of `rows`; "" if none."""
+    """Return why micro-batches would change the gradient on `rows`; "" if they would not."""
     if own.buffers != ():
         return (
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
             " place of BatchNorm, or buffers=frozen"
         )
-    remedy = "; leave accumulate out, and lower batch_size for less memory"
+    remedy = "; remove accumulate, and lower batch_size to save memory"
     remedy *= objective.accumulate > 1
     if objective.in_context is not None:
         return f"the loss reads more than outputs and targets{remedy}"

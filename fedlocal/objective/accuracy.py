@@ -15,9 +15,11 @@ CERTAIN = 10.0
 
 
 class Count(NamedTuple):
-    """Number of elements that were predicted right, and of all that were counted.
+    """Counts from which accuracy is computed.
 
-    `right` is NaN where one of them has no prediction.
+    Attributes:
+        right: Number of correct predictions; NaN if a counted element has no prediction.
+        counted: Number of elements whose target is not ignored.
     """
 
     right: float
@@ -25,13 +27,13 @@ class Count(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """Rule by which predictions are read off a model's output.
+    """Rule that converts a model's output into predicted classes.
 
-    axis: Axis of the output that has a score for each class; None where each element has one score,
-    of class 1 against class 0.
-    threshold: A score above it means class 1.
-    ignored: Target that is not counted, besides all below `lowest`.
-    lowest: The smallest class: -1 where the classes of one score are -1 and 1.
+    Attributes:
+        axis: Class axis of the output; None for binary classification with one score per element.
+        threshold: In the binary case, a score above this threshold predicts class 1.
+        ignored: Target value that is ignored, in addition to all values below `lowest`.
+        lowest: The smallest class label: -1 for binary labels -1 and 1, and otherwise 0.
     """
 
     axis: int | None
@@ -41,11 +43,11 @@ class Rule(NamedTuple):
 
 
 def rule_of(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> Rule | None:
-    """Return the rule by which predictions are read off an output; None if there is no accuracy.
+    """Return the rule that converts outputs into predictions; None if accuracy is undefined.
 
-    Shapes decide: class scores stand along an axis that the targets lack. A score for each
-    element (a binary class, or several labels an example) is compared with the value at which the
-    loss of both classes is equal: 0 for logits, 0.5 for probabilities.
+    The class axis is the axis of the output that the targets lack. With one score per element
+    (binary or multi-label classification), the threshold is the score at which both classes have
+    the same loss: 0 for logits, 0.5 for probabilities.
 
     Args:
         output: Output of the model, [B, ...].
@@ -54,8 +56,8 @@ def rule_of(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> Rul
 
     >>> rule_of(torch.zeros(8, 5, 90), torch.zeros(8, 5, dtype=int), cross_entropy).axis
     2
-    >>> pictures, loss = torch.zeros(8, 3, 4, 4), torch.nn.CrossEntropyLoss()
-    >>> rule_of(pictures, torch.zeros(8, 4, 4, dtype=int), loss).axis
+    >>> images, loss = torch.zeros(8, 3, 4, 4), torch.nn.CrossEntropyLoss()
+    >>> rule_of(images, torch.zeros(8, 4, 4, dtype=int), loss).axis
     1
     >>> rule_of(torch.zeros(8, 3), torch.zeros(8, 3), torch.nn.MSELoss())
     """
@@ -66,7 +68,7 @@ def rule_of(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> Rul
         return None
     fitting = [a for a in {1, len(shape) - 1} if shape[:a] + shape[a + 1 :] == wanted]
     if len(fitting) == 2:
-        # Our cross_entropy has scores along the last axis, torch along the second; others say it.
+        # Our cross_entropy has classes on the last axis, torch on axis 1; others set class_dim.
         last = function_of(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
         fitting = [len(shape) - 1] if last else [1]
     return Rule(fitting[0], ignored=ignored_target(loss)) if fitting else None
@@ -100,9 +102,9 @@ def _elementwise(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -
 
 
 def _are_signs(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> bool:
-    """Return whether targets are -1 and 1, and -1 is a class to the loss, as to a hinge loss.
+    """Return whether the targets are -1 and 1 and the loss treats -1 as a class, as hinge does.
 
-    To other losses it is an unknown label. The opposite score and class then cost something else.
+    Other losses treat -1 as an unknown label. Their value changes if score and target are negated.
     """
     if targets.dtype == torch.bool or not bool((targets == -1).any() & (targets.abs() == 1).all()):
         return False
@@ -115,7 +117,7 @@ def _are_signs(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> 
 
 
 def count_right(output: Tensor, targets: Tensor, rule: Rule) -> Count:
-    """Count the elements whose class is predicted, leaving out those that are ignored."""
+    """Count the correct predictions, excluding the elements whose target is ignored."""
     counted = is_counted(targets, rule)
     right = (predicted_classes(output, targets, rule) == targets) & counted
     is_known = has_predictions(output, targets, rule)
@@ -123,11 +125,11 @@ def count_right(output: Tensor, targets: Tensor, rule: Rule) -> Count:
 
 
 def has_predictions(output: Tensor, targets: Tensor, rule: Rule | None) -> bool:
-    """Return whether an output predicts every element that is counted.
+    """Return whether the output has a prediction for every element whose target is not ignored.
 
-    NaN is no prediction. Of the scores of several classes the largest must be finite: the softmax
-    of others is NaN, and `argmax` would still name a class. -inf, the score of an excluded class,
-    may stand beside it. A single infinite score is certain of its class.
+    NaN is not a prediction. With several classes the largest score must be finite: otherwise the
+    softmax is NaN, although `argmax` still returns a class. The other scores may be -inf, which
+    excludes a class. In the binary case, an infinite score is a certain prediction.
 
     >>> outputs, targets = torch.tensor([[0.0, -torch.inf], [torch.nan, 0.0]]), torch.tensor([0, 0])
     >>> [has_predictions(outputs[:n], targets[:n], Rule(axis=1)) for n in (1, 2)]
@@ -151,13 +153,13 @@ def predicted_classes(output: Tensor, targets: Tensor, rule: Rule) -> Tensor:
 
 
 def classes_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
-    """Return the predicted and the right class of every counted element, [m] and [m]."""
+    """Return the predicted and the true class of every counted element, [m] and [m]."""
     counted = is_counted(targets, rule)
     return predicted_classes(output, targets, rule)[counted], targets[counted]
 
 
 def scores_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
-    """Return the scores of every counted element, and its right class, [m].
+    """Return the scores of every counted element, and its true class, [m].
 
     Scores are [m, C], or [m] where each element has one score, of class 1 against class 0.
     """
@@ -169,7 +171,7 @@ def scores_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tens
 
 
 def is_counted(targets: Tensor, rule: Rule) -> Tensor:
-    """Return a mask of the targets that are counted: none below all classes, none ignored."""
+    """Return a mask of the targets that are neither ignored nor below the smallest class label."""
     counted = torch.ones_like(targets, dtype=torch.bool)
     if targets.dtype != torch.bool:
         counted = targets >= rule.lowest

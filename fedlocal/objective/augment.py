@@ -1,7 +1,7 @@
 """Data augmentation of a mini-batch of images, drawn anew for every local step.
 
-Draws are a function of (seed, purpose, client, round), like the mini-batches, and are made before
-the round: `torch.vmap` takes no random calls inside the step, where they are applied. Only local
+The random parameters are a function of (seed, purpose, client, round), like the mini-batches. They
+are drawn before the round, because `torch.vmap` allows no random calls inside the step. Only local
 steps see augmented images; evaluations and full gradients do not.
 """
 
@@ -31,8 +31,8 @@ class Augment(ABC):
         """
         if x.dim() != 4 or not x.is_floating_point():
             raise ValueError(
-                f"augment={self} needs images [C, H, W] of numbers, an example is"
-                f" {list(x.shape[1:])} of {x.dtype}; use augment=none, or data that are images"
+                f"augment={self} needs images [C, H, W] of floating-point numbers, but an example"
+                f" is {list(x.shape[1:])} of {x.dtype}; use augment=none, or data that are images"
                 " (digits: dataset.flat=false; bytes: Clients(..., pixels=Pixels(mean, std)))"
             )
 
@@ -102,8 +102,8 @@ class NoAugment(Augment):
 class CropFlip(Augment, MovesTargets):
     """Random crop and horizontal flip: pad with zeros, crop to the original size, and mirror.
 
-    Zeros stand for the mean color where inputs are standardized, as in the paper. torchvision's
-    usual chain pads before it standardizes, with black.
+    In standardized inputs zero is the mean color, so the padding has that color, as in the paper.
+    The usual torchvision pipeline pads with black, before standardization.
 
     Dense targets are padded with a target that the loss ignores. If the loss ignores no target,
     images and targets are both padded by reflection.
@@ -122,14 +122,14 @@ class CropFlip(Augment, MovesTargets):
     def __post_init__(self) -> None:
         """Raise ValueError for a negative padding."""
         if self.padding < 0:
-            raise ValueError(f"augment.padding must be >= 0, got {self.padding}; usual is 4")
+            raise ValueError(f"augment.padding must be >= 0, got {self.padding}; the default is 4")
 
     def check(self, x: Tensor) -> None:
         super().check(x)
         if self.padding >= min(x.shape[2:]):
             raise ValueError(
                 f"augment.padding={self.padding} may crop away all of an image of {x.shape[2]} x"
-                f" {x.shape[3]}; an eighth of the image size is usual"
+                f" {x.shape[3]}; a typical padding is an eighth of the image size"
             )
 
     def draw(
@@ -180,10 +180,10 @@ class ResizedCrop(Augment, MovesTargets):
     flip: bool = True
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a share outside (0, 1]."""
+        """Raise ValueError if `least_area` is outside (0, 1]."""
         if not 0 < self.least_area <= 1:
             raise ValueError(
-                f"augment.least_area must be in (0, 1], got {self.least_area}; usual is 0.08"
+                f"augment.least_area must be in (0, 1], got {self.least_area}; the default is 0.08"
             )
 
     def draw(
@@ -225,12 +225,12 @@ class ResizedCrop(Augment, MovesTargets):
 
 
 def _nearest(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
-    """Return the line of the part that holds the center of each target line, [B, size]."""
+    """Return the crop's row or column nearest to each output row or column, [B, size]."""
     return start.unsqueeze(1) + (2 * target + 1) * length.unsqueeze(1) // (2 * size)
 
 
 def _reflected(lines: Tensor, size: int) -> Tensor:
-    """Return lines outside 0..size-1 as their mirror images at the first or the last line."""
+    """Reflect row or column indices outside 0..size-1 at the border of the image."""
     return size - 1 - (size - 1 - lines.abs()).abs()
 
 
@@ -239,7 +239,7 @@ def _between(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the two lines to interpolate for each target line, and the second's weight.
 
-    All are [B, size]. Pixel centers coincide; nothing outside the part is used.
+    All are [B, size]. Pixel centers coincide; no pixel outside the crop is used.
     """
     # Padded examples have a length of 0.
     start, last = start.unsqueeze(1), (start + length - 1).clamp(min=0).unsqueeze(1)

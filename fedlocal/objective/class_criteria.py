@@ -17,10 +17,10 @@ NOTHING = -100
 
 
 class Classes(Criterion, ABC):
-    """Loss of class scores against the index of the right class.
+    """Base class of classification losses, which compare class scores with class indices.
 
     The loss of a batch is the mean over its targets that are not ignored, weighted as in torch if
-    there are weights. If all targets are ignored it is 0, where torch has NaN.
+    there are weights. If all targets are ignored, the loss is 0, whereas torch returns NaN.
 
     Args:
         ignore_index: Ignored target; None ignores none.
@@ -40,7 +40,7 @@ class Classes(Criterion, ABC):
 
     @abstractmethod
     def each(self, output: Tensor, target: Tensor) -> Tensor:
-        """Compute each target's loss [n, ...], 0 if left out; output is [n, C, ...]."""
+        """Compute each target's loss [n, ...], 0 if it is ignored; `output` is [n, C, ...]."""
 
     def forward(self, output: Tensor, target: Tensor) -> Tensor:
         """Compute the mean over the batch, [].
@@ -58,15 +58,16 @@ class Classes(Criterion, ABC):
     def aligned(self, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
         """Return the scores, [n, C, ...], and their targets, [n, ...].
 
-        Classes along the last dimension stay there, in a row for each target. A softmax along
-        another one takes longer, and its sums lose digits where classes are many.
+        If the classes are the last dimension, the output is flattened to one row per target. A
+        softmax along any other dimension is slower, and loses precision when there are many
+        classes.
         """
         if self.dim(output, target) == 1:
             return output, target
         return output.reshape(-1, output.shape[-1]), target.reshape(-1)
 
     def mean(self, each: Tensor, target: Tensor) -> Tensor:
-        """Return the mean [] of values of every target, [n, ...], 0 if left out."""
+        """Return the mean [] of per-target values [n, ...], which are 0 for ignored targets."""
         weights = self.weight_of(target)
         if weights is None:
             return each.sum() / each.numel()
@@ -74,7 +75,7 @@ class Classes(Criterion, ABC):
         return each.sum() / torch.where(total > 0, total, 1.0)
 
     def weight_of(self, target: Tensor) -> Tensor | None:
-        """Return the weight of every target [n, ...], 0 if left out; None if all weigh 1."""
+        """Return each target's weight [n, ...], 0 if it is ignored; None if all weights are 1."""
         return None if self.ignore_index is None else target != self.ignore_index
 
     def dim(self, output: Tensor, target: Tensor) -> int:
@@ -90,17 +91,17 @@ class Classes(Criterion, ABC):
             )
         if len(found) > 1 and output.dim() > 2:
             raise self.refusal(
-                f"cannot tell which dimension of output {list(shape)} has the classes; say"
+                f"cannot tell which dimension of output {list(shape)} has the classes; set"
                 " class_dim=-1 (the last) or class_dim=1"
             )
         return found[0]
 
     def fit(self, output: Tensor, targets: Tensor) -> None:
-        """Raise ValueError for indices that are not class."""
+        """Raise ValueError for a model with one output, or a target that is not a class index."""
         classes = output.shape[self.dim(output, targets[: len(output)])]
         if classes < 2:
             raise self.refusal(
-                "needs a score for each of two or more classes, and the model has one output; use"
+                "needs a score for each of two or more classes, but the model has one output; use"
                 " loss=bce, which takes one logit"
             )
         if are_classes(targets, classes):
@@ -109,7 +110,7 @@ class Classes(Criterion, ABC):
         if len(counted) and not 0 <= int(counted.min()) <= int(counted.max()) < classes:
             low, high = int(counted.min()), int(counted.max())
             from_one = (low, high) == (1, classes)
-            fix = "subtract 1" if from_one else "give the model more outputs, or ignore_index"
+            fix = "subtract 1" if from_one else "give the model more outputs, or set ignore_index"
             if low < 0:
                 fix = f"remove the targets below 0, or skip them with ignore_index={low}"
             raise self.refusal(
@@ -121,8 +122,8 @@ class Classes(Criterion, ABC):
 class CrossEntropy(Classes):
     """Cross-entropy of logits: `torch.nn.functional.cross_entropy`.
 
-    With class weights the mean is weighted as in torch: the sum is divided by the weights of the
-    batch. A rare class therefore weighs more only within its batch.
+    With class weights the mean is weighted as in torch: the sum is divided by the total weight of
+    the batch. A rare class therefore weighs more only within its batch.
 
     Args:
         class_weights: Weight of each class, [C]; "balanced" is n / (C' n_c) for the n_c training
@@ -194,7 +195,7 @@ class CrossEntropy(Classes):
         if self.weights is not None and len(self.weights) != classes:
             raise self.refusal(
                 f"has {len(self.weights)} class_weights, and the model has {classes} outputs; give"
-                " one for each, or balanced"
+                " one weight per class, or use class_weights=balanced"
             )
 
 
@@ -211,7 +212,7 @@ class NLL(Classes):
         total = output.logsumexp(self.dim(output, targets[: len(output)])).abs().max()
         if not total < 1e-2:
             raise self.refusal(
-                "needs log-probabilities, and the exponentials of the model's outputs do not sum"
+                "needs log-probabilities, but the exponentials of the model's outputs do not sum"
                 " to 1; end the model with log_softmax, or use loss=cross_entropy for logits"
             )
 

@@ -1,11 +1,11 @@
 """Class prototypes: the mean features of each class as a model's only shared parameters.
 
-The model gets a parameter `class_means`, [C, D + 1], that its `forward` does not read: the mean
-features [D] of each class, and whether anybody has the class. All other parameters are personal.
-
-During the local steps a client adds up there the features that it sees of each class, and how many
-they are: these sums are minus the gradient of a term whose value is 0, and each step subtracts it
-as it is (`rounds/client.py`). The server reads their quotient.
+The model gets a parameter `class_means`, [C, D + 1], that its `forward` does not read. A row holds
+the mean features [D] of a class, and a flag for whether any client has the class. All other
+parameters are personal. During the local steps, a client accumulates in this parameter the sum and
+the count of its features for each class. These sums are the negative gradient of a loss term whose
+value is 0, and each step subtracts that gradient unscaled (`rounds/local_step.py`). The server
+divides the sums by the counts.
 """
 
 from collections.abc import Callable
@@ -24,21 +24,21 @@ from fedlocal.objective.loss_context import (
 from fedlocal.slots.mixing import ClassMeans
 
 NAME = "class_means"
-# Factor of the sums. Beside them the old means that they are added to are lost in rounding.
+# Scale of the sums, so large that the old means to which they are added are lost in rounding.
 SCALE = 2.0**10
 
 
 def without_class_means(model: nn.Module) -> nn.Module:
-    """Return the user's model, given that of the run, which is changed."""
+    """Remove the parameter `class_means` from a model in place, and return the model."""
     delattr(model, NAME)
     return model
 
 
 class NearClassMeans:
-    """A loss with the squared distance of the features from the received mean of their class."""
+    """A loss plus the squared distance between the features and their class's global prototype."""
 
     def __init__(self, loss: Callable[..., Tensor], options: ClassMeans) -> None:
-        """Take the loss, which may have a context itself, and the options of the distance."""
+        """Wrap a loss, which may take a context itself; `options` configure the distance term."""
         self.loss, self.options = loss, options
         self._in_context = takes_context(loss)
         self.reads_previous = self._in_context and getattr(loss, "reads_previous", True)
@@ -52,7 +52,7 @@ class NearClassMeans:
         classes = torch.arange(len(means), device=target.device)
         member = (target.unsqueeze(1) == classes).to(features.dtype)
         wanted = member @ means
-        # Classes of which there is no mean yet have no distance.
+        # A class that has no prototype yet adds no distance.
         distance = wanted[:, -1] * (features - wanted[:, :-1]).square().mean(1)
         seen = torch.cat([features.detach(), torch.ones_like(features[:, :1])], 1)
         own = context.parameters[NAME]
@@ -67,7 +67,7 @@ def with_class_means(
     """Give a model the parameter `class_means`; return the loss of local steps.
 
     Args:
-        model: The model, which is changed.
+        model: The model, which is modified in place.
         loss: (output, target) -> scalar, perhaps with a context.
         options: Options of the distance.
         inputs: Some examples, [b, ...].
@@ -78,8 +78,9 @@ def with_class_means(
     """
     if y.dim() != 1 or y.is_floating_point():
         raise ValueError(
-            "clients exchange mean features of each class, and the targets are not one class for"
-            f" each example: {y.dtype} {list(y.shape)}; use another strategy, such as local_only"
+            "clients exchange mean features of each class (prototypes), but the targets are not"
+            f" one class for each example: {y.dtype} {list(y.shape)}; use another strategy, such"
+            " as local_only"
         )
     tried = deep_copy(model).eval()
     with torch.no_grad(), layers_of(tried) as layers:

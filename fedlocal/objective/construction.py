@@ -1,4 +1,4 @@
-"""Build a run's objective from a user's model and loss, or refuse them in one line."""
+"""Build a run's objective from a user's model and loss, and check both in a dry run."""
 
 import warnings
 from collections.abc import Callable
@@ -64,15 +64,17 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.trees import BufferSpec
 
-# Copies of the trained parameters that every run makes; most make 15 to 30.
+# Fewest copies of the trained parameters that a run holds; most runs hold 15 to 30.
 FEWEST_COPIES = 6
 
 
 class Start(NamedTuple):
-    """The objective of a run, and the vectors that it starts from.
+    """The objective of a run, and the model's initial values.
 
-    shared: Shared parameters, [P].
-    own: Personal parameters and changing buffers.
+    Attributes:
+        objective: Model, loss and training examples.
+        shared: Initial shared parameters, [P].
+        own: Initial personal parameters, and the buffers that `forward` changes.
     """
 
     objective: Objective
@@ -92,13 +94,13 @@ def objective_of(
     exchanged: ClassMeans | None = None,
     adapters: Adapters | None = None,
 ) -> Start:
-    """Copy a model to its device, split its tensors and try it on one batch.
+    """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
 
-    Without a loss it is chosen by the targets: see `default_loss`. Where clients exchange means of
-    classes in place of parameters, all parameters are personal.
+    If `loss` is None, it is chosen from the targets: see `default_loss`. If clients exchange class
+    prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal.
 
     Raises:
-        ValueError: Model, loss or options cannot be computed right; the message says why.
+        ValueError: The model, the loss or the options are not supported; the message says why.
     """
     check_model(model)
     dtype = as_dtype(dtype)
@@ -140,7 +142,7 @@ def objective_of(
         check_all_targets(criterion, first, y)
     traits, still = _tried(model, criterion, clients, batch_size, tried, options.buffers)
     _check_real(traits.changed, model)
-    # Outputs that are drawn at random depend on the batch as well.
+    # Random outputs count as depending on the batch.
     rowwise = not traits.random[1] and is_rowwise(
         deep_copy(model).eval(), probe_inputs(clients, examples)
     )
@@ -191,10 +193,10 @@ def objective_of(
 
 
 def _tried_in_context(start: Start, inputs: Tensor, targets: Tensor) -> Start:
-    """Try the loss with a context; return the run with what it draws there.
+    """Call the loss with a `LossContext`, and record whether it draws random numbers.
 
     Raises:
-        ValueError: It fails, or does what no run can repeat.
+        ValueError: The loss fails, or is not reproducible.
     """
     objective, x, own = start
     assert objective.in_context is not None
@@ -215,8 +217,8 @@ def _own_l2(model: nn.Module) -> float:
     if not 0 < number < float("inf"):
         return 0.0
     warnings.warn(
-        f"the model's attribute l2={value} adds l2 / 2 |parameters|^2 to the objective; say"
-        f" simulate(l2={value}) instead, model.l2={value} on the command line, and rename the"
+        f"the model's attribute l2={value} adds l2 / 2 |parameters|^2 to the objective; use"
+        f" simulate(l2={value}) instead, or model.l2={value} on the command line, and rename the"
         " attribute if it means something else",
         FutureWarning,
         stacklevel=5,
@@ -228,8 +230,9 @@ def _check_real(changed: tuple[str, ...], model: nn.Module) -> None:
     for name in changed:
         if model.get_buffer(name).is_complex():
             raise ValueError(
-                f"forward changes the buffer {name}, which is complex, and vectors are real; keep"
-                " it as [..., 2] and use torch.view_as_complex, or take buffers='frozen'"
+                f"forward changes the buffer {name}, which is complex, but buffers that change"
+                " must be real; keep it as [..., 2] and use torch.view_as_complex, or set"
+                " buffers='frozen'"
             )
 
 
@@ -237,13 +240,13 @@ def check_test(start: Start, x: Tensor, y: Tensor, name: str = "test") -> None:
     """Check all test targets against the model's output, and try the loss on the first examples.
 
     Args:
-        start: The run.
-        x: Test inputs, kept like those of the run, [n, ...].
+        start: The run's objective and initial values.
+        x: Test inputs, in the format of the training inputs, [n, ...].
         y: Test targets, [n, ...].
         name: Name of the set in messages.
 
     Raises:
-        ValueError: Model or loss cannot take them.
+        ValueError: The model or the loss does not accept the test examples.
     """
     objective, loss = start.objective, start.objective.loss
     model, count = deep_copy(objective.evaluated), trial_size(objective.accumulate)
@@ -251,7 +254,7 @@ def check_test(start: Start, x: Tensor, y: Tensor, name: str = "test") -> None:
     dry_run = DryRun(model, loss, *first)
     try:
         with torch.no_grad():
-            # A copy: balanced weights are those of the training examples.
+            # Use a copy: balanced class weights must stay those of the training examples.
             check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
         dry_run.trial()
     except ValueError as error:

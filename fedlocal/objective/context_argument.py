@@ -1,7 +1,8 @@
 """Detect whether a loss has an argument for a `LossContext`.
 
-It is the third one: a required `context`, or any name with the annotation `LossContext`. An
-optional `context` without it is a setting of the user's own.
+The context is the third argument: either a required argument named `context`, or an argument of any
+name that is annotated as `LossContext`. An optional `context` without that annotation is an
+ordinary setting of the user's loss.
 """
 
 import logging
@@ -15,13 +16,14 @@ from torch import Tensor, nn
 
 log = logging.getLogger(__name__)
 
-# Attribute of a loss whose argument `context` is ours in any case, as before fedlocal 0.4.
+# Attribute of a loss whose argument `context` always gets the `LossContext`, as before fedlocal
+# 0.4.
 BY_NAME = "_context_by_name_"
 BY_PLACE = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 
 
 def takes_context(loss: Callable[..., Tensor]) -> bool:
-    """Return whether a loss asks for a context.
+    """Return whether a loss has an argument for a `LossContext`.
 
     >>> takes_context(lambda output, target, context: output.mean())
     True
@@ -32,7 +34,7 @@ def takes_context(loss: Callable[..., Tensor]) -> bool:
 
 
 def without_context(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
-    """Return the loss of evaluations, (output, target) -> scalar: its context is None."""
+    """Return the loss as evaluations call it, (output, target) -> scalar, without a context."""
     argument = _asking(loss)
     if argument is None or argument.default is not Parameter.empty:
         return loss
@@ -40,7 +42,7 @@ def without_context(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], T
 
 
 def tell_of_own(loss: Callable[..., Tensor]) -> None:
-    """Log how a loss asks for a context, if it has an optional argument of this name."""
+    """Warn if a loss has an optional argument `context` that will not get the `LossContext`."""
     own = _arguments(loss).get("context")
     if own is not None and own.kind in BY_PLACE and _asking(loss) is None:
         log.warning(
@@ -60,7 +62,8 @@ def _asking(loss: Callable[..., Tensor]) -> Parameter | None:
     """Return the argument for the context; None if there is none.
 
     Raises:
-        ValueError: It is not the third one, or a third one of another name is needed.
+        ValueError: The context is not the third argument, or the loss requires a third argument
+            that is not a context.
     """
     arguments = [*_arguments(loss).values()]
     third = next((each for each in arguments[2:3] if each.kind in BY_PLACE), None)
@@ -88,17 +91,17 @@ def _arguments(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
     try:
         return signature(loss.forward if isinstance(loss, nn.Module) else loss).parameters
     except (TypeError, ValueError):
-        # Functions of C have no signature.
+        # Functions implemented in C have no signature.
         return {}
 
 
 def _is_annotated(argument: Parameter) -> bool:
-    # The annotation may be text, and one of several.
+    # The annotation may be a string, or a union of types.
     return re.search(r"\bLossContext\b", str(argument.annotation)) is not None
 
 
 def _inherits(loss: Callable[..., Tensor]) -> bool:
-    """Return whether a module overrides the `forward` of one that asks, such as `MOON`."""
+    """Return whether a base class of the module, such as `MOON`, takes a `LossContext`."""
     kinds = type(loss).__mro__ if isinstance(loss, nn.Module) else ()
     bases = [vars(kind)["forward"] for kind in kinds if "forward" in vars(kind)]
     return any(_is_annotated(each) for base in bases for each in _arguments(base).values())

@@ -1,6 +1,6 @@
 """Published losses that read a client's context (`fedlocal.objective.loss_context`).
 
-In evaluations each is cross-entropy. Symbols are those of the papers.
+In evaluations, each of these losses is plain cross-entropy. The notation follows the papers.
 """
 
 from abc import ABC, abstractmethod
@@ -21,7 +21,7 @@ ABSENT = 1e-8
 
 
 class InContext(Classes, ABC):
-    """Cross-entropy that changes in local steps. Arguments are those of `Classes`."""
+    """Cross-entropy that local steps modify with the client's context; see `Classes`."""
 
     reads_previous: ClassVar[bool] = False
     trains_features: ClassVar[bool] = False
@@ -71,7 +71,7 @@ class MOON(InContext):
         class_dim: int | None = None,
     ) -> None:
         super().__init__(ignore_index, class_dim)
-        check_number("mu", mu, "; the paper tries 0.1 to 10", least=0)
+        check_number("mu", mu, "; the paper uses values from 0.1 to 10", least=0)
         check_number("temperature", temperature, above=0)
         self.mu, self.temperature, self.layer = mu, temperature, layer
 
@@ -182,7 +182,7 @@ class FedDecorr(InContext):
 
 
 class Calibrated(InContext):
-    """Cross-entropy of logits that depend on the classes which the client has."""
+    """Cross-entropy of logits that are adjusted by the client's label counts."""
 
     def in_context(self, output: Tensor, target: Tensor, context: LossContext) -> Tensor:
         dim = self.dim(output, target)
@@ -191,7 +191,7 @@ class Calibrated(InContext):
 
     @abstractmethod
     def calibrated(self, logits: Tensor, counts: Tensor) -> Tensor:
-        """Return other logits, [..., C]; `counts` are the client's examples of each class, [C]."""
+        """Return the adjusted logits, [..., C]; `counts` are the client's label counts, [C]."""
 
 
 class FedLC(Calibrated):
@@ -206,7 +206,7 @@ class FedLC(Calibrated):
 
     Args:
         tau: Strength of the calibration.
-        logit_adjustment: Take o_c + tau log(n_c / n) instead, by Menon, Jayasumana, Rawat, Jain,
+        logit_adjustment: Use o_c + tau log(n_c / n) instead, by Menon, Jayasumana, Rawat, Jain,
             Veit, Kumar. Long-tail Learning via Logit Adjustment. 2021.
             https://arxiv.org/abs/2007.07314
         ignore_index: See `Classes`.
@@ -257,7 +257,7 @@ class FedRS(Calibrated):
         class_dim: int | None = None,
     ) -> None:
         super().__init__(ignore_index, class_dim)
-        check_number("alpha", alpha, "; the paper takes 0.5 to 0.9", least=0)
+        check_number("alpha", alpha, "; the paper uses values from 0.5 to 0.9", least=0)
         self.alpha = alpha
 
     def settings(self) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Configurable losses: modules that map (output, target) to the mean over the batch.
 
-Values are those of `torch.nn.functional`. Branches look at shapes only, so nested `torch.vmap`
-takes them.
+The values equal those of `torch.nn.functional`. Control flow depends on shapes only, so the losses
+work under nested `torch.vmap`.
 """
 
 from abc import ABC, abstractmethod
@@ -36,7 +36,7 @@ class Criterion(nn.Module):
         """
 
     def refusal(self, why: str) -> ValueError:
-        """Return the error that says in one line why data do not suit this loss."""
+        """Return a one-line ValueError that names this loss and says why it rejects the data."""
         return ValueError(f"loss {type(self).__name__} {why}")
 
     def extra_repr(self) -> str:
@@ -49,7 +49,7 @@ class Criterion(nn.Module):
 
 
 class Elementwise(Criterion, ABC):
-    """Mean over all elements of two tensors of one shape."""
+    """Base class of losses that average over all elements of an output and a same-shaped target."""
 
     @abstractmethod
     def each(self, output: Tensor, target: Tensor) -> Tensor:
@@ -155,16 +155,16 @@ class BinaryCrossEntropy(Elementwise):
         if self.pos_weight is not None and self.pos_weight.numel() not in (1, output.shape[-1]):
             raise self.refusal(
                 f"has {self.pos_weight.numel()} pos_weight for {output.shape[-1]} columns; give a"
-                " number, or one for each"
+                " single number, or one number per column"
             )
 
 
 def equal_shapes(output: Tensor, target: Tensor) -> str:
-    """Return the likely fix of shapes that differ, perhaps by a last dimension of 1."""
+    """Return advice on how to make the shapes of output and target equal."""
     if output.shape == (*target.shape, 1):
         return "; give the target a last dimension of 1: y.unsqueeze(-1)"
     if target.shape == (*output.shape, 1):
-        return "; give both one shape: output.unsqueeze(-1) or y.squeeze(-1)"
+        return "; give both the same shape: output.unsqueeze(-1) or y.squeeze(-1)"
     if output.shape == (len(target), 1, *target.shape[1:]):
         return "; give the masks a channel: y.unsqueeze(1)"
     return "; the model must give one number for each element of the target"

@@ -12,9 +12,10 @@ from fedlocal.objective.objective import Loss
 
 
 def default_loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
-    """Return squared error for numbers of the output's shape, and cross-entropy for all else.
+    """Return squared error for floating-point targets of the output's shape, else cross-entropy.
 
-    Numbers 0 and 1 are classes, which cross-entropy refuses as numbers, with the fix.
+    Floating-point targets that are all 0 or 1 are probably classes. They get cross-entropy, which
+    rejects their dtype with a message that names the fix.
     """
     with torch.no_grad():
         output = DryRun(deep_copy(model).eval(), cross_entropy, inputs, targets).output()
@@ -25,7 +26,7 @@ def default_loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
 
 
 def loss_of_masks(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
-    """Return a cross-entropy for scores [B, C, H, W] if only these fit the targets [B, H, W]."""
+    """Return cross-entropy for masks [B, H, W], over axis 1 if only that class axis fits."""
     with torch.no_grad():
         shape = DryRun(deep_copy(model).eval(), cross_entropy, inputs, targets).output().shape
     if targets.is_floating_point() or shape[2:] != targets.shape[1:]:
@@ -33,8 +34,9 @@ def loss_of_masks(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
     if shape[:-1] != targets.shape:
         return CrossEntropy(ignore_index=NOTHING, class_dim=1)
     warnings.warn(
-        f"the classes are taken to be the last dimension of the model's output {[*shape]}; if they"
-        " are its channels, use loss=cross_entropy loss.class_dim=1, or CrossEntropy(class_dim=1)",
+        f"the classes are assumed to be the last dimension of the model's output {[*shape]}; if"
+        " they are its channels, use loss=cross_entropy loss.class_dim=1, or"
+        " CrossEntropy(class_dim=1)",
         stacklevel=5,
     )
     return cross_entropy

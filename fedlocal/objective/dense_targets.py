@@ -16,7 +16,7 @@ from fedlocal.utils.opt_in import opted_in
 
 
 def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> DenseTargets | None:
-    """Return how the targets [n, ...] move with images [C, H, W]; None if they stay.
+    """Return how targets [n, ...] are augmented with images [C, H, W]; None if they are not.
 
     It warns about targets that look like images and cannot be moved.
     """
@@ -33,7 +33,8 @@ def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> 
         _warn(
             augment,
             y,
-            "if it moves pixels, add fedlocal.objective.augment.MovesTargets to its bases",
+            "if the augmentation moves pixels, add fedlocal.objective.augment.MovesTargets to its"
+            " bases",
         )
     else:
         return DenseTargets(_are_masks(y), None if y.is_floating_point() else _ignored(loss))

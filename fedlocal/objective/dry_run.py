@@ -18,21 +18,21 @@ from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
 from fedlocal.objective.seeded_random import DrawingFunctions, seeded
 
-# torch's words for an image with another number of channels than the layer.
+# torch's error message for an image whose number of channels does not match the layer.
 CHANNELS = re.compile(r"to have (\d+) channels, but got")
 # Beginning of torch's warning.
 BROADCAST = "Using a target size"
-# End of a refusal of models that write to parameters.
+# End of the error message for a model that modifies its parameters in place.
 NOT_IN_PLACE = (
     ", as nn.Embedding does with max_norm; compute a new tensor instead, for example with"
     " torch.nn.utils.parametrize"
 )
-# Key of the trials. Outcomes with equal keys must be equal, whatever the key is.
+# Random key of the dry runs. Any value will do: equal keys must give equal results.
 KEY = 20_261_128
 
 
 class Trial(NamedTuple):
-    """Outcome of one call of model and loss, and the functions by which they drew."""
+    """Output and loss of one dry run, and the random functions that model and loss called."""
 
     output: Tensor
     loss: Tensor
@@ -69,8 +69,8 @@ class DryRun:
             output = self.model(self.inputs.clone())
         if not isinstance(output, Tensor):
             raise ValueError(
-                f"the model returns a {type(output).__name__}, and the loss needs one tensor; wrap"
-                " it in a module whose forward returns the tensor, logits for example"
+                f"the model returns a {type(output).__name__}, but the loss needs one tensor; wrap"
+                " the model in a module whose forward returns the tensor, logits for example"
             )
         if output.dim() == 0 or len(output) != len(self.inputs):
             squeezed = "; squeeze() drops that dimension of a single example: use squeeze(1)"
@@ -84,13 +84,13 @@ class DryRun:
     def _advice(self, reason: str) -> str:
         if "more than 1 value per channel" in reason:
             return (
-                "; batches need 2 examples or more: take a larger batch_size and clients with more"
+                "; batches need 2 examples or more: use a larger batch_size and clients with more"
                 " examples, or a model without batch normalization"
             )
         if not self.inputs.is_floating_point():
             low, high = int(self.inputs.min()), int(self.inputs.max())
             if "index out of range" in reason:
-                return f"; tokens are {low} to {high} here: make the embedding with more entries"
+                return f"; tokens are {low} to {high} here: give the embedding more entries"
             if "no padding token" in reason:
                 return "; set model.config.pad_token_id to the token that pads your texts"
             is_of_type = re.search("long|float|double|dtype|int64", reason, re.IGNORECASE)
@@ -99,7 +99,7 @@ class DryRun:
             )
         channels = CHANNELS.search(reason)
         if channels and self.inputs.dim() == 4 and self.inputs.shape[-1] == int(channels[1]):
-            return "; with the channels last pass x.permute(0, 3, 1, 2)"
+            return "; if the channels are the last dimension, pass x.permute(0, 3, 1, 2)"
         return ""
 
     def _loss(self, output: Tensor) -> Tensor:
@@ -122,7 +122,7 @@ class DryRun:
             raise
         if isinstance(value, Tensor) and value.is_complex():
             raise ValueError(
-                f"the loss is {short(value.dtype)}, and a loss must be real; take value.real, or"
+                f"the loss is {short(value.dtype)}, and a loss must be real; return value.real or"
                 " value.abs()"
             )
         if not isinstance(value, Tensor) or value.dim() or not value.is_floating_point():
@@ -150,28 +150,28 @@ def check_pairing(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) 
 
 def _loss_advice(loss: Any, output: Tensor, targets: Tensor, reason: str) -> str:
     """Return advice on what torch's losses refuse; "" where there is none."""
-    # That of evaluations has its context already.
+    # In evaluations the loss is a partial, with its context already bound to None.
     if "'NoneType' object" in reason and takes_context(getattr(loss, "func", loss)):
-        return "; context is None in evaluations: return the loss without it there"
+        return "; context is None in evaluations: compute the loss without the context then"
     if "size" in reason and output.shape == (*targets.shape, 1):
-        return f"; give both one shape: y.unsqueeze({targets.dim()})"
+        return f"; give both the same shape: y.unsqueeze({targets.dim()})"
     if "not implemented for 'Long'" in reason:
         return "; a loss is called with (output, target), in this order"
     return ""
 
 
 def _unequal(output: Tensor, targets: Tensor) -> str:
-    """Say that a loss broadcasts outputs against targets of another shape, and what to do."""
+    """Return the error message for a loss that broadcasts outputs and targets of unequal shapes."""
     shapes = f"output {list(output.shape)} and targets {list(targets.shape)}"
     square = f"the loss compares every output with every target: {shapes} are broadcast to a square"
     if output.shape == (*targets.shape, 1):
         last = targets.dim()
-        return f"{square}; give both one shape: y.unsqueeze({last}) or output.squeeze({last})"
+        return f"{square}; give both the same shape: y.unsqueeze({last}) or output.squeeze({last})"
     if targets.shape == (*output.shape, 1):
         last = output.dim()
-        return f"{square}; give both one shape: y.squeeze({last}) or output.unsqueeze({last})"
+        return f"{square}; give both the same shape: y.squeeze({last}) or output.unsqueeze({last})"
     advice = (
-        "give both one shape"
+        "give both the same shape"
         if targets.is_floating_point()
         else "for class indices use a classification loss, such as cross_entropy"
     )
@@ -192,8 +192,8 @@ def deep_copy(model: nn.Module, kept: Sequence[Tensor] = ()) -> nn.Module:
             raise ValueError(f"the model cannot be copied: {_first_line(error)}") from error
         raise ValueError(
             f"the model cannot be copied with the attribute {name}, which was computed from its"
-            " parameters: leave it out, or keep it detached; torch.nn.utils.parametrizations has a"
-            " weight_norm and a spectral_norm that compute theirs in forward"
+            " parameters: remove the attribute, or detach it; torch.nn.utils.parametrizations has a"
+            " weight_norm and a spectral_norm that compute the weight in forward"
         ) from error
 
 
@@ -212,7 +212,7 @@ def failing_as(beginning: str, advice: Callable[[str], str] = lambda _: "") -> I
 
     Args:
         beginning: First words of the message, which name the call that failed.
-        advice: Advice on a reason, with a semicolon before it.
+        advice: Maps the original error's text to advice that starts with a semicolon, or to "".
     """
     try:
         yield

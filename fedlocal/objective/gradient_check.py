@@ -1,8 +1,8 @@
 """Compare the objective's gradient with the gradient from `backward()`.
 
-The objective hands parameters to the model, and `forward` may reach them by other ways: a Python
-list of parameters, a reference past the module's attributes. Such a parameter would silently
-keep its initial value.
+The objective swaps the parameters in the attributes of the model's modules. If `forward` reads a
+parameter in another way, such as through a Python list or another stored reference, that parameter
+would silently keep its initial value.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.vectors.trees import Tree, assign
 
-# Standard deviations of the change of the parameters. A large change may overflow.
+# Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
 MOVES = (0.1, 0.01, 0.001)
 
 
@@ -26,12 +26,12 @@ MOVES = (0.1, 0.01, 0.001)
 def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, rows: Tensor) -> None:
     """Raise ValueError if the objective's gradient is not that of `backward()` on a copy.
 
-    Both are taken at parameters that differ from the model's own.
+    Both gradients are computed at randomly perturbed parameters.
 
     Args:
         objective: Model, loss and examples.
         x: The initial shared parameters, [P].
-        other_parts: The other parts of the model at the start.
+        other_parts: The initial personal parameters and buffers.
         rows: Examples, [B].
     """
     objective = replace(objective, precision="full", l2=0.0)
@@ -66,7 +66,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
 
 @contextmanager
 def _refusing_writes() -> Iterator[None]:
-    """Name the cause where torch refuses a write to a parameter, which is a part of a vector."""
+    """Turn torch's error about an in-place write to a parameter into a clear ValueError."""
     try:
         yield
     except RuntimeError as error:

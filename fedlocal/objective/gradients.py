@@ -10,10 +10,11 @@ from fedlocal.vectors.trees import Tree, take
 
 
 class LocalParts(NamedTuple):
-    """Parts of a model besides the shared parameters.
+    """The personal parameters and the buffers of a client's model, as flat vectors.
 
-    personal: Parameters that stay with their client, [Q]; () for none.
-    buffers: Buffers that `forward` changes, [B]; () for none.
+    Attributes:
+        personal: Parameters that stay on their client, [Q]; () if there are none.
+        buffers: Buffers that `forward` changes, [B]; () if there are none.
     """
 
     personal: Tree = ()
@@ -24,17 +25,21 @@ NO_PARTS = LocalParts()
 
 
 class Batch(NamedTuple):
-    """Work of one local step: a row of the client's indices, draws and keys.
+    """The mini-batch of one local step: example indices, masks and random numbers.
 
-    indices: Examples, [B]. mask: Real examples of a padded batch, [B]; () where none is padded.
-    active: Whether the step is real, []; () if all are. draws: Augmentation of each example, [B,
-    n]; () without one. key: Key of the model's random numbers, []; () where it draws none. shared:
-    Whether the step trains the shared parameters and not the personal ones, []; () if it trains
-    both. drawn: Number of examples of a batch whose size is random, the first of `indices`, and its
-    expectation, [2]; () elsewhere. known: Tensors of the client for a loss in context
-    (`loss_context.Known`); () elsewhere.
-
-    Where padded sequences are trimmed, `draws` may hold the positions to keep (`trimming.py`).
+    Attributes:
+        indices: Indices of the examples, [B].
+        mask: Whether each example is real and not padding, [B]; () if the batch is not padded.
+        active: Whether the step is real and not padding, []; () if all steps are real.
+        draws: Random augmentation parameters of each example, [B, n]; () without augmentation. If
+            padded sequences are trimmed, it may hold the positions to keep (`trimming.py`).
+        key: Key of the model's random numbers, []; () if the model draws none.
+        shared: True if the step trains only the shared parameters, False if it trains only the
+            personal parameters, []; () if it trains both.
+        drawn: Actual and expected size of a batch whose size is random, [2]; the batch consists of
+            the first entries of `indices`. () for other batches.
+        known: The client's tensors for a loss that takes a context (`loss_context.Known`); () for
+            other losses.
     """
 
     indices: Tensor
@@ -47,7 +52,7 @@ class Batch(NamedTuple):
     known: Tree = ()
 
     def half(self, which: int) -> "Batch":
-        """Return one of the two mini-batches whose examples alternate in this one."""
+        """Return half of the batch: the examples at even positions for 0, at odd ones for 1."""
         indices, mask, draws = take((self.indices, self.mask, self.draws), slice(which, None, 2))
         key = self.key if self.key == () else self.key + which
         return self._replace(indices=indices, mask=mask, draws=draws, key=key)
@@ -56,9 +61,11 @@ class Batch(NamedTuple):
 class StepGradient(NamedTuple):
     """Gradient of a mini-batch loss, with the loss and the new buffers.
 
-    shared: Gradient with respect to the shared parameters, [P]. personal: With respect to the
-    personal ones, [Q] or (). loss: Mean loss without the l2 term, []. buffers: Buffers after the
-    step, [B] or ().
+    Attributes:
+        shared: Gradient with respect to the shared parameters, [P].
+        personal: Gradient with respect to the personal parameters, [Q] or ().
+        loss: Mean loss without the l2 term, [].
+        buffers: Buffers after the step, [B] or ().
     """
 
     shared: Tensor
@@ -68,10 +75,12 @@ class StepGradient(NamedTuple):
 
 
 class FullBatch(NamedTuple):
-    """All examples of a client, in parts that are evaluated one after another.
+    """All examples of a client, in C chunks that are evaluated one after another.
 
-    indices: Examples, [C, B]. real: Mask of the examples that are not padding, [C, B]; () for all.
-    key: Key of the model's random numbers, []; () where it draws none.
+    Attributes:
+        indices: Indices of the examples, [C, B].
+        real: Mask of the examples that are not padding, [C, B]; () if there is no padding.
+        key: Key of the model's random numbers, []; () if the model draws none.
     """
 
     indices: Tensor
@@ -82,13 +91,16 @@ class FullBatch(NamedTuple):
 class Gradients(NamedTuple):
     """Gradient functions of the objective, `Objective.step` and `Objective.gradient`.
 
-    step: Gradient of a local step, augmented and clipped. plain: Gradient of the examples as they
-        are.
-    precision: Precision of matrix products. pads: Whether a padded batch with a mask gives exactly
-    the gradient of its real examples, with this model and loss; otherwise batches are never padded.
-    alone: Reason why clients are computed one at a time and without a trace; "" if they need not.
-    in_context: Whether the loss reads `Batch.known`.
-    targets: Number of a batch's targets that count in its loss, [].
+    Attributes:
+        step: Computes the gradient of a local step, with augmentation and clipping.
+        plain: Computes the gradient without augmentation or clipping.
+        precision: Precision of matrix products.
+        pads: Returns whether a padded batch with a mask gives exactly the gradient of its real
+            examples, with this model and loss. If not, batches are never padded.
+        alone: Reason why clients must be computed one at a time and without tracing; "" if there is
+            no such restriction.
+        in_context: Whether the loss reads `Batch.known`.
+        targets: Returns the number of a batch's targets that count in its loss, [].
     """
 
     step: Callable[[Tensor, LocalParts, Batch], StepGradient]

@@ -10,7 +10,7 @@ from torch import nn
 
 
 def without_hub_kernels(copy: nn.Module) -> nn.Module:
-    """Return the module with torch's own layers in each model of Transformers; changed in place."""
+    """Turn off downloaded kernels in each Transformers model of the module, in place."""
     modules: list[Any] = [*copy.modules()]
     for module in modules:
         # A wrapper may pass on the attribute of the model inside it, but not an assignment.

@@ -19,11 +19,12 @@ from fedlocal.objective.seeded_random import refuse_generator
 
 
 class Keyed(TorchFunctionMode):
-    """Mode that draws all random numbers of the context from a key.
+    """Torch function mode in which all random numbers are derived from a key.
 
     Args:
         key: Key, int64 [].
-        trimmed: Length of trimmed sequences, and the length whose random numbers they keep.
+        trimmed: Trimmed and untrimmed sequence length; a trimmed sequence gets the random numbers
+            of the untrimmed sequence.
     """
 
     def __init__(self, key: Tensor, trimmed: tuple[int, int] | None = None) -> None:

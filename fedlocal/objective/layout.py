@@ -18,11 +18,12 @@ NORMS = (*BATCH_NORMS, nn.LayerNorm, nn.GroupNorm)
 
 
 class Layout(NamedTuple):
-    """Layout of a model's tensors in flat vectors; other tensors never change.
+    """Layout of a model's tensors in flat vectors; the model's other tensors never change.
 
-    shared: Trained parameters that clients exchange.
-    personal: Trained parameters that stay with their client.
-    buffers: Buffers that `forward` changes.
+    Attributes:
+        shared: Trained parameters that clients exchange.
+        personal: Trained parameters that stay on their client.
+        buffers: Buffers that `forward` changes.
     """
 
     shared: ParamSpec
@@ -45,10 +46,10 @@ class ModelTensors:
     """The attributes of a model's modules that hold its parameters and buffers.
 
     `torch.func.functional_call` restores the model's own tensors when `forward` returns. Activation
-    checkpointing calls parts of `forward` again in the backward pass and would read those, so here
-    the replacement lasts until the backward pass is done.
+    checkpointing calls parts of `forward` again in the backward pass and would read the restored
+    tensors, so here the replacement lasts until the backward pass is done.
 
-    A tensor under several names (tied weights) has one name, the first, and several places.
+    A tensor with several names (tied weights) is known by its first name, and replaced everywhere.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -102,7 +103,7 @@ def _norm_layers(model: nn.Module) -> list[str]:
     return [name for names in _of_modules(model, NORMS) for name in names]
 
 
-# Words that stand for parameters of any model. A parameter or module of that name comes first.
+# Keywords that select parameters in any model. A parameter or module of that name has priority.
 WORDS: dict[str, Callable[[nn.Module], list[str]]] = {
     "last_layer": _last_layer,
     "first_layers": _first_layers,
@@ -125,7 +126,7 @@ def match_names(
 ) -> list[str]:
     """Return the names that match one of the patterns; a module's name matches all inside of it.
 
-    With a model a pattern may be one of `WORDS`.
+    If `model` is given, a pattern may also be one of the keywords in `WORDS`.
 
     >>> match_names("frozen", ["body", "head.b*"], ["body.0.weight", "head.weight", "head.bias"])
     ['body.0.weight', 'head.bias']
@@ -134,13 +135,13 @@ def match_names(
     ['2.weight', '2.bias']
 
     Raises:
-        ValueError: A pattern is not text, or matches nothing.
+        ValueError: A pattern is not a string, or matches nothing.
     """
     names, found = list(names), set()
     if not isinstance(patterns, Sequence) or not all(isinstance(each, str) for each in patterns):
         given = patterns if isinstance(patterns, Iterable) else ["head"]
         raise ValueError(
-            f"{key} must be a list of patterns, each text, got {patterns!r}; for example"
+            f"{key} must be a list of patterns, each a string, got {patterns!r}; for example"
             f" {key}={[str(each) for each in given]}"
         )
     for pattern in patterns:

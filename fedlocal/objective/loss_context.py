@@ -22,13 +22,14 @@ ContextLoss = Callable[[Tensor, Tensor, "LossContext | None"], Tensor]
 
 
 class Known(NamedTuple):
-    """Tensors of a client that a loss in context reads.
+    """The client's tensors from which a `LossContext` is built.
 
-    received: Shared parameters that it received at the start of the round, [P].
-    previous: Those that its last round ended with, [P]; at first the initial ones. () where the
-        loss has the attribute `reads_previous = False`.
-    own: Other parts of its model at the start of the round (`gradients.LocalParts`).
-    label_counts: Examples of each class, [C]; () where targets are numbers.
+    Attributes:
+        received: Shared parameters that the client received at the start of the round, [P].
+        previous: Shared parameters at the end of the client's last round, [P]; before its first
+            round, the initial parameters. () if the loss has `reads_previous = False`.
+        own: Personal parameters and buffers at the start of the round (`gradients.LocalParts`).
+        label_counts: The client's number of examples of each class, [C]; () for regression.
     """
 
     received: Tensor
@@ -38,10 +39,13 @@ class Known(NamedTuple):
 
 
 class Layer(NamedTuple):
-    """First input and output of a module in its last call.
+    """Record of a module's most recent call.
 
-    is_last: Whether it has weights of its own, and no module inside of it has.
-    version: Number of changes in place of the output until then.
+    Attributes:
+        input: The module's first input.
+        output: The module's output.
+        is_last: Whether the module has parameters of its own, and none of its submodules has.
+        version: Version counter of the output after the call, to detect later in-place changes.
     """
 
     input: Any
@@ -68,13 +72,13 @@ class ForwardPass(NamedTuple):
             last = [one.input for one in self.layers.values() if one.is_last][-1:]
             if not last or not isinstance(last[0], Tensor):
                 raise ValueError(
-                    "the model's last layer is not one that takes a tensor; name a layer:"
+                    "the model's last layer does not take a tensor as its input; name a layer:"
                     f" {_names(self.layers)}"
                 )
             return self._like_output(last[0])
         if layer not in self.layers:
             close = did_you_mean(layer, self.layers)
-            raise ValueError(f"no layer is {layer!r}{close}; there are {_names(self.layers)}")
+            raise ValueError(f"no layer is named {layer!r}{close}; there are {_names(self.layers)}")
         found = self.layers[layer]
         if not isinstance(found.output, Tensor):
             kind = type(found.output).__name__
@@ -94,10 +98,10 @@ class ForwardPass(NamedTuple):
 
 
 class OtherModel:
-    """A model beside the one that is trained; it sees the same batch once, where it is asked."""
+    """A model that is not being trained; it runs on the same batch once, on first access."""
 
     def __init__(self, parameters: dict[str, Tensor], run: Callable[[], ForwardPass]) -> None:
-        """Take the trained parameters by name, and a function that computes the pass."""
+        """Store the trained parameters by name, and a function that runs the forward pass."""
         self.parameters, self._run = parameters, run
 
     @cached_property
@@ -128,10 +132,10 @@ class LossContext:
         known: Known,
         other: Callable[[Tensor], OtherModel],
     ) -> None:
-        """See the properties.
+        """Build the context of one local step.
 
         Args:
-            own: Pass of the model that is trained.
+            own: Forward pass of the model that is trained.
             parameters: Its trained parameters by name.
             target: Targets of the batch, [B, ...].
             known: Tensors of the client.
@@ -169,8 +173,8 @@ class LossContext:
         """
         counts = self._known.label_counts
         if counts == ():
-            raise ValueError("context.label_counts needs classes, and the targets are numbers")
-        # Some classes nobody has, and larger targets are ignored ones.
+            raise ValueError("context.label_counts needs classes, but the targets are numbers")
+        # Pad for classes that no client has, and drop the counts of larger, ignored targets.
         wanted = num_classes(self._own.output, self._target, len(counts))
         return F.pad(counts, (0, wanted - len(counts)))
 
@@ -192,9 +196,9 @@ def num_classes(output: Tensor, target: Tensor, otherwise: int) -> int:
 
 @contextmanager
 def layers_of(model: nn.Module, observed: bool = True) -> Iterator[dict[str, Layer]]:
-    """Collect what each module takes and returns in the context; nothing unless `observed`.
+    """Record the input and output of each submodule inside the `with` block, if `observed`.
 
-    The model itself is one of them, without a name, if there are no modules inside of it.
+    A model without submodules is recorded itself, under the empty name.
     """
     layers: dict[str, Layer] = {}
 
@@ -227,12 +231,12 @@ def _names(layers: dict[str, Layer]) -> str:
 def loss_in_trials(
     loss: ContextLoss, known: Known, layers: dict[str, Layer], parameters: dict[str, Tensor]
 ) -> Callable[[Tensor, Tensor], Tensor]:
-    """Return (output, target) -> loss in a context where all models are the one that is tried.
+    """Return (output, target) -> loss for dry runs; every model in its context is the same model.
 
     Args:
         loss: Loss with an argument `context`.
         known: Tensors of a client.
-        layers: Those of the model's last call, from `layers_of`.
+        layers: Layers recorded in the model's last call, from `layers_of`.
         parameters: Trained parameters by name, without gradients.
     """
 
@@ -251,12 +255,12 @@ def loss_in_trials(
 
 
 def _check_trained(done: ForwardPass, loss: Any) -> None:
-    """Raise ValueError if the features that a loss trains do not depend on what is trained."""
+    """Raise ValueError if the features that a loss trains depend on no trained parameter."""
     if not done.features(loss.layer).requires_grad:
         raise ValueError(
-            f"loss {type(loss).__name__} trains the model's features, and these depend on no"
-            " trained parameter: with one layer they are the data; take a deeper model, or name a"
-            " later layer"
+            f"loss {type(loss).__name__} trains the model's features, but these depend on no"
+            " trained parameter: the features of a one-layer model are its inputs; use a deeper"
+            " model, or name a later layer"
         )
 
 

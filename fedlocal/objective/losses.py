@@ -1,6 +1,6 @@
 """Basic losses and accuracy as batch means, written to work under nested `torch.vmap`.
 
-Branches look at shapes only, never at values. Losses with settings are the modules of
+Control flow depends on shapes only, never on values. Losses with settings are the modules of
 `fedlocal.objective.criteria`, `class_criteria` and `context_criteria`, which are imported here.
 """
 
@@ -60,8 +60,8 @@ def cross_entropy(output: Tensor, target: Tensor) -> Tensor:
     if target.shape != output.shape[:-1] or target.is_floating_point():
         raise ValueError(
             f"cross_entropy needs class indices {list(output.shape[:-1])} for logits"
-            f" {list(output.shape)}, got {target.dtype} {list(target.shape)}; for numbers take"
-            " loss=mse, for classes in another dimension than the last loss=cross_entropy"
+            f" {list(output.shape)}, got {target.dtype} {list(target.shape)}; for regression use"
+            " loss=mse, and for classes in a dimension other than the last use loss=cross_entropy"
         )
     if output.shape[-1] > 1:
         # Not F.cross_entropy, whose ignore_index doubles the number of operations.
@@ -94,7 +94,7 @@ def squared_error(output: Tensor, target: Tensor) -> Tensor:
 
 
 def accuracy(output: Tensor, target: Tensor) -> Tensor:
-    """Compute the share of the batch that is classified correctly.
+    """Compute the fraction of the batch that is classified correctly.
 
     Args:
         output: Logits, [batch, C]; with C = 1 a positive logit means class 1.

@@ -25,12 +25,12 @@ def follow_from_counts(metrics: Iterable[Any]) -> bool:
 
 
 class MetricCounts:
-    """Counts of the elements of a set whose outputs have a score for each class."""
+    """Running per-class counts, from which classification metrics are computed."""
 
     def __init__(self, metrics: Iterable[Any]) -> None:
-        """Begin with no elements; the metrics are those that `value` will be asked for."""
+        """Start with zero counts; `metrics` are the metrics that `value` will compute."""
         self._in_top = {metric.k: 0 for metric in metrics if isinstance(metric, TopK)}
-        # Elements that are of each class, that are predicted as it, and that are both, [3, C].
+        # Numbers of true, of predicted and of correctly predicted elements per class, [3, C].
         self._by_class = np.zeros((3, 1), np.int64)
         self._is_defined = True
 
@@ -48,7 +48,7 @@ class MetricCounts:
             self._in_top[k] += int(found.sum())
 
     def value(self, metric: Any) -> float:
-        """Compute what the metric gives on all parts at once; NaN if one has no prediction.
+        """Compute the metric over all added batches; NaN if an element has no prediction.
 
         Raises:
             Undefined: The loss leaves out all targets.

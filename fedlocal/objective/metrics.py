@@ -27,13 +27,13 @@ from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import in_float64
 
 OwnMetric = Callable[[Tensor, Tensor], Any]
-# scikit-learn refuses infinite scores; larger ones are equal to this.
+# scikit-learn refuses infinite scores; scores are clamped to this magnitude.
 LARGEST = 1e300
 NO_TARGET = "it needs a target that the loss does not ignore"
 
 
 class Undefined(ValueError):
-    """Says that a metric has no value on some examples, such as those of one class."""
+    """Raised if a metric is undefined on the given examples, such as those of a single class."""
 
 
 class Evaluated(NamedTuple):
@@ -49,7 +49,7 @@ class Evaluated(NamedTuple):
         return has_predictions(*self)
 
     def classes(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the right and the predicted class of every element, [m] and [m].
+        """Return the true and the predicted class of every element, [m] and [m].
 
         Raises:
             ValueError: The targets are not classes.
@@ -58,7 +58,7 @@ class Evaluated(NamedTuple):
         return right.cpu().numpy(), predicted.cpu().numpy()
 
     def scores(self) -> tuple[Tensor, Tensor]:
-        """Return the scores of every element, [m, C] or [m], and its right class, [m].
+        """Return the scores of every element, [m, C] or [m], and its true class, [m].
 
         Raises:
             ValueError: The targets are not classes.
@@ -66,9 +66,9 @@ class Evaluated(NamedTuple):
         return scores_of(self.outputs, self.targets, self._rule())
 
     def labels(self) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
-        """Return right and predicted labels and scores, [n, L] each; None unless examples have L.
+        """Return true labels, predicted labels and scores, [n, L] each, for multi-label data.
 
-        An example with several labels has a score for each of them.
+        Return None for other data. A multi-label example has one score for each of its L labels.
         """
         rule = self._rule()
         if rule.axis is not None or self.targets.ndim != 2 or self.targets.shape[1] < 2:
@@ -79,7 +79,7 @@ class Evaluated(NamedTuple):
         return right, predicted, scores
 
     def each_label(self) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]] | None:
-        """Return `labels` one by one, [m] each: the examples whose target for it is counted."""
+        """Return the arrays of `labels` for each label, [m] each, without the ignored targets."""
         if (labels := self.labels()) is None:
             return None
         counted = is_counted(self.targets, self._rule()).cpu().numpy()
@@ -98,15 +98,15 @@ class Evaluated(NamedTuple):
         if outputs.squeeze(-1).shape == targets.squeeze(-1).shape:
             return outputs.reshape(targets.shape), targets
         raise ValueError(
-            f"outputs are {list(outputs.shape)} and targets {list(targets.shape)}; it compares"
-            " numbers of one shape"
+            f"outputs are {list(outputs.shape)} and targets {list(targets.shape)}; the metric"
+            " needs equal shapes"
         )
 
     def _rule(self) -> Rule:
         if self.rule is None:
             raise ValueError(
-                "it compares classes, and the targets are not classes under this loss; for numbers"
-                " take mse, mae or r2"
+                "it compares classes, but the targets are not classes under this loss; for"
+                " regression use mse, mae or r2"
             )
         if not is_counted(self.targets, self.rule).any():
             raise Undefined(NO_TARGET)
@@ -114,9 +114,10 @@ class Evaluated(NamedTuple):
 
 
 class Metric(ABC):
-    """Metric that fedlocal computes.
+    """Base class of the built-in metrics.
 
-    higher_is_better: Whether a larger value is better, as in torchmetrics.
+    Attributes:
+        higher_is_better: Whether a larger value is better, as in torchmetrics.
     """
 
     higher_is_better: ClassVar[bool] = True
@@ -126,8 +127,8 @@ class Metric(ABC):
         """Compute the metric on a whole set.
 
         Raises:
-            Undefined: It has no value on these examples.
-            ValueError: It is not defined for such outputs and targets.
+            Undefined: The metric has no value on these examples.
+            ValueError: The metric is not defined for such outputs and targets.
         """
 
 
@@ -202,7 +203,8 @@ class AUROC(Metric):
             constant = [i for i, (right, *_) in enumerate(labels) if len(np.unique(right)) < 2]
             if constant:
                 raise Undefined(
-                    f"it needs both values of every label, and label {constant[0]} has one"
+                    f"it needs both values of every label, but label {constant[0]} has only one"
+                    " value"
                 )
             ranked = [(right, scores.clip(-LARGEST, LARGEST)) for right, _, scores in labels]
             return float(np.mean([roc_auc_score(*pair) for pair in ranked]))
@@ -210,7 +212,7 @@ class AUROC(Metric):
         classes = 2 if scores.ndim == 1 else scores.shape[1]
         absent = sorted({*range(classes)} - {*right.unique().tolist()})
         if absent:
-            raise Undefined(f"it needs examples of every class, and class {absent[0]} has none")
+            raise Undefined(f"it needs examples of every class, but class {absent[0]} has none")
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]
             ranked = in_float64(ranked).clamp(-LARGEST, LARGEST)
@@ -221,7 +223,7 @@ class AUROC(Metric):
 
 @dataclass(frozen=True)
 class MSE(Metric):
-    """Mean squared error over all numbers."""
+    """Mean squared error over all elements of the targets."""
 
     higher_is_better: ClassVar[bool] = False
 
@@ -232,7 +234,7 @@ class MSE(Metric):
 
 @dataclass(frozen=True)
 class MAE(Metric):
-    """Mean absolute error over all numbers."""
+    """Mean absolute error over all elements of the targets."""
 
     higher_is_better: ClassVar[bool] = False
 
@@ -270,13 +272,16 @@ class R2(Metric):
 
 
 def check_top_k(k: int, classes: int) -> None:
-    """Raise ValueError if the k largest scores are those of all classes."""
+    """Raise ValueError unless k is smaller than the number of classes."""
     if classes <= k:
-        raise ValueError(f"k={k} of {classes} classes is always 1; use a smaller k")
+        raise ValueError(
+            f"k={k} of {classes} classes is always 1, since the top k include every class; use a"
+            " smaller k"
+        )
 
 
 def is_in_top_k(scores: Tensor, right: Tensor, k: int) -> Tensor:
-    """Return whether the right class [m] has one of the k largest scores [m, C], [m]."""
+    """Return whether the true class [m] has one of the k largest scores [m, C], [m]."""
     return (scores.topk(k, dim=1).indices == right.unsqueeze(1)).any(1)
 
 

@@ -22,7 +22,7 @@ from fedlocal.vectors.trees import ParamSpec
 
 
 def check_model(model: Any) -> None:
-    """Raise ValueError unless this is a model that can be copied with all that it does."""
+    """Raise ValueError unless the model is a `torch.nn.Module` whose copy behaves the same."""
     if isinstance(model, type):
         raise ValueError(
             f"model is the class {model.__name__}, which has not been instantiated; write"
@@ -30,8 +30,9 @@ def check_model(model: Any) -> None:
         )
     if isinstance(model, FunctionType):
         raise ValueError(
-            f"model is the function {model.__name__}, and must be a torch.nn.Module; give what it"
-            " returns if it makes a model, or put it into a module's forward"
+            f"model is the function {model.__name__}, but must be a torch.nn.Module; if the"
+            " function builds a model, pass its result, or else put the function into a module's"
+            " forward"
         )
     if not isinstance(model, nn.Module):
         given = repr(model) if len(repr(model)) < 80 else f"an object of {type(model).__name__}"
@@ -60,13 +61,13 @@ def check_model(model: Any) -> None:
 def _check_wrapper(name: str, module: nn.Module) -> None:
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         raise ValueError(
-            f"{name} is wrapped in {type(module).__name__}, and a run places its clients on the"
+            f"{name} is wrapped in {type(module).__name__}, but a run places its clients on the"
             " device itself; pass the wrapped model: model.module"
         )
     if isinstance(module, torch.jit.ScriptModule):
         raise ValueError(
             f"{name} is compiled by torch.jit, and cannot be called with a client's parameters;"
-            " give the eager module that was scripted or traced"
+            " pass the eager module that was scripted or traced"
         )
     if is_compiled(module) and has_forward_hook(module):
         warnings.warn(
@@ -85,11 +86,11 @@ def _check_hooks(name: str, parameter: nn.Parameter) -> None:
 
 
 def check_parameters(model: nn.Module) -> None:
-    """Raise ValueError unless all parameters, some frozen, can start a run and be averaged."""
+    """Raise ValueError for a NaN parameter, or a trained parameter that is complex or infinite."""
     for name, p in model.named_parameters():
         if p.requires_grad and p.is_complex():
             raise ValueError(
-                f"the parameter {name} is {short(p.dtype)}, and trained parameters must be real;"
+                f"the parameter {name} is {short(p.dtype)}, but trained parameters must be real;"
                 " keep real and imaginary part as [..., 2] and use torch.view_as_complex in forward"
             )
         # A frozen parameter may hold -inf, as attention masks do, but not NaN.
@@ -101,10 +102,10 @@ def check_parameters(model: nn.Module) -> None:
 
 
 def as_dtype(dtype: Any) -> torch.dtype | None:
-    """Return the dtype, which may be given by name; None if none is.
+    """Return the `torch.dtype` for a dtype or its name; None for None.
 
     Raises:
-        ValueError: It is none that a run can have.
+        ValueError: The dtype is not supported.
 
     >>> as_dtype("float64")
     torch.float64
@@ -120,11 +121,11 @@ def as_dtype(dtype: Any) -> torch.dtype | None:
 
 
 def check_kept(dtype: torch.dtype) -> None:
-    """Raise ValueError if the trained parameters have a dtype that no run can have."""
+    """Raise ValueError if the trained parameters have an unsupported dtype."""
     if dtype not in DTYPES:
         allowed = ", ".join(short(each) for each in DTYPES)
         raise ValueError(
-            f"the model's parameters are {short(dtype)}, and a run has {allowed}; give"
+            f"the model's parameters are {short(dtype)}, but a run supports only {allowed}; set"
             " dtype=torch.float32, and precision='bf16' to compute in bfloat16"
         )
 
@@ -163,7 +164,7 @@ def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
 
 
 def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
-    """Freeze the parameters that match by any of their names."""
+    """Freeze the parameters that match a pattern; a tied parameter may match by any name."""
     named, names = dict(model.named_parameters()), _first_names(model)
     for name in match_names("frozen", patterns, names, model):
         named[names[name]].requires_grad_(False)

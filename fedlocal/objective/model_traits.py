@@ -1,7 +1,7 @@
 """Detect the properties of a user's model and loss on one batch before the first round.
 
-They are the buffers that `forward` changes and the random functions that it calls. Models and
-losses that no run can compute correctly raise a ValueError of one line.
+The properties are the buffers that `forward` changes and the random functions that it calls. A
+model or loss that a run cannot compute correctly raises a one-line ValueError.
 """
 
 import pickle
@@ -35,9 +35,11 @@ ATTEMPTS = 3
 class Traits(NamedTuple):
     """Properties of a model and a loss.
 
-    changed: Names of the buffers that `forward` changes in train mode.
-    random: Whether model or loss draw random numbers in train mode, and in eval mode.
-    unkeyed: Function by which they draw and that no function of a key replaces; "" for none.
+    Attributes:
+        changed: Names of the buffers that `forward` changes in train mode.
+        random: Whether the model or the loss draws random numbers: (in train mode, in eval mode).
+        unkeyed: Name of a random function that they call and that has no keyed implementation in
+            `random_ops.py`; "" if there is none.
     """
 
     changed: tuple[str, ...]
@@ -60,7 +62,7 @@ def inspect(
         targets: [B, ...].
 
     Raises:
-        ValueError: One of them fails, or does what no run can repeat; the message says what.
+        ValueError: The model or the loss fails, or is not reproducible; the message says why.
     """
     outcome, moved = _attempt(model, loss, inputs, targets)
     for _ in range(ATTEMPTS - 1):
@@ -126,7 +128,7 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     Clients are computed in an order and number of calls that a run chooses. The comparison is
     exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail.
     """
-    # Another size too: targets [8] may fit an output [8, 8] by chance, and [7] do not.
+    # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
     count = max(2, len(dry_run.inputs) - 1)
     other = replace(dry_run, inputs=dry_run.inputs[:count], targets=dry_run.targets[:count])
     batches = (dry_run, dry_run, other, dry_run)
@@ -135,14 +137,14 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
         if not (same(first.output, again.output) and same(first.loss, again.loss)):
             raise ValueError(
                 "two calls of the model and the loss on the same batch give different outcomes with"
-                " the same parameters and buffers: one of them keeps state; a model may keep it in"
-                " a buffer, and a loss must keep none"
+                " the same parameters and buffers: the model or the loss keeps state; a model may"
+                " keep state in a buffer, and a loss must keep none"
             )
 
 
 @torch.no_grad()
 def _repeated(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
-    """Call model and loss with the first buffers."""
+    """Call the model and the loss after restoring the initial buffers."""
     for name, buffer in dry_run.model.named_buffers():
         buffer.copy_(before[name])
     return dry_run.trial()
@@ -158,7 +160,7 @@ def same(a: Tensor, b: Tensor) -> bool:
 def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
     """Raise ValueError if the loss depends on a trainable tensor outside the copied parameters.
 
-    Tensors that `forward` creates are not meant: a second call creates other ones.
+    Tensors that `forward` creates are allowed; a second call identifies them by creating new ones.
     """
     ours = {id(p) for p in dry_run.model.parameters()}
     strangers = [leaf for leaf in _leaves(loss) if id(leaf) not in ours]
@@ -173,7 +175,7 @@ def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
                 " model or loss reaches it by a function or an object that holds it (layers in a"
                 " Python list, a lambda over self, a penalty over model.parameters()). Make it a"
                 " parameter of the model that forward reads as self.name; keep layers in an"
-                " nn.ModuleList; for an L2 penalty take l2="
+                " nn.ModuleList; for an L2 penalty set l2="
             )
 
 
@@ -181,7 +183,7 @@ def _check_dense(gradients: dict[str, Tensor | None]) -> None:
     for name, gradient in gradients.items():
         if gradient is not None and gradient.is_sparse:
             raise ValueError(
-                f"the gradient of the parameter {name} is sparse, and clients exchange dense"
+                f"the gradient of the parameter {name} is sparse, but clients exchange dense"
                 " vectors; make its embedding without sparse=True"
             )
 

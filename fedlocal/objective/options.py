@@ -24,11 +24,11 @@ class ModelOptions:
         buffers: Treatment of buffers that `forward` changes, such as running statistics: "average"
             averages them with the models (uncompressed), "personal" leaves them with their client,
             "frozen" keeps their values (their layers are in eval mode throughout).
-        l2: Coefficient of the term l2 / 2 |parameters|^2 of the objective. 0 takes the model's own
+        l2: Coefficient of the term l2 / 2 |parameters|^2 of the objective. 0 uses the model's own
             attribute `l2`, if that is a positive number.
-        personal_steps: First local steps of each round that train the personal parameters alone;
-            the steps after them train the shared ones alone, as in FedRep. 0 trains both in every
-            step, as in FedPer.
+        personal_steps: Number of local steps at the start of each round that train only the
+            personal parameters; the remaining steps train only the shared parameters, as in FedRep.
+            0 trains both in every step, as in FedPer.
     """
 
     frozen: Sequence[str] = ()
@@ -46,7 +46,7 @@ class ModelOptions:
         check_whole("personal_steps", self.personal_steps, 0)
         if self.personal_steps and not self.personal:
             raise ValueError(
-                f"personal_steps={self.personal_steps} trains personal parameters, and personal is"
+                f"personal_steps={self.personal_steps} trains personal parameters, but personal is"
                 " empty; name them, for example personal=['head']"
             )
         for key in ("frozen", "personal"):

@@ -1,9 +1,9 @@
 """Check whether mini-batches of different sizes may be padded to a common size.
 
-A padded batch with a mask is fast: clients of different sizes are one call. It is right for a loss
-that is the mean of its values on single examples, which is known of some losses and guessed of
-none, and for a model that treats each example by itself. Otherwise only clients with one batch size
-share a group.
+Padding with a mask is fast, because clients with different batch sizes are computed in one call. It
+is correct only if the model treats each example independently and the loss is the mean of its
+per-example values. Only the losses listed here are trusted to be such a mean. Without padding, only
+clients with the same batch size are computed together.
 """
 
 from collections.abc import Sequence
@@ -43,7 +43,7 @@ CLASSES = {
     MAE, MSE, NLL, BinaryCrossEntropy, CrossEntropy, Huber, nn.BCELoss, nn.BCEWithLogitsLoss,
     nn.CrossEntropyLoss, nn.HuberLoss, nn.L1Loss, nn.MSELoss, nn.NLLLoss, nn.SmoothL1Loss,
 }  # fmt: skip
-# Target that torch's losses of classes leave out by default.
+# Target that torch's classification losses ignore by default.
 IGNORED = -100
 
 # Standard deviation of the perturbation of the parameters, and its key: at the start all outputs
@@ -84,13 +84,13 @@ def padding_is_exact(
     """Return whether a padded batch with a mask gives the gradient of its real examples.
 
     The run's smallest batch is padded to its largest. A model with buffers that change is never
-    padded, since it may use its examples otherwise later on.
+    padded, since such a model may treat its examples differently later in the run.
 
     Args:
         objective: Model, loss and examples.
         x: The initial shared parameters, [P].
-        own: The other parts of the model at the start.
-        widths: Numbers of examples in batches of the run.
+        own: The initial personal parameters and buffers.
+        widths: Batch sizes that occur in the run.
         examples: Indices of the examples that may be tried, as many as the largest batch has or
             more; None for all.
     """

@@ -11,9 +11,9 @@ DTYPES = (torch.float32, torch.float64, torch.float16)
 
 Precision = Literal["full", "tf32", "bf16"]
 
-# The owners of torch's settings `fp32_precision`. One that is not set shows the value of its
-# backend, or else that of all backends, and would stop following them if that value were written
-# back. So they are listed, and changed, from the general to the particular.
+# The owners of torch's settings `fp32_precision`. An unset setting inherits the value of its
+# backend, or else the global value, and would stop inheriting if that value were written back. The
+# owners are therefore listed, and changed, from the most general to the most specific.
 _ALL: Any = torch.backends
 _BACKENDS = _ALL, _ALL.cudnn
 _PRODUCTS = _ALL.cuda.matmul, _ALL.mkldnn.matmul
@@ -26,27 +26,28 @@ def check_precision(precision: str, dtype: torch.dtype) -> None:
         raise ValueError(f"precision must be full, tf32 or bf16, got {precision!r}")
     if precision != "full" and dtype != torch.float32:
         raise ValueError(
-            f"precision={precision} lowers float32 only, and dtype is {dtype}; use dtype=float32 or"
-            " precision=full"
+            f"precision={precision} applies to float32 only, but dtype is {dtype}; use"
+            " dtype=float32 or precision=full"
         )
 
 
 def products_in(precision: Precision) -> AbstractContextManager[None]:
     """Set the precision of float32 products; restore it afterwards.
 
-    With `tf32` torch may round the factors to 10 bits; the others keep the program's own setting.
-    The setting belongs to the process and takes effect where products are computed, not where they
-    are traced, so it encloses the whole run of a cohort. GPUs follow it, most CPUs do not.
+    With `tf32` torch may round the factors to 10 bits; the other precisions keep the program's
+    setting. The setting belongs to the process and takes effect where products are computed, not
+    where they are traced, so it encloses the whole run of a cohort. GPUs follow it, most CPUs do
+    not.
     """
     return _matmul_precision("high") if precision == "tf32" else nullcontext()
 
 
 @contextmanager
 def comparable() -> Iterator[None]:
-    """Let two ways to compute the same differ by the rounding of their dtype only.
+    """Force full float32 precision, so that equivalent computations differ by rounding only.
 
-    Of float32 convolutions a GPU rounds the factors to 10 bits by default, and of other products
-    where the user allows it, but not in every one of its algorithms.
+    A GPU uses TF32 (factors rounded to 10 bits) in float32 convolutions by default, and in other
+    products if the user allows it, but not in every algorithm.
     """
     with ExitStack() as undo:
         undo.enter_context(_fp32_precision("ieee", *_BACKENDS, *_PRODUCTS, *_LAYERS))

@@ -17,11 +17,12 @@ from fedlocal.vectors.trees import Tree, leaves, map_rows
 
 @dataclass(frozen=True)
 class PrivateGradients:
-    """The sum of clipped gradients of single examples and noise, over the expected batch size.
+    """DP-SGD: sum clipped per-example gradients, add noise, divide by the expected batch size.
 
     Attributes:
-        clip: C, the largest norm of an example's gradient.
-        noise: z; the noise of the sum has the standard deviation z C in each coordinate.
+        clip: Clipping norm C of each per-example gradient.
+        noise: Noise multiplier z; the noise of the sum has the standard deviation z C in each
+            coordinate.
         has_float64: Whether the device has float64. Server and nodes compare the repr of this
             object, and may have different devices.
     """
@@ -34,18 +35,18 @@ class PrivateGradients:
         """Return the private mean of gradients, [P].
 
         Args:
-            rows: Gradient of each example, [B, P]. One that is not finite counts as zero.
-            drawn: Number of rows that are in the batch, the first ones, and its expectation, [2].
+            rows: Gradient of each example, [B, P]. A non-finite gradient counts as zero.
+            drawn: Actual and expected batch size, [2]; the batch consists of the first rows.
             stream: Source of the noise.
         """
         norms = length(rows)
         counts = is_drawn(rows, drawn) & norms.isfinite()
         # Exactly 1 for a gradient that is short enough.
         scales = torch.where(counts, self.clip / norms.clamp(min=self.clip), 0.0)
-        # 0 times infinity is no number, which this sum leaves out.
+        # 0 times infinity is NaN, which nansum skips.
         total = (scales[:, None] * rows).nansum(0)
         if self.noise:
-            # In float32 the numbers would end below 6 deviations, which an observer may notice.
+            # Float32 noise never reaches 6 standard deviations, which an adversary may notice.
             precise = torch.float64 if self.has_float64 else rows.dtype
             normal = stream.normal((rows.shape[1],), precise).to(rows.dtype)
             total = total + self.noise * self.clip * normal
@@ -53,7 +54,7 @@ class PrivateGradients:
 
 
 def of_each(function: Callable[..., tuple[Tensor, ...]], *examples: Tensor) -> tuple[Tensor, ...]:
-    """Return what a function gives for each example, together if it can be batched, [B, ...]."""
+    """Apply a function to each example, vectorized if possible; the results are [B, ...]."""
     try:
         return map_rows(function)(*examples)  # type: ignore[return-value]
     except RuntimeError:

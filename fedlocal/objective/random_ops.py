@@ -1,6 +1,6 @@
 """Implement torch's common random functions on a keyed random stream.
 
-A model that draws by any other function draws from torch's generators (`seeded_random.py`).
+Any other random function uses torch's own generators (`seeded_random.py`).
 """
 
 import math
@@ -79,13 +79,13 @@ def _attention(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> Tensor:
-    """Compute scaled dot-product attention, written out where its weights are dropped.
+    """Compute scaled dot-product attention; with dropout, compute the weights explicitly.
 
     As in torch, a query that may see no key gives zeros.
 
     Reference: Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
     """
-    # Two masks are for torch to refuse.
+    # Leave it to torch to reject is_causal together with attn_mask.
     if dropout_p == 0 or (is_causal and attn_mask is not None):
         return F.scaled_dot_product_attention(
             query, key, value, attn_mask, 0.0, is_causal, scale=scale, enable_gqa=enable_gqa
@@ -205,7 +205,7 @@ DRAWS: dict[Any, Callable[..., Any]] = {
 
 
 def is_keyed(function: Any) -> bool:
-    """Return whether a random function of torch is a function of a key here."""
+    """Return whether a random function of torch has a keyed implementation."""
     return function in DRAWS or function in COMPOSED
 
 

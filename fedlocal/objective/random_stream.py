@@ -10,7 +10,7 @@ Shape = tuple[int, ...]
 
 
 class Stream:
-    """Draws numbers from a key; every call gives new ones.
+    """Random number stream that is derived from a key; every call returns new numbers.
 
     Only integer arithmetic sees the key: under `torch.vmap` it is one number per client.
 
@@ -41,7 +41,7 @@ class Stream:
         drawn = (bits >> 29).to(torch.float32) * 2.0**-24
         if dtype == torch.float32:
             return drawn
-        # Half precision rounds the last ones below 1 to 1.
+        # Half precision would round the values just below 1 up to 1.
         return drawn.to(dtype).clamp(max=1 - torch.finfo(dtype).eps / 2)
 
     def normal(self, shape: Shape, dtype: torch.dtype) -> Tensor:
@@ -63,7 +63,7 @@ class Stream:
 
 
 class TrimmedStream(Stream):
-    """Draws for trimmed sequences the numbers that `Stream` draws at their untrimmed positions.
+    """A stream that gives trimmed sequences the random numbers of the untrimmed sequences.
 
     An axis runs over positions if its size is a multiple of `length`; it may merge batch and
     positions. A prime length divides a product, such as batch size times heads, only if it divides
@@ -97,7 +97,7 @@ class TrimmedStream(Stream):
 
 
 def precise(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype in which a law is computed: half precision would cut off its tail."""
+    """Return the dtype for sampling: half precision would cut off a distribution's tail."""
     return dtype if dtype == torch.float64 else torch.float32
 
 

@@ -1,7 +1,7 @@
 """Check that each output of a model depends on its own input only, for any batch size.
 
-Evaluations take a set in parts where this holds, and at once where it does not: an output that
-depends on the other examples of its batch is well defined for the whole set only.
+If this holds, an evaluation processes a dataset in batches. Otherwise it processes the whole
+dataset at once: an output that depends on the rest of its batch is well defined only then.
 """
 
 from math import isfinite
@@ -23,11 +23,11 @@ KEY = 20_261_129
 @comparable()
 @torch.no_grad()
 def is_rowwise(model: nn.Module, inputs: Tensor) -> bool:
-    """Return whether outputs do not depend on the batch, at other parameters.
+    """Return whether outputs are independent of the batch, at randomly perturbed parameters.
 
     Args:
         model: The model in eval mode; its parameters are changed.
-        inputs: Examples, [n, ...]; of more than 128 the first are taken.
+        inputs: Examples, [n, ...]; only the first 128 are used.
     """
     generator = torch.Generator().manual_seed(KEY)
     for p in model.parameters():

@@ -87,7 +87,7 @@ class DrawingOperations(OperationMode):
     It sees the backward pass too, where activation checkpointing draws and restores the generators.
 
     Attributes:
-        found: Whether one does.
+        found: Whether any operation has drawn random numbers.
     """
 
     def __init__(self, device: torch.device) -> None:

@@ -1,4 +1,4 @@
-"""Check a set's targets against the model's output, for losses whose targets are known."""
+"""Check a dataset's targets against the model's output, for the losses that fedlocal knows."""
 
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -12,7 +12,7 @@ from fedlocal.objective.objective import Loss
 
 
 def check_all_targets(loss: Loss, dry_run: DryRun, targets: Tensor) -> None:
-    """Check all targets of a set, in windows as long as the trial's examples if it trims."""
+    """Check all targets of a dataset; with trimming, in windows of the dry run's length."""
     output = dry_run.output()
     if dry_run.targets.shape[1:] == targets.shape[1:]:
         _check_targets(loss, output, targets)
@@ -23,7 +23,7 @@ def check_all_targets(loss: Loss, dry_run: DryRun, targets: Tensor) -> None:
 
 
 def _check_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
-    """Check targets against the model's output, for losses whose targets are known."""
+    """Check targets against the model's output, if the loss is one that fedlocal knows."""
     if isinstance(loss, Criterion):
         loss.fit(output, targets)
     elif loss is cross_entropy:

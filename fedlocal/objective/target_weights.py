@@ -24,7 +24,7 @@ def has_known_weights(loss: Any) -> bool:
 
 
 def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
-    """Return whether examples have several classes each, and the loss is their plain mean."""
+    """Return whether each example has several class targets, and the loss is their plain mean."""
     if targets.dim() < 2 or targets.is_floating_point():
         return False
     if type(loss) not in _CLASSES:
@@ -43,7 +43,7 @@ def padding_target(loss: Any, targets: Tensor) -> int | None:
         return None
     if not isinstance(loss, nn.Module):
         return NOTHING
-    # Balanced weights are no buffer yet.
+    # Balanced class weights are not in a buffer yet.
     weighted = isinstance(loss, Classes) and getattr(loss, "class_weights", None) is not None
     return None if weighted or has_forward_hook(loss) else ignored_target(loss)
 

@@ -13,7 +13,7 @@ from fedlocal.utils.arrays import IntArray
 
 # Number of examples in the trial before the first round.
 NUM_TRIAL_EXAMPLES = 8
-# Examples of a trial with `accumulate`: enough for two parts of different sizes.
+# Examples of a trial with `accumulate`: enough for two micro-batches of different sizes.
 _FEWEST_TRIAL_EXAMPLES = 3
 
 
@@ -26,12 +26,12 @@ def trimmed(trimming: Trimming | None, inputs: Tensor, targets: Tensor) -> tuple
 
 
 def trial_size(accumulate: int) -> int:
-    """Return the number of examples in a trial, which shall not need the memory that parts save."""
+    """Return the batch size of a dry run; it is smaller if gradient accumulation saves memory."""
     return NUM_TRIAL_EXAMPLES if accumulate == 1 else _FEWEST_TRIAL_EXAMPLES
 
 
 def spread_examples(clients: Clients, count: int) -> IntArray:
-    """Return examples from the first client in this process to the last; one's own may be alike."""
+    """Return examples spread over this process's clients; those of one client may be alike."""
     chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
     held = np.concatenate(chunks or [np.zeros(1, int)])
     return held[np.linspace(0, len(held) - 1, count).astype(int)]
@@ -52,7 +52,7 @@ def probe_inputs(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tens
 
 
 def drawn_examples(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-    """Draw examples in place of those that other machines hold: zeros may hide what changes."""
+    """Draw random stand-ins for examples on other machines; zeros could hide buffer changes."""
     if not x.is_floating_point():
         return x, y
     generator = torch.Generator().manual_seed(NUM_TRIAL_EXAMPLES)

@@ -39,7 +39,7 @@ class Trimming:
     ignored: int
 
     def length_of(self, targets: Tensor) -> int:
-        """Return the shortest length that keeps all targets [..., context] that count."""
+        """Return the shortest length that keeps all non-ignored targets [..., context]."""
         return self._length(int(self._buckets(targets).max()))
 
     def longest(self, targets: Tensor) -> int:

@@ -49,7 +49,7 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
     if ignored is None or x.shape[1] <= LENGTHS[0]:
         return None
     lengths: tuple[int, ...] = ()
-    # The trials that follow report a model that also fails on the run's own examples.
+    # If the model also fails on the run's own examples, the later dry runs report that.
     with suppress(Exception):
         lengths = _equal_lengths(_moved(model), loss, _tokens(model, x))
     if not lengths:
@@ -62,7 +62,7 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
 def reads_padding(
     model: nn.Module, trimming: Trimming, sets: Iterable[tuple[Tensor, Tensor]]
 ) -> bool:
-    """Return whether a model counts, or looks for, the most frequent padding tokens of some sets.
+    """Return whether a model's outputs depend on the datasets' most frequent padding tokens.
 
     Args:
         model: The model; it is not changed.
@@ -124,7 +124,7 @@ def _embeddings(model: nn.Module) -> list[nn.Embedding]:
 def _equal_lengths(
     model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor
 ) -> tuple[int, ...]:
-    """Return the lengths at which a model, which is changed, gives the untrimmed outputs."""
+    """Return the lengths at which trimming keeps the outputs equal; this modifies the model."""
     lengths = [length for length in LENGTHS if length < tokens.shape[1]]
     # Two examples in train mode: the dropout mask of the second depends on the first one's length.
     for training, inputs in ((False, tokens[:1]), (True, tokens)):
@@ -163,10 +163,10 @@ def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Ten
 
 
 def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -> bool:
-    """Return whether other tokens in the second half leave every bit of the first half's outputs.
+    """Return whether the first half's outputs are bitwise independent of the second half.
 
     This finds a dependence that is still below the tolerance of `_is_equal`, and may grow. The
-    other tokens end with `ending`, if it is given.
+    tokens that replace the second half end with `ending`, if it is given.
     """
     length = tokens.shape[1]
     other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)

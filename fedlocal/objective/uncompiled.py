@@ -12,7 +12,7 @@ INSIDE = "_orig_mod"
 
 
 class Uncompiled(nn.Module):
-    """Stands for a compiled module, with the same names of tensors and the same attributes."""
+    """Eager replacement for a compiled module, with the same tensor names and attributes."""
 
     def __init__(self, inside: nn.Module) -> None:
         super().__init__()
@@ -36,8 +36,8 @@ class Uncompiled(nn.Module):
 
 
 def uncompiled(model: nn.Module) -> nn.Module:
-    """Return the model without the compiler around it or any part; parts are replaced in place."""
-    # Not `named_children`, which gives a module that stands in two places once.
+    """Remove `torch.compile` from a model and its submodules, which are replaced in place."""
+    # Not `named_children`, which yields a module only once if it is registered twice.
     for name, child in [*model.named_modules(remove_duplicate=False)]:
         if name and "." not in name and (plain := uncompiled(child)) is not child:
             model.add_module(name, plain)

@@ -27,11 +27,12 @@ from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 class ReceivedUpdates(NamedTuple):
     """Updates that the server applies in one round.
 
-    members: Ids of the senders, [S].
-    uploads: Their uploads, every tensor [S, ...].
-    noise: Uniforms that the uploads were encoded with, [S, n].
-    info: Weights, steps and learning rates of the members.
-    ages: Rounds since each of them was sampled, [S].
+    Attributes:
+        members: Ids of the clients that sent the updates, [S].
+        uploads: Uploads of these clients, every tensor [S, ...].
+        noise: Uniform random numbers with which the uploads were encoded, [S, n].
+        info: Aggregation weights, local steps and learning rates of these clients.
+        ages: Rounds since each client was sampled, [S].
     """
 
     members: IntArray
@@ -66,11 +67,11 @@ def round_info(
     choice: Tree = (),
     lazy: bool = False,
 ) -> Round:
-    """Return the server's information about the members' work.
+    """Build the `Round` for the clients `members`: their weights, steps and learning rates.
 
-    `choice` holds the index of the global model that each has chosen, [S]; () where each has its
-    own. `lazy` is for rounds that hold no stack of updates, and should hold none of start models
-    either.
+    `choice` holds the index of the global model that each client has chosen, [S]; it is () if the
+    model is determined by the client's id. Set `lazy` in rounds that do not stack the updates, so
+    that the clients' start models are stacked only on demand.
     """
     like = sim.start
     # Only steps of the shared parameters count.
@@ -108,7 +109,7 @@ def round_info(
 def received_of(
     sim: Simulation, state: RunState, plan: RoundPlan, answers: Answers
 ) -> ReceivedUpdates | None:
-    """Return the answers with what the server knows of their senders; None for no updates."""
+    """Return the clients' uploads together with their `Round`; None if there are no uploads."""
     if answers.uploads is None:
         return None
     members, is_summed = answers.members, isinstance(answers.uploads.message, SummedMessages)
@@ -118,7 +119,10 @@ def received_of(
 
 
 def by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
-    """Return the round in which gradients weigh as in their joined batch; as it is for models."""
+    """Weight uploaded gradients by their numbers of targets, as in one combined batch.
+
+    If the uploads carry no target counts, as with model updates, return `info` unchanged.
+    """
     if uploads.targets == ():
         return info
     shares = info.weights * uploads.targets
@@ -137,7 +141,7 @@ def _mean(rates: FloatArray) -> float:
 
 
 def staleness(sim: Simulation) -> int:
-    """Return the server's steps between a synchronous round's model and its updates."""
+    """Return the staleness of a synchronous round: 1 with overlapped communication, else 0."""
     return int(sim.strategy.timing is Timing.OVERLAPPED)
 
 
@@ -151,24 +155,24 @@ def server_round(
     info: Round,
     max_norm: float | None = None,
 ) -> tuple[ServerState, Tree]:
-    """Decode the uploads, and apply them.
+    """Decode the uploads, aggregate them, and take the outer step.
 
     Args:
         strategy: Strategy of the run.
         state: State of the server before the round.
         uploads: Uploads of the cohort, every tensor [S, ...].
         clients: Client ids of the cohort, [S].
-        uplink_noise: Uniforms of the uploads, [S, n].
-        downlink_noise: Uniforms of the broadcast, [A, m].
+        uplink_noise: Uniform random numbers that encoded the uploads, [S, n].
+        downlink_noise: Uniform random numbers that encode the broadcast, [A, m].
         info: Weights and fraction of the cohort, and the applied learning rate.
-        max_norm: Longer updates are scaled down to this norm; None scales none.
+        max_norm: Updates are clipped to this norm; None turns clipping off.
 
     Returns:
         The next state and the message of the broadcast, every tensor [A, ...]; () as the message
         if the server takes no step yet, or clients must receive the full global model.
     """
     size = distinct_rows(state.anchor).shape[1]
-    # Components that read sums take them for the stack.
+    # This may be summed messages, which some components accept in place of the stacked updates.
     received = cast(Tensor, decoded(strategy, uploads, uplink_noise, size))
     if max_norm is not None:
         received = torch.renorm(received, p=2, dim=0, maxnorm=max_norm)
@@ -238,7 +242,7 @@ def _step(
 def _broadcast(
     link: Compressor, state: Tree, move: Tensor, noise: Tensor, cohort: tuple[Tensor, Tensor, Round]
 ) -> tuple[Tree, Tree, Tensor]:
-    """Return the message of a move [A, P], the sender's next state, and the decoded change.
+    """Encode the server's step [A, P]; return the message, next state and decoded change.
 
     `cohort` has the updates, the ids of their clients, and the round. The message is () if clients
     must receive the whole model.

@@ -1,7 +1,7 @@
-"""Base classes by which a component asks the round for more than the usual calls of its slot.
+"""Mixins with which a component opts into optional features of the round.
 
-The round tests for these classes, and never for a concrete component. A class that does not
-inherit from one may use its member names for any other purpose.
+The round tests for these classes, and never for a concrete component. A class that does not inherit
+from a mixin may use that mixin's member names for any other purpose.
 """
 
 from abc import ABC, abstractmethod
@@ -41,7 +41,7 @@ class KeepsLocalModel(ABC):
 
 
 class EncodesMessages(ABC):
-    """An aggregation rule that encodes its own messages, whose bytes replace the uplink's."""
+    """An aggregation rule that encodes its own messages; their size counts as the uplink bytes."""
 
     @abstractmethod
     def layout(self, size: int) -> Tree:
@@ -53,7 +53,7 @@ class SharesNoise(ABC):
 
     @abstractmethod
     def shared_noise(self, seed: int, round_index: int, size: int) -> IntArray:
-        """Return these numbers for vectors of length `size`."""
+        """Return the random numbers that all messages of a round share; `size` is P."""
 
 
 class ForwardsUpdates(ABC):
@@ -65,7 +65,7 @@ class ForwardsUpdates(ABC):
 
 
 class TracksDirection(ABC):
-    """A downlink whose ends both keep a direction, along which the global model moves.
+    """A downlink whose server and clients track a direction along which the global model moves.
 
     The direction is zero before the first round.
     """
@@ -88,7 +88,7 @@ class ScalesSteps(ABC):
 
     @abstractmethod
     def scaled(self, steps: IntArray, speeds: FloatArray) -> IntArray:
-        """Return the steps [S] of clients with these fractions [S] of the highest speed."""
+        """Return each client's local steps [S]; `speeds` [S] are fractions of the top speed."""
 
 
 class GroupsArrivals(ABC):
@@ -112,22 +112,22 @@ class EndsAtQuorum(ABC):
 
     @abstractmethod
     def stop(self, finishes: FloatArray, invited: int) -> float:
-        """Return the second at which clients stop that would finish at these seconds, [S]."""
+        """Return the time at which all clients stop, given their finishing times [S] in seconds."""
 
 
 class Delegates(ABC):
     """A component whose server methods only call those of other components.
 
-    This holds for the methods of the classes that name it among their own bases.
+    The promise covers only the methods of a class that lists `Delegates` as a direct base.
     """
 
     @abstractmethod
     def delegates(self) -> Sequence[Component]:
-        """Return these components."""
+        """Return the components that this component calls."""
 
 
 class IgnoresSeconds(ABC):  # noqa: B024 - a marker
     """A sampling whose `observe` does not read simulated seconds, so its runs can be retimed.
 
-    This holds for the `observe` of the classes that name it among their own bases.
+    The promise covers only the `observe` of a class that lists `IgnoresSeconds` as a direct base.
     """

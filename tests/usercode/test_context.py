@@ -199,7 +199,8 @@ def test_layers():
             " without"
         ),
         "memory": "the layer memory returns a tuple and not a tensor; name another layer",
-        "lats": r"no layer is 'lats' \(did you mean last\?\); there are into, relu, memory, last",
+        "lats": r"no layer is named 'lats' \(did you mean last\?\);"
+        " there are into, relu, memory, last",
     }.items():
         with pytest.raises(ValueError, match=message):
             read(model, lambda context, layer=layer: context.features(layer))
@@ -225,7 +226,9 @@ def test_label_counts(shape, targets, counts):
 
 def test_features_that_nothing_trains_are_refused():
     clients = [(torch.randn(8, 3), torch.arange(8) % 2) for _ in range(2)]
-    with pytest.raises(ValueError, match="these depend on no trained parameter: with one layer"):
+    with pytest.raises(
+        ValueError, match="these depend on no trained parameter: the features of a one-layer"
+    ):
         simulate(nn.Linear(3, 2), clients, local_sgd(), rounds=1, loss=MOON())
 
 

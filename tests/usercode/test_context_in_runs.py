@@ -140,12 +140,12 @@ def data() -> Any:
     [
         (
             "drawn_back +loss.layer=lasst",
-            "no layer is 'lasst'; there are 0, 1, 2, 3",
+            "no layer is named 'lasst'; there are 0, 1, 2, 3",
         ),
         (
             "forgetful",
-            "'NoneType' object has no attribute 'features'; context is None in evaluations: return"
-            " the loss without it there",
+            "'NoneType' object has no attribute 'features'; context is None in evaluations:"
+            " compute the loss without the context then",
         ),
     ],
     ids=["layer", "evaluation"],

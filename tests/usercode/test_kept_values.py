@@ -84,7 +84,7 @@ def test_a_penalty_in_the_loss():
     line = refused(
         model, lambda o, y: F.cross_entropy(o, y) + sum(p.abs().sum() for p in model.parameters())
     )
-    assert "a penalty over model.parameters()" in line and "take l2=" in line
+    assert "a penalty over model.parameters()" in line and "set l2=" in line
 
 
 def test_a_loss_that_calls_the_model_again():
@@ -179,7 +179,10 @@ class Plain:
         return F.cross_entropy(output, targets)
 
 
-STATE = "one of them keeps state; a model may keep it in a buffer, and a loss must keep none"
+STATE = (
+    "the model or the loss keeps state;"
+    " a model may keep state in a buffer, and a loss must keep none"
+)
 
 
 def test_a_loss_that_depends_on_the_number_of_its_calls():

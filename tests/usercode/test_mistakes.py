@@ -136,19 +136,19 @@ class Warming:
 LATE = torch.where(torch.arange(mine.N) == 20, 5, Y)
 STATEFUL = (
     "two calls of the model and the loss on the same batch give different outcomes with the same"
-    " parameters and buffers: one of them keeps state; a model may keep it in a buffer, and a loss"
-    " must keep none"
+    " parameters and buffers: the model or the loss keeps state; a model may keep state in a"
+    " buffer, and a loss must keep none"
 )
 
 CHANNEL = (
     " ValueError: Expected more than 1 value per channel when training, got input size"
-    " torch.Size([1, 5]); batches need 2 examples or more: take a larger batch_size and clients"
+    " torch.Size([1, 5]); batches need 2 examples or more: use a larger batch_size and clients"
     " with more examples, or a model without batch normalization"
 )
 COMPUTED = (
     "the model cannot be copied with the attribute {}, which was computed from its parameters:"
-    " leave it out, or keep it detached; torch.nn.utils.parametrizations has a weight_norm and a"
-    " spectral_norm that compute theirs in forward"
+    " remove the attribute, or detach it; torch.nn.utils.parametrizations has a weight_norm and a"
+    " spectral_norm that compute the weight in forward"
 )
 
 MISTAKES = {
@@ -238,8 +238,8 @@ MISTAKES = {
     ),
     "loss: numbers [n] for an output [n, 1]": Mistake(
         "the loss fails on output [8, 1] and targets [8] (torch.float32): ValueError: Target size"
-        " (torch.Size([8])) must be the same as input size (torch.Size([8, 1])); give both one"
-        " shape: y.unsqueeze(1)",
+        " (torch.Size([8])) must be the same as input size (torch.Size([8, 1])); give both the"
+        " same shape: y.unsqueeze(1)",
         python=column(nn.BCEWithLogitsLoss(), y=(NUMBERS > 0).float()),
     ),
     "loss: arguments in the other order": Mistake(
@@ -251,12 +251,13 @@ MISTAKES = {
     "data: channels last": Mistake(
         "the model fails on a batch of shape [8, 5, 5, 3] (torch.float32): RuntimeError: Given"
         " groups=1, weight of size [2, 3, 3, 3], expected input[8, 5, 5, 3] to have 3 channels, but"
-        " got 5 channels instead; with the channels last pass x.permute(0, 3, 1, 2)",
+        " got 5 channels instead; if the channels are the last dimension, pass"
+        " x.permute(0, 3, 1, 2)",
         python=python(nn.Conv2d(3, 2, 3), x=torch.rand(mine.N, 5, 5, 3)),
     ),
     "data: a token that the embedding does not have": Mistake(
         "the model fails on a batch of shape [8, 4] (torch.int64): IndexError: index out of range"
-        " in self; tokens are 7 to 7 here: make the embedding with more entries",
+        " in self; tokens are 7 to 7 here: give the embedding more entries",
         python=python(nn.Embedding(5, 3), x=torch.full((mine.N, 4), 7)),
     ),
     "data: objects": Mistake(
@@ -355,13 +356,13 @@ MISTAKES = {
         python=python(clients=[DataLoader(TensorDataset(X, Y))]),
     ),
     "model: a dict as output": Mistake(
-        "the model returns a dict, and the loss needs one tensor; wrap it in a module whose"
+        "the model returns a dict, but the loss needs one tensor; wrap the model in a module whose"
         " forward returns the tensor, logits for example",
         python=python(mine.Named((4,), 3)),
         command=own("model", "Named"),
     ),
     "model: a tuple as output": Mistake(
-        "the model returns a tuple, and the loss needs one tensor; wrap it in a module"
+        "the model returns a tuple, but the loss needs one tensor; wrap the model in a module"
         " whose forward returns the tensor, logits for example",
         python=python(mine.Several((4,), 3)),
         command=own("model", "Several"),
@@ -423,7 +424,7 @@ MISTAKES = {
         command=command("model.personal=head"),
     ),
     "model: a number as a pattern": Mistake(
-        "personal must be a list of patterns, each text, got [2]; for example personal=['2']",
+        "personal must be a list of patterns, each a string, got [2]; for example personal=['2']",
         python=python(personal=[2]),
     ),
     "model: a number as a pattern, on the command line": Mistake(
@@ -436,7 +437,7 @@ MISTAKES = {
         command=command("model.frozen=null"),
     ),
     "model: None as a list": Mistake(
-        "frozen must be a list of patterns, each text, got None; for example frozen=['head']",
+        "frozen must be a list of patterns, each a string, got None; for example frozen=['head']",
         python=python(frozen=None),
     ),
     "model: a batch of one in front of BatchNorm": Mistake(
@@ -560,13 +561,13 @@ MISTAKES = {
     ),
     "loss: mse_loss of [n, 1] and [n]": Mistake(
         "the loss compares every output with every target: output [8, 1] and targets [8]"
-        " are broadcast to a square; give both one shape: y.unsqueeze(1) or"
+        " are broadcast to a square; give both the same shape: y.unsqueeze(1) or"
         " output.squeeze(1)",
         python=column(F.mse_loss),
     ),
     "loss: MSELoss of [n] and [n, 1]": Mistake(
         "the loss compares every output with every target: output [8] and targets [8, 1]"
-        " are broadcast to a square; give both one shape: y.squeeze(1) or"
+        " are broadcast to a square; give both the same shape: y.squeeze(1) or"
         " output.unsqueeze(1)",
         python=python(
             nn.Sequential(nn.Linear(4, 1), nn.Flatten(0)), y=NUMBERS[:, None], loss=nn.MSELoss()
@@ -574,7 +575,7 @@ MISTAKES = {
     ),
     "loss: by hand of [n, 1] and [n]": Mistake(
         "the loss compares every output with every target: output [8, 1] and targets [8]"
-        " are broadcast to a square; give both one shape: y.unsqueeze(1) or"
+        " are broadcast to a square; give both the same shape: y.unsqueeze(1) or"
         " output.squeeze(1)",
         python=column(lambda o, t: ((o - t) ** 2).mean()),
     ),
@@ -784,34 +785,34 @@ MISTAKES = {
         command=command("device=gpu"),
     ),
     "model: wrapped in DataParallel": Mistake(
-        "the model is wrapped in DataParallel, and a run places its clients on the device itself;"
+        "the model is wrapped in DataParallel, but a run places its clients on the device itself;"
         " pass the wrapped model: model.module",
         python=python(nn.DataParallel(mine.Net((4,), 3))),
         command=own("model", "Wrapped"),
     ),
     "model: DataParallel inside": Mistake(
-        "the module 0 of the model is wrapped in DataParallel, and a run places its clients on the"
-        " device itself; pass the wrapped model: model.module",
+        "the module 0 of the model is wrapped in DataParallel, but a run places its clients on"
+        " the device itself; pass the wrapped model: model.module",
         python=python(nn.Sequential(nn.DataParallel(nn.Linear(4, 3)))),
     ),
     "model: torch.jit.script": Mistake(
-        "the model is compiled by torch.jit, and cannot be called with a client's parameters; give"
-        " the eager module that was scripted or traced",
+        "the model is compiled by torch.jit, and cannot be called with a client's parameters;"
+        " pass the eager module that was scripted or traced",
         python=lambda: python(compiled(torch.jit.script))(),
     ),
     "model: torch.jit.trace": Mistake(
-        "the model is compiled by torch.jit, and cannot be called with a client's parameters; give"
-        " the eager module that was scripted or traced",
+        "the model is compiled by torch.jit, and cannot be called with a client's parameters;"
+        " pass the eager module that was scripted or traced",
         python=lambda: python(compiled(lambda m: torch.jit.trace(m, X)))(),
     ),
     "model: torch.jit.script inside": Mistake(
         "the module 0 of the model is compiled by torch.jit, and cannot be called with a client's"
-        " parameters; give the eager module that was scripted or traced",
+        " parameters; pass the eager module that was scripted or traced",
         python=lambda: python(nn.Sequential(compiled(torch.jit.script), nn.Tanh()))(),
     ),
     "model: a function": Mistake(
-        "model is the function data, and must be a torch.nn.Module; give what it returns if it"
-        " makes a model, or put it into a module's forward",
+        "model is the function data, but must be a torch.nn.Module; if the function builds a"
+        " model, pass its result, or else put the function into a module's forward",
         python=python(mine.data),
     ),
     "model: None": Mistake(
@@ -819,7 +820,7 @@ MISTAKES = {
         python=lambda: fedlocal.simulate(None, split(), local_sgd(0.1, 2)),
     ),
     "model: a sparse embedding": Mistake(
-        "the gradient of the parameter 0.weight is sparse, and clients exchange dense vectors; make"
+        "the gradient of the parameter 0.weight is sparse, but clients exchange dense vectors; make"
         " its embedding without sparse=True",
         python=python(
             nn.Sequential(nn.Embedding(3, 4, sparse=True), nn.Flatten(), nn.Linear(16, 3)),
@@ -827,7 +828,7 @@ MISTAKES = {
         ),
     ),
     "model: a sparse bag of embeddings": Mistake(
-        "the gradient of the parameter 0.weight is sparse, and clients exchange dense vectors; make"
+        "the gradient of the parameter 0.weight is sparse, but clients exchange dense vectors; make"
         " its embedding without sparse=True",
         python=python(
             nn.Sequential(nn.EmbeddingBag(3, 4, mode="sum", sparse=True), nn.Linear(4, 3)),
@@ -835,7 +836,7 @@ MISTAKES = {
         ),
     ),
     "model: a sparse embedding by hand": Mistake(
-        "the gradient of the parameter rows is sparse, and clients exchange dense vectors; make its"
+        "the gradient of the parameter rows is sparse, but clients exchange dense vectors; make its"
         " embedding without sparse=True",
         python=python(mine.Sparse(), x=TOKENS),
     ),
@@ -855,24 +856,24 @@ MISTAKES = {
         python=python(filled(float("inf"))),
     ),
     "model: a complex parameter": Mistake(
-        "the parameter weight is complex64, and trained parameters must be real; keep real and"
+        "the parameter weight is complex64, but trained parameters must be real; keep real and"
         " imaginary part as [..., 2] and use torch.view_as_complex in forward",
         python=python(nn.Linear(4, 3, dtype=torch.complex64)),
     ),
     "model: a complex parameter, on the command line": Mistake(
-        "the parameter turn is complex64, and trained parameters must be real; keep real and"
+        "the parameter turn is complex64, but trained parameters must be real; keep real and"
         " imaginary part as [..., 2] and use torch.view_as_complex in forward",
         command=own("model", "Turned"),
     ),
     "model: a complex buffer that changes": Mistake(
-        "forward changes the buffer turn, which is complex, and vectors are real; keep it as"
-        " [..., 2] and use torch.view_as_complex, or take buffers='frozen'",
+        "forward changes the buffer turn, which is complex, but buffers that change must be real;"
+        " keep it as [..., 2] and use torch.view_as_complex, or set buffers='frozen'",
         python=python(mine.Turning((4,), 3)),
         command=own("model", "Turning"),
     ),
     "model: bfloat16": Mistake(
-        "the model's parameters are bfloat16, and a run has float32, float64, float16; give"
-        " dtype=torch.float32, and precision='bf16' to compute in bfloat16",
+        "the model's parameters are bfloat16, but a run supports only float32, float64, float16;"
+        " set dtype=torch.float32, and precision='bf16' to compute in bfloat16",
         python=python(nn.Linear(4, 3, dtype=torch.bfloat16)),
     ),
     "model: a hook on a gradient": Mistake(
@@ -937,7 +938,7 @@ MISTAKES = {
         command=own("loss", "steep"),
     ),
     "loss: a complex number": Mistake(
-        "the loss is complex64, and a loss must be real; take value.real, or value.abs()",
+        "the loss is complex64, and a loss must be real; return value.real or value.abs()",
         python=python(loss=mine.turned),
         command=own("loss", "turned"),
     ),
@@ -969,8 +970,8 @@ MISTAKES = {
         python=python(test=(X, LATE), loss=nn.CrossEntropyLoss()),
     ),
     "data: test labels that no output has, for CrossEntropy": Mistake(
-        "test: loss CrossEntropy has targets 0 to 5, and the model's 3 outputs are for 0 to 2; give"
-        " the model more outputs, or ignore_index",
+        "test: loss CrossEntropy has targets 0 to 5, and the model's 3 outputs are for 0 to 2;"
+        " give the model more outputs, or set ignore_index",
         python=python(test=(X, LATE), loss=CrossEntropy(class_weights="balanced")),
         command=command(
             f"dataset._target_={FILE}.unseen model=own model._target_={FILE}.Three"

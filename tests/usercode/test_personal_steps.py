@@ -247,7 +247,7 @@ def test_who_is_stopped_before_the_shared_steps_sends_nothing():
         ),
         (
             {"personal_steps": 2},
-            "personal_steps=2 trains personal parameters, and personal is empty; name them, for"
+            "personal_steps=2 trains personal parameters, but personal is empty; name them, for"
             " example personal=['head']",
         ),
         (

@@ -336,7 +336,7 @@ REFUSED = {
         lambda: dense(Noise(lambda x: x * np.random.rand())),
         r"the model or the loss draws from numpy\.random, which a run cannot reproduce",
     ),
-    "counter": (lambda: Counting(4, 3), "one of them keeps state"),
+    "counter": (lambda: Counting(4, 3), "the model or the loss keeps state"),
     "generator": (
         lambda: dense(
             Noise(lambda x: x * torch.rand(x.shape, generator=GENERATOR, dtype=torch.float64))

@@ -278,7 +278,7 @@ def test_a_machine_with_one_example(tmp_path):
         " model=own model._target_=tests.usercode.mine"
     )
     assert len(build(compose(f"{line}.Net").cfg).simulation.clients) == 2
-    with pytest.raises(ConfigError, match="take a larger batch_size and clients with more exam"):
+    with pytest.raises(ConfigError, match="use a larger batch_size and clients with more exam"):
         build(compose(f"{line}.Normalised").cfg)
 
 

@@ -44,7 +44,7 @@ class PowerOfChoice(Choice, IgnoresSeconds):
     losses: Losses = "fresh"
 
     def __post_init__(self) -> None:
-        """Raise ValueError for no candidates, or unknown losses."""
+        """Raise ValueError unless `candidates` is positive and `losses` is a known value."""
         if self.candidates is not None:
             check_whole("sampling.candidates", self.candidates, 1)
         if self.losses not in get_args(Losses):
@@ -79,8 +79,8 @@ class PowerOfChoice(Choice, IgnoresSeconds):
         if not self.polls:
             asked = self.ask(state, candidates)
             losses = state[asked]
-        # Of equal losses a random one, by numbers of its own: those of the candidates are the
-        # smaller, the fewer examples a client has.
+        # Break ties with new random numbers: the numbers that selected the candidates are biased,
+        # being smaller for candidates with fewer examples.
         keys = step_keys(candidates.seed, Purpose.SAMPLING, asked, candidates.round_index, 1)
         order = np.lexsort((keys[:, 0], -losses))
         return np.sort(asked[order[: candidates.wanted]])
