@@ -81,7 +81,7 @@ def test_flora_says_its_size_and_suits_plain_linear_layers(cli, here):
     given = *RUN, "model.name=llama", "model.lora.targets=[q_proj,up_proj,down_proj]"
     said = cli(*given, "strategy=flora", "hydra.run.dir=run").out
     loss = json.loads((here / "run/summary.json").read_text())["test_loss"]
-    assert "change of the base in 3 layers, as adapters of full rank: 0.0" in said
+    assert "change of the base model in 3 layers, as adapters of full rank: 0.0" in said
     assert loss_by_peft(here / "run/adapter") == pytest.approx(loss, abs=1e-6)
 
 
@@ -107,7 +107,7 @@ def test_what_cannot_be_loaded_by_its_name_is_stored_whole(summary, here):
             "dataset.context=17",
             "reads 16 tokens at most, and examples have 17; give dataset.context=16",
         ),
-        ("dataset.vocabulary=51", "knows 50 tokens, and the data have up to token 50"),
+        ("dataset.vocabulary=51", "vocabulary of 50 tokens, and the data have up to token 50"),
         ("model.lora.r=0", "model.lora.r must be"),
         (
             "model.lora.targets=[c_attn,q_proj]",
@@ -124,7 +124,7 @@ def test_refusals(cli, given, line):
 @pytest.mark.parametrize(
     ("kind", "why"),
     [
-        ("BertForMaskedLM", "it reads the tokens that it is to predict"),
+        ("BertForMaskedLM", "it attends to the later tokens that it should predict"),
         ("BertModel", "it has no weights for cls."),
         ("DistilBertForMaskedLM", "it is a distilbert"),
     ],
@@ -152,7 +152,7 @@ def test_the_extra_is_named(cli, monkeypatch):
 def test_few_tokens_are_doubted(cli, here):
     (here / "text.txt").write_text("abc" * 200)
     said = cli(*RUN, "dataset.path=text.txt", "rounds=1").out
-    assert "the data have 3: if they are characters" in said
+    assert "the data have 3: if the data's tokens are characters" in said
 
 
 @pytest.mark.integration

@@ -104,7 +104,7 @@ ill counts as positive; dataset.positive=well selects the other class
 @pytest.mark.smoke
 def test_table_1(cli, here, hospitals):
     out = cli("dataset=csv", "dataset.path=h_0", *SAID, *QUICK, "hydra.run.dir=run").out
-    assert TABLE_1 in out and "left out: patient (names the groups)" in out
+    assert TABLE_1 in out and "left out: patient (is the group column)" in out
     stored = pd.read_csv(here / "run/table1.csv", index_col=0)
     assert stored.loc["north"].tolist() == [40, 8, 20, 10, 0.1]
 

@@ -183,7 +183,8 @@ def test_test_labels_that_no_training_example_has_are_reported(caplog):
     assert caplog.messages == []
     as_dataset((x, np.array([0, 1, 3, 1]), x, np.array([0, 2, 2, 3])), "make")
     assert caplog.messages == [
-        "dataset make: 2 test examples have classes without training examples, the first 2"
+        "dataset make: 2 test examples have classes without training examples, the first such class"
+        " is 2"
     ]
 
 

@@ -136,4 +136,4 @@ def test_a_run_that_its_goal_ends_between_evaluations_is_evaluated(summary, here
 
 def test_an_interruption_between_evaluations_is_named(caplog):
     warn_of_earlier_scores([{"round": 2, "test_loss": 0.5}, {"round": 3, "test_loss": None}])
-    assert "that after round 3, but the last scores are those of round 2" in caplog.text
+    assert "model is from round 3, but the last scores are from round 2" in caplog.text

@@ -196,7 +196,7 @@ def test_columns_that_separate_or_repeat_have_no_number(table, summary, here):
         pounds=np.round(2.5 * table.weight, 4), arrest=np.where(table.index.isin(rare), "yes", "no")
     ).to_csv(here / "t.csv", index=False)
     ours = coefficients(summary)
-    assert "separates" in ours.note["arrestyes"] and "follows from" in ours.note["pounds"]
+    assert "separates" in ours.note["arrestyes"] and "collinear with" in ours.note["pounds"]
     assert ours.odds_ratio[["arrestyes", "pounds"]].isna().all()
     assert_as_statsmodels(ours, table.drop(rare))
 

@@ -216,7 +216,11 @@ def test_bytes_are_changed_as_numbers():
 def test_refusals():
     flat = [(torch.randn(6, 10), torch.zeros(6, dtype=torch.int64))]
     for clients, augment, message in (
-        (flat, CropFlip(), r"needs images \[C, H, W\] of numbers, an example is \[10\]"),
+        (
+            flat,
+            CropFlip(),
+            r"needs images \[C, H, W\] of floating-point numbers, but an example is \[10\]",
+        ),
         (flat, ResizedCrop(), r"use augment=none, or data that are images"),
         (None, CropFlip(5), r"padding=5 may crop away all of an image of 6 x 5"),
         (

@@ -297,8 +297,8 @@ def test_from_the_configuration():
     [
         ("precision=half", "precision must be full, tf32 or bf16, got 'half'"),
         ("precision=16", "precision must be text, got 16"),
-        ("precision=tf32 dtype=float64", "precision=tf32 lowers float32 only, and dtype is"),
-        ("precision=bf16 dtype=float64", "lowers float32 only, and dtype is torch.float64; use"),
+        ("precision=tf32 dtype=float64", "precision=tf32 applies to float32 only, but dtype is"),
+        ("precision=bf16 dtype=float64", "to float32 only, but dtype is torch.float64; use"),
         ("clip_norm=0", "clip_norm must be positive, got 0; null"),
         ("clip_norm=-1", "clip_norm must be positive, got -1; null"),
         ("clip_norm=nan", "clip_norm must be positive, got nan; null"),

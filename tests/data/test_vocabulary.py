@@ -46,9 +46,9 @@ def test_characters_of_a_run_are_compared_and_reused(load, key, caplog):
     assert "has no vocabulary.json next to it" in differences(load("abc.txt"), caplog)[0]
     store(split_validation(load("abc.txt"), 0.2))
     assert differences(load("bc.txt"), caplog) == [
-        "model.safetensors was trained with other characters, so its weights do not fit these: 2"
-        f" numbered differently (such as 'b'), 1 missing (such as 'a'); dataset.{key}="
-        "vocabulary.json keeps their numbering"
+        "model.safetensors was trained with other characters, so its weights do not fit this run's"
+        " characters: 2 numbered differently (such as 'b'), 1 missing (such as 'a');"
+        f" dataset.{key}=vocabulary.json reuses the indices of that run"
     ]
     same = load("bc.txt", **{key: VOCABULARY})
     assert (same.x_train[0].tolist(), same.num_tokens) == ([1, 2], 3)
@@ -63,7 +63,7 @@ def test_characters_of_a_run_are_compared_and_reused(load, key, caplog):
 def test_another_tokenizer_is_named(caplog):
     store(tokens("abc.txt", 2, tokenizer="bytes"))
     assert not differences(tokens("bc.txt", 2, tokenizer="bytes"), caplog)
-    assert "tokens of bytes, and here they are char" in differences(tokens("bc.txt", 2), caplog)[0]
+    assert "tokens of bytes, but this run has char" in differences(tokens("bc.txt", 2), caplog)[0]
     with pytest.raises(ValueError, match="has no characters"):
         tokens("bc.txt", 2, tokenizer=VOCABULARY)
     one, other = (Vocabulary.of_tokenizer("t", {"a": at, "b": 1 - at}) for at in (0, 1))

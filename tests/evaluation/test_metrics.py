@@ -101,7 +101,7 @@ def test_several_labels_of_an_example_are_averaged():
     each = [sk.balanced_accuracy_score(*pair) for pair in zip(right.T, scores.T > 0, strict=True)]
     assert value_of(BalancedAccuracy(), given) == pytest.approx(np.mean(each), abs=1e-12)
     right[:, 1] = 1
-    with pytest.raises(ValueError, match="both values of every label, and label 1 has one"):
+    with pytest.raises(ValueError, match="both values of every label, but label 1 has only one"):
         value_of(AUROC(), evaluated(scores, right.astype(float), BinaryCrossEntropy()))
 
 
@@ -186,9 +186,9 @@ def test_what_is_no_metric_is_refused(metrics, reason):
 @pytest.mark.parametrize(
     "metric, given, reason",
     [
-        (TopK(4), evaluated(SCORES, CLASSES), "k=4 of 4 classes is always 1; use a smaller k"),
-        (AUROC(), evaluated(SCORES, CLASSES % 3), "needs examples of every class, and class 3 has"),
-        (MacroF1(), evaluated(NUMBERS, WANTED, nn.MSELoss()), "take mse, mae or r2"),
+        (TopK(4), evaluated(SCORES, CLASSES), "k=4 of 4 classes is always 1, .*; use a smaller k"),
+        (AUROC(), evaluated(SCORES, CLASSES % 3), "needs examples of every class, but class 3 has"),
+        (MacroF1(), evaluated(NUMBERS, WANTED, nn.MSELoss()), "use mse, mae or r2"),
         (MSE(), evaluated(SCORES, CLASSES), r"outputs are \[200, 4\] and targets \[200\]"),
     ],
 )

@@ -119,7 +119,7 @@ def test_sequences_in_either_layout():
     with pytest.raises(ValueError) as caught:
         CrossEntropy()(numbers(N, C, C), labels(N, C))
     assert str(caught.value) == (
-        "loss CrossEntropy cannot tell which dimension of output [12, 4, 4] has the classes; say"
+        "loss CrossEntropy cannot tell which dimension of output [12, 4, 4] has the classes; set"
         " class_dim=-1 (the last) or class_dim=1"
     )
     square = numbers(N, C, C)
@@ -178,8 +178,8 @@ def test_balanced():
 SHAPES = [
     (MSE(), (4, 1), (4,), "needs equal shapes, got output [4, 1] and target [4]; give the target a"
      " last dimension of 1: y.unsqueeze(-1)"),
-    (MAE(), (4,), (4, 1), "needs equal shapes, got output [4] and target [4, 1]; give both one"
-     " shape: output.unsqueeze(-1) or y.squeeze(-1)"),
+    (MAE(), (4,), (4, 1), "needs equal shapes, got output [4] and target [4, 1]; give both the"
+     " same shape: output.unsqueeze(-1) or y.squeeze(-1)"),
     (Huber(), (4, 2), (4, 3), "needs equal shapes, got output [4, 2] and target [4, 3]; the model"
      " must give one number for each element of the target"),
     (BinaryCrossEntropy(), (4, 1), (4,), "needs equal shapes, got output [4, 1] and target [4];"
@@ -215,16 +215,16 @@ FITS = [
     (CrossEntropy(), Z, Y + 1, "has targets 1 to 4, and the model's 4 outputs are for 0 to 3;"
      " subtract 1"),
     (CrossEntropy(), Z, Y + 2, "has targets 2 to 5, and the model's 4 outputs are for 0 to 3; give"
-     " the model more outputs, or ignore_index"),
-    (CrossEntropy(), Z[:, :1], 0 * Y, "needs a score for each of two or more classes, and the model"
+     " the model more outputs, or set ignore_index"),
+    (CrossEntropy(), Z[:, :1], 0 * Y, "needs a score for each of two or more classes, but the model"
      " has one output; use loss=bce, which takes one logit"),
     (CrossEntropy([1.0, 2.0]), Z, Y, "has 2 class_weights, and the model has 4 outputs; give one"
-     " for each, or balanced"),
-    (NLL(), Z, Y, "needs log-probabilities, and the exponentials of the model's outputs do not sum"
+     " weight per class, or use class_weights=balanced"),
+    (NLL(), Z, Y, "needs log-probabilities, but the exponentials of the model's outputs do not sum"
      " to 1; end the model with log_softmax, or use loss=cross_entropy for logits"),
     (BinaryCrossEntropy(), OUT, OUT + 9, "needs targets in [0, 1], got"),
     (BinaryCrossEntropy([1.0, 2.0]), OUT, OUT.sigmoid(), "has 2 pos_weight for 3 columns; give a"
-     " number, or one for each"),
+     " single number, or one number per column"),
 ]  # fmt: skip
 
 

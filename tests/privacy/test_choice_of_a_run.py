@@ -32,7 +32,7 @@ def test_the_choice_costs_the_sum_of_all():
 
 def test_runs_of_one_seed_share_their_noise():
     (line,) = choice_notes([run(2.5), run(3.25)])
-    assert "an epsilon of 5.75" in line and "give each a seed of its own" in line
+    assert "an epsilon of 5.75" in line and "give each run a different seed" in line
 
 
 def test_what_does_not_compare_does_not_add_up():

@@ -156,7 +156,7 @@ def test_a_trace_by_hand(tmp_path):
     assert [row["sim_seconds"] for row in result.history] == [1, 2, 5.5, 6.5, 7.5]
     assert [row["answered"] for row in result.history] == [1, 2, 0, 1, 1]
     assert result.divergence == (
-        f"{path} ends at second 7, and no client is there any more;"
+        f"{path} ends at second 7, and no client is available after that;"
         " availability.repeat_seconds=7 repeats it"
     )
     assert result.history[-1]["train_loss"] is not None

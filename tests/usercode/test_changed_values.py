@@ -274,7 +274,7 @@ def test_a_value_that_changes_late(make):
     assert (loop.params - unchanged.params).abs().max() > 1e-5
     assert recorded.history[-1]["local_loss"] == pytest.approx(loop.history[-1]["local_loss"])
     assert "local steps recorded" in unchanged.executor
-    assert "local steps direct, as " in recorded.executor
+    assert "local steps run eagerly, as " in recorded.executor
 
 
 @pytest.mark.parametrize("program", ["direct", "recorded"])
@@ -343,7 +343,7 @@ def test_a_module_as_loss_may_stay_while_the_model_changes():
     _, change = global_variable()
     loss = CrossEntropy(class_weights="balanced")
     changed = ended(Vmapped(program="recorded"), (loss, change), model=plain.seeded(Gated))
-    assert "local steps direct, as " in changed.executor
+    assert "local steps run eagerly, as " in changed.executor
 
 
 def test_a_function_may_read_a_module_that_changes():
@@ -357,7 +357,7 @@ def test_a_function_may_read_a_module_that_changes():
 
     loop, recorded = trained("loop"), trained(Vmapped(program="recorded"))
     assert (loop.params - recorded.params).abs().max() < 1e-13
-    assert "local steps direct, as " in recorded.executor
+    assert "local steps run eagerly, as " in recorded.executor
 
 
 class WithOptions(nn.Module):

@@ -94,7 +94,7 @@ def test_a_value_that_only_the_context_meets_changes_late(factor):
 
     loop, recorded = ended("loop"), ended(Vmapped(program="recorded"))
     assert float((loop.params - recorded.params).abs().max()) < 1e-13
-    assert "local steps direct, as " in recorded.executor
+    assert "local steps run eagerly, as " in recorded.executor
 
 
 def test_a_module_with_a_context():

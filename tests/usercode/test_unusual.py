@@ -302,7 +302,7 @@ def ranked(output: Tensor, target: Tensor) -> Tensor:
 def test_sizes_that_depend_on_values(runtime):
     assert close_to_plain(lambda: Deep(False), runtime, ranked)
     executor = run(lambda: Deep(False), RUNTIMES[runtime], ranked).executor
-    assert runtime == "loop" or "local steps direct" in executor
+    assert runtime == "loop" or "local steps run eagerly" in executor
 
 
 @pytest.mark.parametrize(

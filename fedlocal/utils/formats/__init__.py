@@ -15,8 +15,8 @@ from fedlocal.utils.version import __version__
 
 # A change of anything stored gets the next number, and a step from this one.
 FORMAT = 5
-# How a dataset reads files that versions of fedlocal take differently; docs/formats.md lists the
-# differences.
+# Key of the loader version, for files that releases of fedlocal read differently; docs/formats.md
+# lists the differences.
 READING = "dataset.reading"
 # Settings by the version that brought them and the `_target_` that takes them, each with the value
 # for what was done before. Runs that an earlier version began keep it. The name of a group stands
