@@ -160,7 +160,7 @@ def _as_list(key: str, value: Any, hint: Any) -> str:
 def _word(kind: Any) -> str:
     if not (item := _item(kind)):
         return WORDS.get(kind, "")
-    return f"a list, each {_word(item)}" if _word(item) else "a list"
+    return f"a list in which each item is {_word(item)}" if _word(item) else "a list"
 
 
 def _suits(value: Any, hint: Any) -> bool:

@@ -31,7 +31,7 @@ IN_PYTHON = (
 class Columns(NamedTuple):
     """Names of the target, input and unused columns, and the kind of the inputs.
 
-    kind: "picture" for images, "text", "numbers" for one column of arrays, "number" for columns of
+    kind: "image", "text", "numbers" for one column of arrays, "number" for columns of
     numbers.
     """
 
@@ -94,7 +94,7 @@ def _target(kinds: Mapping[str, str]) -> str | None:
 
 def _inputs(kinds: Mapping[str, str]) -> tuple[str, ...]:
     """Return the names of the input columns; empty if they are ambiguous."""
-    images = [key for key, kind in kinds.items() if kind == "picture"]
+    images = [key for key, kind in kinds.items() if kind == "image"]
     if images:
         return tuple(images) if len(images) == 1 else ()
     tokens = [key for key in _TOKENS if kinds.get(key) == "numbers"]
@@ -113,7 +113,7 @@ def _kind(feature: Any) -> str:
         return "numbers"
     if kind == "Value":
         return "text" if "string" in feature.dtype else "number"
-    return {"ClassLabel": "class", "Image": "picture"}.get(kind, kind)
+    return {"ClassLabel": "class", "Image": "image"}.get(kind, kind)
 
 
 def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
@@ -153,7 +153,7 @@ def inputs_of(given: Any, columns: Columns, name: str, size: int | None = None) 
             grayscale of more than 8 bits.
     """
     first = columns.inputs[0]
-    if columns.kind == "picture":
+    if columns.kind == "image":
         return images_in(given, first, f"{name}: {first}", size)
     arrays = [column_of(given, column, name) for column in columns.inputs]
     if first in _TOKENS and arrays[0].dtype.kind in "iu":

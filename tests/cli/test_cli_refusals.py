@@ -83,7 +83,10 @@ CASES = [
     ("dataset=text", "dataset.path must be given"),
     ("dataset=text_csv dataset.path=/nonexistent", "no file /nonexistent"),
     ("dataset=heart_disease dataset.path=/nonexistent", "no file /nonexistent/processed.cleveland"),
-    ("model=mlp model.hidden=[a]", "model.hidden must be a list, each a whole number, got ['a']"),
+    (
+        "model=mlp model.hidden=[a]",
+        "model.hidden must be a list in which each item is a whole number, got ['a']",
+    ),
     ("tracking=wandb tracking.mode=foo", "online, offline or disabled, got 'foo'"),
     ("clock.bandwidth_bytes=0", "clock.bandwidth_bytes must be positive, got 0"),
     ("evaluate.every=abc", "evaluate.every must be a whole number, got 'abc'"),

@@ -197,7 +197,7 @@ def test_links_are_chosen_as_before():
         ("strategy=slowmo period=adacomm period.gamma=abc", "period.gamma must be a number, got"),
         (
             "strategy=slowmo period=gaps period.gaps=[1,b]",
-            "period.gaps must be a list, each a whol",
+            "period.gaps must be a list in which each item is a whol",
         ),
         ("strategy=slowmo rate=stich", "rate.shift must be given; add rate.shift="),
         ("strategy=slowmo lr=0", "lr must be positive, got 0"),

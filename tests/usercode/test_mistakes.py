@@ -420,7 +420,8 @@ MISTAKES = {
         python=python(personal="2"),
     ),
     "model: a text in place of a list, on the command line": Mistake(
-        "model.personal must be a list, each text, got 'head'; for example model.personal=[head]",
+        "model.personal must be a list in which each item is text, got 'head'; for example"
+        " model.personal=[head]",
         command=command("model.personal=head"),
     ),
     "model: a number as a pattern": Mistake(
@@ -428,12 +429,13 @@ MISTAKES = {
         python=python(personal=[2]),
     ),
     "model: a number as a pattern, on the command line": Mistake(
-        "model.personal must be a list, each text, got [2]; quote numbers:"
+        "model.personal must be a list in which each item is text, got [2]; quote numbers:"
         " 'model.personal=[\"2\"]'",
         command=command("model.personal=[2]"),
     ),
     "model: null as a list": Mistake(
-        "model.frozen must be a list, each text, got None; for example model.frozen=[head]",
+        "model.frozen must be a list in which each item is text, got None; for example"
+        " model.frozen=[head]",
         command=command("model.frozen=null"),
     ),
     "model: None as a list": Mistake(

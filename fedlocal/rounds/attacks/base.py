@@ -50,7 +50,9 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         if self.share is not None:
             check_number("attack.share", self.share)
             if not 0 <= self.share < 1:
-                raise ValueError(f"attack.share must be in [0, 1), got {self.share}; usual is 0.2")
+                raise ValueError(
+                    f"attack.share must be in [0, 1), got {self.share}; a typical value is 0.2"
+                )
         check_whole("attack.from_round", self.from_round, 0)
         if self.clients is not None:
             for client in self.clients:
