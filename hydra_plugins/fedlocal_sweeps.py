@@ -97,12 +97,17 @@ class JobLoader:
         self, master: DictConfig, marked: tuple[str, ...], numbers: dict[int, tuple[str, str]]
     ) -> bytes | None:
         """Compose a job with marks in place of numbers; None if they do not stay where they are."""
+        from fedlocal.config.protocol import RECORD
+
         try:
             config = self._loader.load_sweep_config(master, [*marked])
         except (HydraException, ValueError):
             # An error names the number.
             return None
         stay = all(OmegaConf.select(config, key) == mark for mark, (key, _) in numbers.items())
+        # Numbers other than the seed decide which published results a recipe's run has.
+        only_seed = all(key == "seed" for key, _ in numbers.values())
+        stay = stay and (only_seed or RECORD not in config.keys())
         # What a path leads to decides on the partition.
         data = config.get("dataset") or {}
         stay = stay and not ("path" in data.keys() and OmegaConf.is_interpolation(data, "path"))
@@ -146,6 +151,7 @@ class GridSweeper(BasicSweeper):
         from fedlocal.cli.sweep_size import check_sweep_size
         from fedlocal.config.arguments import targets_of_own
         from fedlocal.config.baselines import with_baselines
+        from fedlocal.config.per_strategy import is_users_variable, without_other_methods
         from fedlocal.utils.escaping import visible
 
         assert self.config is not None
@@ -155,7 +161,9 @@ class GridSweeper(BasicSweeper):
         if self.config.get("baselines") is True:
             jobs = with_baselines([[x for x in job if x.lower() != BASELINES] for job in jobs])
         sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
-        lines = list[str]()
+        lines, unused = list[str](), list[str]()
+        if not is_users_variable(OmegaConf.to_container(self.config)):
+            jobs, unused = without_other_methods(jobs)
         # Folders that the user names stay as they are named.
         if sweep["subdir"] == "${hydra.job.num}":
             numbered, lines = placed(jobs, Path(self.config.hydra.sweep.dir), self._composed)
@@ -164,7 +172,7 @@ class GridSweeper(BasicSweeper):
         shared = [one.lstrip("+") for one in jobs[0] if all(one in job for job in jobs)]
         if len(jobs) > 1:
             lines.insert(0, f"{len(jobs)} jobs" + f", all with {' '.join(shared)}" * bool(shared))
-        self._lines = [*map(visible, lines)]
+        self._lines = [*map(visible, [*lines, *unused])]
         return [*BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size)]
 
     def _composed(self, job: Sequence[str]) -> DictConfig | None:

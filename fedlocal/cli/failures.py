@@ -17,6 +17,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.cli.kept_settings import SWEEP
 from fedlocal.config.errors import ConfigError, one_line
+from fedlocal.config.per_strategy import method_setting, ordinary
 from fedlocal.report.listing import ERROR
 from fedlocal.report.sweep import FAILED
 from fedlocal.utils.escaping import visible
@@ -104,7 +105,9 @@ def own_settings(sweep: str, overrides: Sequence[str]) -> str:
     file = (Path(sweep) / SWEEP).absolute()
     # A search has no such file.
     shared = _shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
-    return " ".join(one.lstrip("+") for one in overrides if one.partition("=")[0] not in shared)
+    shared = shared - {setting.key for one in overrides if (setting := method_setting(one))}
+    own = (one for one in ordinary(overrides) if one.partition("=")[0] not in shared)
+    return " ".join(one.lstrip("+") for one in own)
 
 
 @lru_cache(1)

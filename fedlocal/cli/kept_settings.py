@@ -2,7 +2,6 @@
 
 import json
 import logging
-import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -12,11 +11,12 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin, same_part
 from fedlocal.cli.same_command import has_value, is_same_command
-from fedlocal.config.arguments import quoted
+from fedlocal.config.arguments import override_text
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import NATURAL, take_open_settings, use_natural
 from fedlocal.config.own_clients import TABLE
+from fedlocal.config.protocol import record_changes
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import BROUGHT, FORMAT, READING, with_former_settings
@@ -67,9 +67,10 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
     for key, value in kept.items():
         OmegaConf.update(cfg, key, value, force_add=True)
-    lines = {key: f"{key}={_text(value)}" for key, value in kept.items()}
+    lines = {key: f"{key}={override_text(value)}" for key, value in kept.items()}
     if told := [line for key, line in lines.items() if key not in own]:
         log.warning("%s keeps %s, as it did at its start", folder, " ".join(told))
+        record_changes(cfg, {key: line for key, line in lines.items() if key not in own})
     return [*clients, *lines.values()]
 
 
@@ -213,19 +214,3 @@ def _is_own(cfg: DictConfig, key: str) -> bool:
     own = flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
     group, _, name = key.rpartition(".")
     return key in own or (name in BROUGHT and any(one.startswith(f"{group}.") for one in own))
-
-
-def _text(value: Any) -> str:
-    """Return a value as it is written in an override.
-
-    >>> print(_text("mine.Net"), _text("a,b"), _text("1"), _text([{"a": None}, 0.5]))
-    mine.Net 'a,b' '1' [{a:null},0.5]
-    """
-    if isinstance(value, list):
-        return f"[{','.join(map(_text, value))}]"
-    if isinstance(value, dict):
-        return "{" + ",".join(f"{key}:{_text(each)}" for key, each in value.items()) + "}"
-    if not isinstance(value, str):
-        return json.dumps(value).replace("Infinity", "inf")
-    is_word = re.fullmatch(r"(?!(null|true|false|inf|nan)$)[a-z_][\w.]*", value, re.IGNORECASE)
-    return value if is_word else quoted(value)

@@ -51,6 +51,7 @@ from fedlocal.report.sweep import FAILED, SweepReport, show_failed
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.outputs import NOTICES, keep_outputs
+from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.reading import read_json
 
 if TYPE_CHECKING:
@@ -178,7 +179,9 @@ def _run(
     from fedlocal.cli.run import line_name, run_job
     from fedlocal.config.first_line import print_first_lines
     from fedlocal.data.folds import Site
-    from fedlocal.report.show import show_rounds, time_spent
+    from fedlocal.report.published import comparisons_of
+    from fedlocal.report.runs import Group, read_run
+    from fedlocal.report.show import show_published, show_rounds, time_spent
     from fedlocal.rounds.callbacks.progress_bar import rate, status
     from fedlocal.rounds.goal import larger_is_better
     from fedlocal.rounds.results.result_files import SUMMARY, last, read_divergence
@@ -207,6 +210,8 @@ def _run(
         show_rounds(history)
         if how := job.simulation.cohort.about:
             print(how)
+        if PUBLISHED in description:
+            show_published(comparisons_of([Group("", {}, (read_run(folder, ""),))]))
     name, before = description["name"], ""
     if finished == _written(folder / SUMMARY):
         # It may have been asked for another length.

@@ -10,6 +10,7 @@ import numpy as np
 from fedlocal.cli.provenance import Origin, code_sha256
 from fedlocal.config.build import Job
 from fedlocal.config.partitions_used import digest, save_npz
+from fedlocal.config.protocol import with_images
 from fedlocal.data.folds import Fold, Site
 from fedlocal.data.loaders.text.stored_vocabulary import VOCABULARY
 from fedlocal.data.tables.overview import TABLE_1
@@ -27,6 +28,7 @@ from fedlocal.rounds.results.retimed import clock_decided
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
+from fedlocal.utils.published import PUBLISHED
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +77,9 @@ def write_outcome(
     elif job.terms and (rows := coefficients_of(sim.clients, job.terms)):
         write_atomically(folder / COEFFICIENTS, as_csv(rows))
     summary = finite(_summary(job, result, origin)) | about
+    if PUBLISHED in about:
+        tests = 0 if sim.test is None else len(sim.test.y)
+        summary[PUBLISHED] = with_images(about[PUBLISHED], sim.clients.x.shape, tests)
     if alone:
         run = FinishedRun(folder, summary["name"], result.history, summary)
         write_atomically(folder / "curves.png", partial(draw, [Group(run.label, {}, (run,))]))

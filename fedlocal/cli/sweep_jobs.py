@@ -20,13 +20,14 @@ from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin
 from fedlocal.config.baselines import override_key
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.named_clients import NATURAL, OPEN, take_open_settings, use_natural
+from fedlocal.config.protocol import RECORD
 from fedlocal.config.unused_settings import TOP, unread
 from fedlocal.utils.escaping import is_number
 
 # Settings that decide which keys a method reads.
 OF_METHOD = ("strategy", "period", "rate", "rounds", "experiment")
 # Settings that say how a run is called and recorded.
-OF_RECORD = ("hydra", "name", "tracking", "checkpoint", "baselines")
+OF_RECORD = ("hydra", "name", "tracking", "checkpoint", "baselines", RECORD)
 # Runs that a line names.
 NAMED = 5
 

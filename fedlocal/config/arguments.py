@@ -1,5 +1,6 @@
 """Check and normalize the overrides of a command or sweep job before Hydra parses them."""
 
+import json
 import re
 from collections.abc import Iterable, Sequence
 from importlib.resources import files
@@ -87,6 +88,22 @@ def quoted(place: Path | str) -> str:
     """Return a path quoted for Hydra's grammar, in which many characters are special."""
     escaped = str(place).replace("\\", "\\\\").replace("'", "\\'")
     return f"'{escaped}'"
+
+
+def override_text(value: Any) -> str:
+    """Return a value as it is written in an override.
+
+    >>> print(*map(override_text, ["mine.Net", "a,b", "1", [{"a": None}, 0.5]]))
+    mine.Net 'a,b' '1' [{a:null},0.5]
+    """
+    if isinstance(value, list):
+        return f"[{','.join(map(override_text, value))}]"
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{key}:{override_text(each)}" for key, each in value.items()) + "}"
+    if not isinstance(value, str):
+        return json.dumps(value).replace("Infinity", "inf")
+    is_word = re.fullmatch(r"(?!(null|true|false|inf|nan)$)[a-z_][\w.]*", value, re.IGNORECASE)
+    return value if is_word else quoted(value)
 
 
 def with_limit(arguments: Sequence[str]) -> list[str]:

@@ -12,14 +12,18 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
+import fedlocal.config.loader  # Hydra composes with it
 import fedlocal.config.resolvers  # what the configuration computes with
 import fedlocal.config.yaml_files  # noqa: F401 - Hydra reads options once
 from fedlocal.config.arguments import digits_as_text, with_limit
 from fedlocal.config.errors import ConfigError, one_line
 from fedlocal.config.named_clients import OPEN, is_natural
 from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.per_strategy import ordinary
+from fedlocal.config.protocol import RECORD
 from fedlocal.config.unused_settings import tell_unread, used
 from fedlocal.config.users_names import OWN
+from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.used_settings import used_settings, with_used
 
 
@@ -91,23 +95,27 @@ def about(composed: Composed) -> dict[str, Any]:
     """Return the description of a run that its folder stores.
 
     The description has the name, overrides, choices and configuration. Its entry `used` has the
-    effective values of the settings that the run does not read.
+    effective values of the settings that the run does not read, and `published` has the results
+    that the run's recipe states.
     """
     instead = used(composed.cfg)
     config: Any = OmegaConf.to_container(composed.cfg, resolve=True)
     config.pop(OPEN, None)
+    published = {PUBLISHED: config.pop(RECORD)} if RECORD in config else {}
     choices = composed.choices
     if choices.get("partition") in ("dirichlet", "iid") and is_natural(composed.cfg):
         # The data have replaced the default.
         choices = choices | {"partition": "natural"}
     return {
-        "name": str(composed.cfg.name or run_name(with_used(composed.overrides, instead))),
+        "name": str(
+            composed.cfg.name or run_name(with_used(ordinary(composed.overrides), instead))
+        ),
         "overrides": composed.overrides,
         "choices": choices,
         # The user's variables by the names that they were given.
         "config": config.pop(OWN, {}) | config,
         "used": instead,
-    }
+    } | published
 
 
 def run_name(overrides: Sequence[str]) -> str:

@@ -6,6 +6,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import suggestion
 from fedlocal.config.known_keys import top_level
+from fedlocal.config.protocol import RECORD
 from fedlocal.config.users_names import OWN
 
 log = logging.getLogger(__name__)
@@ -42,7 +43,7 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
         if f"${{{OWN}.{variable}" not in text:
             log.warning("nothing reads the key %s", variable)
     for key in map(str, cfg):
-        if key == OWN or (key == EXTENSIONS and has_extensions(cfg)):
+        if key in (OWN, RECORD) or (key == EXTENSIONS and has_extensions(cfg)):
             continue
         if key not in (*keys, *groups) and f"${{{key}" not in text:
             near = suggestion(cfg, "", key, [*keys, *groups])

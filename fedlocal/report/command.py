@@ -63,7 +63,7 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.groups import select
     from fedlocal.report.panels import draw_groups
     from fedlocal.report.report import ReportOptions, report_on
-    from fedlocal.report.show import show, show_table
+    from fedlocal.report.show import show, show_published, show_table
     from fedlocal.report.unfinished import read_all_runs
     from fedlocal.report.write import write_report
 
@@ -110,6 +110,7 @@ def main(arguments: list[str] | None = None) -> None:
     if table or options.columns or options.across or options.best or options.compare:
         for one in filter(None, [paper.results, paper.comparison]):
             show_table(one)
+        show_published(report.published, report.design.names)
         print(visible(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {into}"))
     else:
         show(report, into)

@@ -9,6 +9,7 @@ from operator import getitem
 from typing import NamedTuple
 
 from fedlocal.config.baselines import BASELINES, is_of_method
+from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
     ADDED,
     NAME,
@@ -93,6 +94,8 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contes
     def contends(key: str) -> bool:
         if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared):
             return True
+        if {"strategy", NAME} & {*compared} and _is_per_strategy(rows, key):
+            return True
         if _root(key) in (*OF_DATA, *CONDITIONS):
             return False
         sources = compared
@@ -147,6 +150,12 @@ def schedule_notes(rows: Sequence[Settings], contest: Contest) -> list[str]:
                 f" decide the result; --compare {first},{key} compares them"
             ]
     return []
+
+
+def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
+    """Return whether methods set a key, or its group, themselves. Data are never of a method."""
+    own = rows[0].get(PER_STRATEGY, "").split(",")
+    return not is_of_data(key) and any(f"{key}.".startswith(f"{one}.") for one in own)
 
 
 def _is_learning_rate(key: str) -> bool:

@@ -2,9 +2,11 @@
 
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fedlocal.config.baselines import override_key
+from fedlocal.config.per_strategy import PER_STRATEGY, MethodSetting, method_setting
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import encodable, is_number
 from fedlocal.utils.flat_config import flatten
@@ -25,9 +27,26 @@ USUAL, FEW = 0.75, 4
 def overrides(run: FinishedRun) -> dict[str, str]:
     """Return the values that were given on the run's command line, by key."""
     given = run.summary.get("overrides", [])
+    # A setting of the run's own strategy is also stored as an ordinary override.
+    given = [one for one in given if not _applied_setting(one, given)]
     # Hydra escapes the colons of a graph's settings.
     plain = [override.lstrip("+").replace("\\:", ":") for override in given]
     return dict(override.split("=", 1) for override in plain if "=" in override)
+
+
+def with_method_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
+    """Give all runs the setting `per_strategy`, which lists the keys that a method sets itself."""
+    stored = (run.summary.get("overrides", []) for run in runs)
+    found = (_applied_setting(one, given) for given in stored for one in given)
+    keys = ",".join(dict.fromkeys(setting.key for setting in found if setting))
+    return [with_setting(run, PER_STRATEGY, keys) for run in runs]
+
+
+def _applied_setting(override: str, overrides: Sequence[str]) -> MethodSetting | None:
+    """Return the setting of an override `+per_strategy.NAME.KEY=VALUE` that was applied."""
+    setting = method_setting(override)
+    keys = () if setting is None else map(override_key, overrides)
+    return setting if setting and setting.key in keys else None
 
 
 def with_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:

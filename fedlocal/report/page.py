@@ -5,7 +5,8 @@ from pathlib import Path
 from fedlocal.report.graphs import graphs_of
 from fedlocal.report.page_charts import as_json, graph_charts, partition_charts
 from fedlocal.report.page_curves import BAND, curve_charts, entries_of, first_charts, lines_of
-from fedlocal.report.page_tables import heat_tables, result_table, target_tables
+from fedlocal.report.page_tables import heat_tables, result_table, target_tables, text_table
+from fedlocal.report.published import published_table
 from fedlocal.report.report import Report
 from fedlocal.utils.escaping import html
 
@@ -43,12 +44,15 @@ def write_page(report: Report, path: Path) -> None:
     settings = report.groups[0].settings
     alike = [key for key in settings if len({one.settings[key] for one in report.groups}) == 1]
     curves = curve_charts(report.shown, report.design)
+    published = report.published and published_table(report.published, report.design.names)
     page = parts.get_template("page.html").render(
         plotly=get_plotlyjs,
         runs=len(report.runs),
         groups=report.groups,
         alike=[f"{key}={settings[key]}" for key in alike if settings[key]],
         notes=report.notes + report.below + lost,
+        published=published and text_table(published.texts, "published"),
+        published_notes=published and published.notes,
         target=target_tables(report),
         lines=entries_of(lines_of(report.shown, report.design)),
         curves=curves,

@@ -65,6 +65,11 @@ def result_table(table: pd.DataFrame, left_out: list[str], name: str) -> str:
     return _styled(read, [heads[key].replace("_", " ") for key in read], name).to_html()
 
 
+def text_table(texts: pd.DataFrame, name: str) -> str:
+    """Return a table of texts; `name` distinguishes the tables of the page."""
+    return _styled(texts, [*map(str, texts)], name).to_html()
+
+
 def target_tables(report: Report) -> Target | None:
     """Return what the target and the accuracies of `SHARES` cost; None without a target.
 

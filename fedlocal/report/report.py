@@ -23,8 +23,9 @@ from fedlocal.report.groups import (
 from fedlocal.report.heat_maps import default_metric, heat_keys, size_problem
 from fedlocal.report.lengths import with_schedules, without_caps
 from fedlocal.report.lines import USUAL, Design
-from fedlocal.report.overrides import flat_text, resolved_value
+from fedlocal.report.overrides import flat_text, resolved_value, with_method_keys
 from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.published import Comparison, comparisons_of
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.series import AXES
 from fedlocal.report.tables import tabulate, tabulate_groups
@@ -101,6 +102,11 @@ class Report:
         """The groups of tables and figures for a paper; see `in_all_rows`."""
         return in_all_rows(self.groups)
 
+    @cached_property
+    def published(self) -> list[Comparison]:
+        """The groups with the published results that their recipes state."""
+        return comparisons_of(self.groups)
+
     @property
     def below(self) -> list[str]:
         """Notes under the table of runs, on the privacy cost of selecting one run."""
@@ -114,7 +120,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
         ValueError: An option does not fit the runs; names the values that would.
     """
     runs, notes = _timed(runs, options.clock)
-    runs, more = comparable(runs)
+    runs, more = comparable(with_method_keys(runs))
     notes = notes + more
     runs, more = with_contents(runs)
     runs, compared, on_schedules = with_schedules(runs, options.compared)

@@ -1,5 +1,6 @@
 """Tables of runs and rounds on the terminal."""
 
+from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,11 +11,13 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from fedlocal.report.overrides import labels, short_names, unless_named, varied_keys
+from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.series import is_evaluation
 from fedlocal.utils.escaping import terminal, visible
 
 if TYPE_CHECKING:
     from fedlocal.report.paper_table import PaperTable
+    from fedlocal.report.published import Comparison
     from fedlocal.report.report import Report
 
 # Key in the row: heading, format.
@@ -75,9 +78,19 @@ def show(report: "Report", folder: Path) -> None:
         show_table(for_paper(report).results)
     else:
         print_rows(table, varied_keys(texts))
+    show_published(report.published, report.design.names)
     print(visible(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
     for remark in () if means else report.below:
         print(visible(remark))
+
+
+def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) -> None:
+    """Print our results next to the published ones, if the runs' recipes state any."""
+    from fedlocal.report.published import published_table
+
+    if comparisons:
+        print()
+        show_table(published_table(comparisons, names))
 
 
 def show_table(table: "PaperTable") -> None:

@@ -10,13 +10,18 @@ from fedlocal.report.finals import direction
 from fedlocal.report.heat_maps import draw_heat, heat_maps
 from fedlocal.report.lines import save_picture
 from fedlocal.report.panels import OF_CLASSIFIER, classifier_plot, figure_of, with_clients
+from fedlocal.report.published import write_published
 from fedlocal.report.report import Report
 from fedlocal.report.tables import for_reading, short, write_table
 from fedlocal.utils.checksums import renew_checksums
 
 KINDS = ("csv", "md", "tex")
 TABLES = {f"{name}.{kind}" for name in ("summary", "groups") for kind in KINDS}
-SOMETIMES = {"clients.png", "heat.png", *(f"target.{kind}" for kind in KINDS)}
+SOMETIMES = {
+    "clients.png",
+    "heat.png",
+    *(f"{name}.{kind}" for name in ("target", "published") for kind in KINDS),
+}
 FILES = TABLES | SOMETIMES | {"curves.png", "report.html"}
 FILES |= {*(f"{name}.png" for name in OF_CLASSIFIER), *(f"by_client.{kind}" for kind in KINDS)}
 
@@ -39,6 +44,8 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     write_table(report.group_table, for_reading(report.group_table), into / "groups")
     if report.target_table is not None:
         write_table(report.target_table, for_reading(report.target_table), into / "target")
+    if report.published:
+        write_published(report.published, report.design.names, into)
     draw(report.shown, into / "curves.png", report.design)
     if has_clients(report.groups):
         draw_clients(report.groups, into / "clients.png", report.design.names)

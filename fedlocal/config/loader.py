@@ -1,0 +1,140 @@
+"""Hydra's configuration loader with fedlocal's additions; registered with Hydra at import.
+
+It gives precedence to the user's own names, lets named clients choose the partition, applies the
+settings of the run's strategy, and records the run's published results.
+"""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+import hydra._internal.hydra
+from hydra._internal.config_loader_impl import ConfigLoaderImpl
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.types import RunMode
+from omegaconf import DictConfig
+
+from fedlocal.config.method_composition import with_method_settings
+from fedlocal.config.named_clients import mark_open_settings
+from fedlocal.config.nesting import check_override_depth
+from fedlocal.config.own_clients import overrides_of, with_own_clients
+from fedlocal.config.protocol import record_published
+from fedlocal.config.users_names import CONF, OWN, UsersFirst, led_apart, users_variables
+from fedlocal.utils.formats import LATER_DEFAULTS
+
+
+class Loader(ConfigLoaderImpl):
+    """Hydra's loader, with the additions that the module describes."""
+
+    def __init__(self, config_search_path: Any) -> None:
+        super().__init__(config_search_path)
+        self.repository = UsersFirst(config_search_path)
+        self._protocols: dict[tuple[str, ...], DictConfig] = {}
+
+    def load_configuration(
+        self,
+        config_name: str | None,
+        overrides: list[str],
+        run_mode: RunMode,
+        *more: Any,
+        **named: Any,
+    ) -> DictConfig:
+        """See Hydra; a run gets the settings of its strategy, and its published results."""
+
+        def load(given: list[str]) -> DictConfig:
+            return self._with_clients(config_name, given, run_mode, *more, **named)
+
+        @cache
+        def strategies() -> list[str]:
+            _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
+            return repo.get_group_options("strategy")
+
+        def protocol(given: tuple[str, ...]) -> DictConfig:
+            given = (*given, *(one for one in overrides if "hydra.searchpath=" in one))
+            if given not in self._protocols:
+                self._protocols[given] = with_method_settings(load, given, strategies)
+            return self._protocols[given]
+
+        if run_mode != RunMode.RUN:
+            return with_method_settings(load, overrides, None)
+        cfg = with_method_settings(load, overrides, strategies)
+        record_published(cfg, protocol)
+        return cfg
+
+    def _with_clients(
+        self,
+        config_name: str | None,
+        overrides: list[str],
+        run_mode: RunMode,
+        *more: Any,
+        **named: Any,
+    ) -> DictConfig:
+        """Compose a configuration; data that name their clients decide the partition and `K`."""
+        load = super().load_configuration
+
+        def composed(*added: str) -> DictConfig:
+            try:
+                return load(config_name, [*overrides, *added], run_mode, *more, **named)
+            except RecursionError:
+                raise ValueError(
+                    "the configuration is nested too deeply: check the dots of its keys, its"
+                    " references ${...}, and whether a file includes itself"
+                ) from None
+
+        def is_chosen() -> bool:
+            chosen = self.compute_defaults_list(config_name, overrides, run_mode).overrides
+            return "partition" in chosen.override_choices
+
+        if run_mode != RunMode.RUN:
+            return composed()
+        cfg = with_own_clients(composed, is_chosen)
+        typed = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in overrides_of(cfg)}
+        mark_open_settings(cfg, lambda: {*typed, *self._set_by_files(config_name, overrides)})
+        return cfg
+
+    def _set_by_files(self, config_name: str | None, overrides: list[str]) -> Iterator[str]:
+        """Yield the top-level keys and groups that files set, other than fedlocal's defaults."""
+        _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
+        for entry in self.compute_defaults_list(config_name, overrides, RunMode.RUN).defaults:
+            group = str(entry.config_path).partition("/")[0]
+            file = None if group == "hydra" else repo.load_config(entry.config_path)
+            if file is None or (file.path == CONF and group in ("config", "dataset", "partition")):
+                continue
+            yield from [entry.package.partition(".")[0]] if entry.package else map(str, file.config)
+            yield from (str(getattr(one, "group", "")).lstrip("/") for one in file.defaults_list)
+
+    def _parse_overrides_and_create_caching_repo(
+        self, config_name: str | None, overrides: list[str]
+    ) -> tuple[Any, Any]:
+        for one in overrides:
+            check_override_depth(one)
+        # A sweep's jobs and a resumed run have been here before.
+        known = {*re.findall(rf"{OWN}\.(\w+)", "\n".join(overrides))}
+        given = [one.replace(f"{OWN}.", "") for one in overrides]
+        repo: Any
+        parsed, repo = super()._parse_overrides_and_create_caching_repo(config_name, given)
+        if variables := known | {*users_variables(given, repo)}:
+            repo.delegate.variables = variables
+        led = [led_apart(one, variables) for one in given]
+        if (lines := [*map(_with_optional_plus, led)]) != given:
+            parsed = OverridesParser.create().parse_overrides(lines)
+            for one, line in zip(parsed, led, strict=True):
+                # Runs store what was given.
+                one.input_line = re.sub(rf"^(\++){OWN}\.", r"\1", line)
+        return parsed, repo
+
+
+def _with_optional_plus(override: str) -> str:
+    """Let `+KEY=...` set a key that earlier versions lacked, so that their commands still run.
+
+    >>> _with_optional_plus("+deterministic=true")
+    '++deterministic=true'
+    """
+    is_added = override.partition("=")[0] in {f"+{key}" for key in LATER_DEFAULTS}
+    return f"+{override}" if is_added else override
+
+
+# Hydra makes its loader there.
+MAKER: Any = hydra._internal.hydra
+MAKER.ConfigLoaderImpl = Loader

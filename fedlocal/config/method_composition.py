@@ -1,0 +1,78 @@
+"""Compose a configuration with the `per_strategy` settings of its strategy."""
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from functools import cache
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.per_strategy import (
+    PER_STRATEGY,
+    for_strategy,
+    is_users_variable,
+    method_setting,
+    method_settings,
+    no_effect,
+    ordinary,
+)
+
+log = logging.getLogger(__name__)
+
+# Composes a configuration from overrides.
+Load = Callable[[list[str]], DictConfig]
+
+
+def with_method_settings(
+    load: Load, overrides: Sequence[str], strategies: Callable[[], Collection[str]] | None
+) -> DictConfig:
+    """Compose a configuration with the `per_strategy` settings of its strategy.
+
+    Args:
+        load: Composes ordinary overrides.
+        overrides: The overrides as given.
+        strategies: Returns the options of the group `strategy`. None composes the configuration of
+            a whole sweep, which only passes the settings on to its jobs.
+    """
+    plain = ordinary(overrides)
+    cfg = load(plain)
+    if plain == [*overrides] and PER_STRATEGY not in cfg.keys():
+        return cfg
+    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    if is_users_variable(written, *overrides):
+        return load([*overrides])
+    if strategies is None:
+        return _with_overrides(cfg, overrides)
+    strategy = cfg.hydra.runtime.choices.get("strategy")
+    for setting in filter(None, map(method_setting, overrides)):
+        if setting.strategy != strategy and setting.strategy in strategies():
+            _warn_once(no_effect(setting))
+    settings = method_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
+    own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
+    typed = [*map(method_setting, overrides)]
+    given = for_strategy([*overrides, *(one.override for one in own if one not in typed)], strategy)
+    if own:
+        cfg = load([*ordinary(given), *(one.applied for one in own)])
+    with open_dict(cfg):
+        cfg.pop(PER_STRATEGY, None)
+    return _with_overrides(cfg, given)
+
+
+def _with_overrides(cfg: DictConfig, given: Sequence[str]) -> DictConfig:
+    """Put the `per_strategy` settings back among the overrides that Hydra recorded."""
+    recorded = overrides_of(cfg)
+    for place, one in enumerate(one for one in given if not _is_hydras(one)):
+        if method_setting(one):
+            recorded.insert(place, one)
+    cfg.hydra.overrides.task = recorded
+    return cfg
+
+
+def _is_hydras(override: str) -> bool:
+    return override.lstrip("+~").startswith(("hydra.", "hydra/"))
+
+
+@cache
+def _warn_once(line: str) -> None:
+    log.warning("%s", line)

@@ -1,0 +1,138 @@
+"""`+per_strategy.NAME.KEY=VALUE`: settings that apply only to the runs of one strategy.
+
+Composition turns each setting of the run's own strategy into the ordinary override `KEY=VALUE`. A
+run stores both forms, and reports learn from the first form which keys belong to the method.
+"""
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from fedlocal.config.arguments import override_text, with_limit
+from fedlocal.config.baselines import override_key
+from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.flat_config import flatten
+
+PER_STRATEGY = "per_strategy"
+_OVERRIDE = re.compile(rf"\+{{0,2}}{PER_STRATEGY}\.([\w-]+)\.([^=]+)=(.*)", re.DOTALL)
+# Keys that decide which settings apply, or that concern the sweep as a whole.
+_FIXED = re.compile(rf"(strategy|experiment|baselines|(hydra|{PER_STRATEGY})([./].*)?)")
+
+
+class MethodSetting(NamedTuple):
+    """A setting of one strategy; `value` is written as in an override."""
+
+    strategy: str
+    key: str
+    value: str
+
+    @property
+    def override(self) -> str:
+        """The setting as it is typed."""
+        return f"+{PER_STRATEGY}.{self.strategy}.{self.key}={self.value}"
+
+    @property
+    def applied(self) -> str:
+        """The ordinary override that gives a run this setting."""
+        return with_limit([f"{self.key}={self.value}"])[0]
+
+
+def method_setting(override: str) -> MethodSetting | None:
+    """Return the setting of one strategy that an override gives; None for other overrides.
+
+    >>> method_setting("+per_strategy.fedprox.strategy.mu=0.01")
+    MethodSetting(strategy='fedprox', key='strategy.mu', value='0.01')
+    """
+    found = _OVERRIDE.fullmatch(override)
+    return MethodSetting(*found.groups()) if found else None
+
+
+def ordinary(overrides: Sequence[str]) -> list[str]:
+    """Return the overrides that are not settings of one strategy."""
+    return [one for one in overrides if method_setting(one) is None]
+
+
+def is_users_variable(*texts: object) -> bool:
+    """Return whether settings refer to `${per_strategy}`, which makes it a variable of the user."""
+    return any(re.search(rf"\$\\?\{{\s*\.*{PER_STRATEGY}\b", str(text)) for text in texts)
+
+
+def method_settings(
+    overrides: Sequence[str], recipe: Any, strategies: Collection[str]
+) -> list[MethodSetting]:
+    """Return the typed settings, and the settings of a recipe that no typed key overrides.
+
+    Args:
+        overrides: The overrides of a run.
+        recipe: The value of `per_strategy` in its configuration files.
+        strategies: The options of the group `strategy`.
+
+    Raises:
+        ValueError: A setting names an unknown strategy, no key, or a key that cannot differ.
+    """
+    typed = [setting for one in overrides if (setting := method_setting(one))]
+    keys = {*map(override_key, ordinary(overrides))}
+    taken = {(one.strategy, one.key) for one in typed}
+    from_files = [
+        one
+        for one in _of_recipe(recipe)
+        if (one.strategy, one.key) not in taken and one.key not in keys
+    ]
+    for one in (settings := [*from_files, *typed]):
+        if one.strategy not in strategies:
+            near = did_you_mean(one.strategy, strategies)
+            raise ValueError(f"{one.override}: there is no strategy={one.strategy}{near}")
+        if _FIXED.fullmatch(one.key):
+            raise ValueError(f"{one.override}: {one.key} cannot be set for a single strategy")
+    return settings
+
+
+def _of_recipe(recipe: Any) -> list[MethodSetting]:
+    if not isinstance(recipe, Mapping) or not all(isinstance(x, Mapping) for x in recipe.values()):
+        raise ValueError(
+            f"{PER_STRATEGY} needs a strategy and a key, as in +{PER_STRATEGY}.fedprox.lr=0.01;"
+            f" got {override_text(recipe)}"
+        )
+    return [
+        MethodSetting(strategy, key, override_text(value))
+        for strategy, settings in recipe.items()
+        for key, value in flatten(settings).items()
+    ]
+
+
+def for_strategy(overrides: Sequence[str], strategy: str) -> list[str]:
+    """Remove the settings of other strategies, and the keys that this strategy sets itself.
+
+    >>> given = ["lr=0.1", "H=5", "+per_strategy.fedavg.lr=0.3", "+per_strategy.mime.H=1"]
+    >>> for_strategy(given, "fedavg")
+    ['H=5', '+per_strategy.fedavg.lr=0.3']
+    """
+    settings = {one: method_setting(one) for one in overrides}
+    own = {one.key for one in settings.values() if one and one.strategy == strategy}
+    return [
+        one
+        for one, setting in settings.items()
+        if (setting.strategy == strategy if setting else override_key(one) not in own)
+    ]
+
+
+def without_other_methods(jobs: Sequence[Sequence[str]]) -> tuple[list[list[str]], list[str]]:
+    """Return the jobs of a sweep with only the settings of their own strategies, and warnings.
+
+    Jobs that differed only in the removed settings become one job.
+    """
+    kept, seen = list[list[str]](), set[tuple[str, ...]]()
+    for job in jobs:
+        chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
+        own = for_strategy(job, chosen[-1]) if chosen and ordinary(job) != [*job] else [*job]
+        if own == [*job] or (*own,) not in seen:
+            kept.append(own)
+            seen.add((*own,))
+    used = {one for job in kept for one in job}
+    unused = (method_setting(one) for job in jobs for one in job if one not in used)
+    return kept, [*dict.fromkeys(no_effect(one) for one in unused if one)]
+
+
+def no_effect(setting: MethodSetting) -> str:
+    """Return the warning about a typed setting whose strategy does not run."""
+    return f"{setting.override} has no effect, because no run has strategy={setting.strategy}"

@@ -1,0 +1,163 @@
+"""Find a run's published results in its recipe, and the settings in which it leaves the protocol.
+
+The block `published` of a recipe lists results by the overrides that select them. The protocol of a
+result is the recipe with these overrides and no others. docs/reproduce.md describes the block.
+"""
+
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal.config.arguments import override_text
+from fedlocal.config.named_clients import OPEN
+from fedlocal.config.unused_settings import unread
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.published import PUBLISHED, PublishedResult
+
+# Key of the run's record in a composed configuration. The summary stores it as `published`.
+RECORD = "_published_"
+# Keys and groups that are no part of a protocol.
+_FREE = (
+    "seed", "partition.seed", "name", "dataset.root", "dataset.path", "dataset.download", "spill",
+    "device", "deterministic", "accumulate", "runtime", "clock", "tracking", "checkpoint",
+    "metrics", "diagnostics", "evaluate.batch_size", "evaluate.train_examples", "baselines",
+    "experiment", "hydra", PUBLISHED, OPEN,
+)  # fmt: skip
+# Keys by which `dataset=npz` differs from the loader of the same images.
+_OF_NPZ = ("dataset._target_", "dataset.reading", "dataset.num_classes", "dataset.task")
+_KEYS = ("recipe", "sources", "deviations", "images")
+
+
+def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]) -> None:
+    """Replace the block `published` of a configuration by the run's own record.
+
+    Args:
+        cfg: The configuration of a run; changed in place.
+        compose: Returns the configuration of some overrides.
+
+    Raises:
+        ValueError: The block is malformed.
+    """
+    block = _written(cfg)[PUBLISHED] if PUBLISHED in cfg.keys() else None
+    # Anything else of this name is a variable of the user.
+    if not isinstance(block, dict) or "sources" not in block:
+        return
+    with open_dict(cfg):
+        del cfg[PUBLISHED]
+    try:
+        _check_keys(block)
+        found = [(cell, one) for cell, one in _results(block["sources"]) if _selects(cell, cfg)]
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"the block {PUBLISHED} of the experiment: {error}") from error
+    record = {"recipe": block["recipe"], "results": [], "deviations": [], "changed": []}
+    if found:
+        # A result that names more settings is the more specific one.
+        cell = max((cell for cell, _ in found), key=len)
+        protocol = compose((f"experiment={block['recipe']}", *cell))
+        is_npz = _choice(cfg, "dataset") == "npz" != _choice(protocol, "dataset")
+        images = {"images": block["images"]} if is_npz and "images" in block else {}
+        record |= images | {
+            "results": [asdict(one) for its, one in found if {*its} == {*cell}],
+            "deviations": [*map(str, block.get("deviations", ()))],
+            "changed": [*_changes(cfg, protocol, bool(images))],
+        }
+    with open_dict(cfg):
+        cfg[RECORD] = record
+
+
+def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
+    """Add to a run's record the overrides, by key, that were applied after composition."""
+    if RECORD in cfg.keys():
+        added = [line for key, line in overrides.items() if not _is_within(key, _FREE)]
+        cfg[RECORD].changed = [*cfg[RECORD].changed, *added]
+
+
+def with_images(record: Mapping[str, Any], shape: Sequence[int], tests: int) -> dict[str, Any]:
+    """Complete the record of a run that reads the protocol's images from an .npz file.
+
+    Args:
+        record: The record that composition made.
+        shape: Shape of the run's training examples, [n, ...].
+        tests: Number of its test examples.
+    """
+    complete = dict(record)
+    if (expected := complete.pop("images", None)) is None:
+        return complete
+    if [*shape] == expected:
+        return complete | {"npz_test_examples": tests}
+    other = f"dataset=npz (training images {[*shape]}, not {expected})"
+    return complete | {"changed": [other, *record["changed"]]}
+
+
+def _check_keys(block: Mapping[str, Any]) -> None:
+    if unknown := [key for key in block if key not in _KEYS]:
+        raise ValueError(f"there is no key {unknown[0]}; it has {', '.join(_KEYS)}")
+    if not isinstance(block.get("recipe"), str):
+        raise ValueError("recipe must be the name of the experiment that defines the protocol")
+    for key in _KEYS[1:]:
+        if not isinstance(block.get(key, []), list):
+            raise ValueError(f"{key} must be a list")
+
+
+def _results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResult]]:
+    """Yield each result with the overrides that select it."""
+    for source in sources:
+        if not isinstance(source, dict) or not isinstance(source.get("results"), dict):
+            raise ValueError("each source needs results, such as {strategy=fedavg: 68.2}")
+        about = {key: value for key, value in source.items() if key != "results"}
+        for cell, value in source["results"].items():
+            numbers = value if isinstance(value, list) else [value]
+            if len(numbers) not in (1, 2):
+                raise ValueError(f"a result is a number or [mean, deviation], got {value}")
+            named = dict(zip(("value", "std"), numbers, strict=False))
+            yield shlex.split(str(cell)), PublishedResult(**named, **about)
+
+
+def _selects(cell: Sequence[str], cfg: DictConfig) -> bool:
+    """Return whether a run has the settings of a result."""
+    return all(
+        (_choice(cfg, one.key_or_group) or _value(cfg, one.key_or_group)) == one.value()
+        for one in OverridesParser.create().parse_overrides([*cell])
+    )
+
+
+def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[str]:
+    """Yield the settings in which a run differs from its protocol, as overrides."""
+    ignored = [*_FREE, *unread(cfg)]
+    if is_npz:
+        lacking = (key for key in protocol.dataset if key not in cfg.dataset.keys())
+        ignored += [*_OF_NPZ, *(f"dataset.{key}" for key in map(str, lacking))]
+    for group in dict.fromkeys([*cfg.hydra.runtime.choices, *protocol.hydra.runtime.choices]):
+        is_free = "@" in group or group.partition("/")[0] in _FREE
+        is_free = is_free or (is_npz and group == "dataset")
+        if not is_free and _choice(cfg, group) != _choice(protocol, group):
+            ignored.append(group)
+            yield f"{group}={_choice(cfg, group) or 'null'}"
+    # As written, so that a changed key is named without the keys that refer to it.
+    ours, theirs = (flatten(_written(one)) for one in (cfg, protocol))
+    for key in dict.fromkeys([*theirs, *ours]):
+        if _is_within(key, ignored) or ours.get(key) == theirs.get(key):
+            continue
+        if (value := _value(cfg, key)) != _value(protocol, key):
+            yield f"{key}={override_text(value)}"
+
+
+def _is_within(key: str, groups: Sequence[str]) -> bool:
+    return any(f"{key}.".startswith(f"{group}.") for group in groups)
+
+
+def _written(cfg: DictConfig) -> Any:
+    return OmegaConf.to_container(cfg, resolve=False)
+
+
+def _choice(cfg: DictConfig, group: str) -> str | None:
+    return cfg.hydra.runtime.choices.get(group)
+
+
+def _value(cfg: DictConfig, key: str) -> Any:
+    value = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
+    return OmegaConf.to_container(value) if OmegaConf.is_config(value) else value

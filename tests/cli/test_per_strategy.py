@@ -1,0 +1,115 @@
+"""`+per_strategy.NAME.KEY=VALUE`: each method of a sweep with its own settings."""
+
+import json
+
+import pytest
+
+from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
+from fedlocal.report.comparison_keys import contest_of
+from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.runs import read_runs
+
+SMALL = "dataset=synthetic model=logistic K=3 H=2 rounds=3".split()
+RECIPE = """# @package _global_
+lr: 0.2
+per_strategy:
+  fedprox: {lr: 0.05, strategy: {mu: 0.5}}
+  fedavg: {rate: exponential, rate.factor: 0.5}
+"""
+
+
+@pytest.fixture
+def recipe(here):
+    (here / "mine/experiment").mkdir(parents=True)
+    (here / "mine/experiment/tuned.yaml").write_text(RECIPE)
+    return f"experiment=tuned hydra.searchpath=[file://{here}/mine]"
+
+
+def summaries(folder):
+    return [json.loads(path.read_text()) for path in sorted(folder.glob("*/summary.json"))]
+
+
+def test_each_method_gets_its_own_settings(cli, here, summary):
+    own = "+per_strategy.fedprox.strategy.mu=0.5", "+per_strategy.fedavg.lr=0.01"
+    outcome = cli("-m", *SMALL, "strategy=fedavg,fedprox", "lr=0.3", *own, "hydra.sweep.dir=s")
+    assert outcome.code == 0, outcome.err
+    plain = (
+        summary(*SMALL, "strategy=fedavg", "lr=0.01"),
+        summary(*SMALL, "strategy=fedprox", "lr=0.3", "strategy.mu=0.5"),
+    )
+    for run, expected in zip(summaries(here / "s"), plain, strict=True):
+        assert run["params_sha256"] == expected["params_sha256"]
+        assert run["config"] == expected["config"]
+    assert "2 of 2 runs are in" in cli("resume=s").out
+    assert "(finished before)" in cli("resume=s/0").out
+
+
+def test_a_swept_setting_multiplies_only_the_runs_of_its_method(cli, here):
+    own = "+per_strategy.fedprox.strategy.mu=0.1,0.5", "+per_strategy.fedprox.lr=0.01"
+    cli("-m", *SMALL, "strategy=fedavg,fedprox", "lr=0.1,0.3", *own, "hydra.sweep.dir=s")
+    found = [(x["config"]["lr"], x["config"]["strategy"].get("mu")) for x in summaries(here / "s")]
+    assert found == [(0.1, None), (0.3, None), (0.01, 0.1), (0.01, 0.5)]
+
+
+def test_reports_compare_methods_with_their_own_schedules_and_periods(cli, here):
+    own = (
+        *("+per_strategy.fedavg.rate=exponential", "+per_strategy.fedavg.rate.factor=0.5"),
+        "+per_strategy.fedprox.H=1",
+    )
+    grid = "strategy=fedavg,fedprox", "participation=1,0.67"
+    outcome = cli("-m", *SMALL, *grid, *own, "hydra.sweep.dir=s")
+    assert outcome.code == 0 and "are not compared" not in outcome.err
+    groups = report_on(read_runs([here / "s"]), ReportOptions()).groups
+    contest = contest_of([group.settings for group in groups])
+    assert {*contest.contenders} == {"strategy", "rate", "rate.factor", "H"}
+    assert contest.conditions == ["participation"]
+
+
+@pytest.mark.parametrize(
+    ("typed", "lr", "mu"),
+    [
+        ("", 0.05, 0.5),
+        ("lr=0.7", 0.7, 0.5),
+        ("strategy.mu=2", 0.05, 2),
+        ("per_strategy.fedprox.lr=0.4", 0.4, 0.5),
+        ("+per_strategy.fedprox.lr=0.4 lr=0.7", 0.4, 0.5),
+    ],
+)
+def test_a_typed_key_overrides_the_recipe(recipe, typed, lr, mu):
+    composed = compose(f"{recipe} strategy=fedprox {typed}")
+    assert (composed.cfg.strategy.lr, composed.cfg.strategy.mu) == (lr, mu)
+    again = compose(f"{recipe} {' '.join(composed.overrides[1:])}")
+    assert again.cfg == composed.cfg and again.overrides == composed.overrides
+
+
+def test_a_recipe_chooses_a_group_for_one_method(recipe):
+    assert compose(f"{recipe} strategy=fedavg").cfg.rate.factor == 0.5
+    other = compose(f"{recipe} strategy=scaffold").cfg
+    assert other.lr == 0.2 and "rate" not in other and "per_strategy" not in other
+
+
+@pytest.mark.parametrize(
+    ("typed", "message"),
+    [
+        ("+per_strategy.fedprx.lr=1", r"there is no strategy=fedprx \(did you mean fedprox"),
+        ("+per_strategy.local_sgd.strategy.mu=1", "there is no key strategy.mu"),
+        ("+per_strategy.local_sgd.strategy=fedavg", "strategy cannot be set for a single"),
+        ("+per_strategy.lr=1", "per_strategy needs a strategy and a key"),
+    ],
+)
+def test_mistakes_are_refused(typed, message):
+    with pytest.raises(ConfigError, match=message):
+        compose(typed)
+
+
+def test_a_setting_of_a_method_that_does_not_run_is_named(cli):
+    line = "+per_strategy.mime.lr=0.25 has no effect, because no run has strategy=mime"
+    assert line in cli("-m", *SMALL, "strategy=fedavg,fedprox", line.split()[0]).out
+    single = cli(*SMALL, "+per_strategy.slowmo.lr=0.25")
+    assert "+per_strategy.slowmo.lr=0.25 has no effect" in single.out + single.err
+
+
+def test_a_variable_of_this_name_stays_the_users():
+    cfg = compose("+per_strategy.a.rate=0.3 lr=${per_strategy.a.rate}").cfg
+    assert cfg.lr == 0.3

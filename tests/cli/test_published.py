@@ -1,0 +1,179 @@
+"""Recipes that carry published results, and the table that compares runs with them."""
+
+import csv
+import json
+from math import isnan
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from fedlocal.config.compose import about, compose
+from fedlocal.config.errors import ConfigError
+from fedlocal.report.command import main as report
+from fedlocal.report.published import statistic
+from fedlocal.report.runs import FinishedRun, read_rows
+from fedlocal.utils.published import PublishedResult
+
+RECIPE = """# @package _global_
+defaults:
+  - override /model: logistic
+  - override /strategy: fedavg
+K: 3
+H: 2
+rounds: 4
+per_strategy:
+  fedprox: {lr: 0.05}
+published:
+  recipe: paper
+  images: [30, 1, 8, 8]
+  deviations: [Batches are <b>shuffled</b> differently.]
+  sources:
+    - source: Paper
+      url: https://example.org/paper
+      statistic: best
+      results:
+        strategy=fedavg partition.alpha=0.1: [68.5, 2.8]
+        strategy=fedprox partition.alpha=0.1: 70.25
+        strategy=fedavg partition.alpha=1: 80
+    - source: Other
+      results:
+        strategy=fedavg partition.alpha=0.1: 60
+hydra:
+  sweeper:
+    params: {strategy: "fedavg,fedprox", seed: "0,1"}
+"""
+
+
+@pytest.fixture
+def recipe(here):
+    (here / "mine/experiment").mkdir(parents=True)
+    (here / "mine/experiment/paper.yaml").write_text(RECIPE)
+    return ["experiment=paper", f"hydra.searchpath=[file://{here}/mine]"]
+
+
+def record(recipe, typed=""):
+    return about(compose(f"{' '.join(recipe)} {typed}"))["published"]
+
+
+def table(folder):
+    with (folder / "published.csv").open() as file:
+        return [*csv.DictReader(file)]
+
+
+def test_a_sweep_ends_with_the_published_values_and_the_differences(cli, here, recipe, capsys):
+    outcome = cli("-m", *recipe, "hydra.sweep.dir=s")
+    assert outcome.code == 0, outcome.err
+    accuracies = [[row["test_accuracy"] for row in read_rows(here / f"s/{n}")] for n in range(4)]
+    best, last = 100 * np.max(accuracies, axis=1), 100 * np.array(accuracies)[:, -1]
+    expected = [
+        ("fedavg", "Paper", best[:2].mean(), 68.5),
+        ("fedavg", "Other", last[:2].mean(), 60),
+        ("fedprox", "Paper", best[2:].mean(), 70.25),
+    ]
+    for row, (method, source, ours, value) in zip(table(here / "s"), expected, strict=True):
+        assert (row["strategy"], row["source"], row["changed"]) == (method, source, "")
+        found = [float(row[key]) for key in ("ours", "published", "difference")]
+        assert found == pytest.approx([ours, value, ours - value])
+    report(["s", "--html"])
+    for text in (outcome.out, capsys.readouterr().out, (here / "s/report.html").read_text()):
+        assert "68.5 ± 2.8" in text and f"{best[2:].mean() - 70.25:+.2f}" in text
+        assert "https://example.org/paper" in text and "shuffled" in text
+    assert "<b>shuffled" not in (here / "s/report.html").read_text()
+
+
+def test_a_changed_setting_replaces_the_difference(cli, here, recipe):
+    outcome = cli("-m", *recipe, "strategy=fedprox", "seed=0", "H=2,3", "hydra.sweep.dir=s")
+    same, changed = table(here / "s")
+    assert same["difference"] and (changed["difference"], changed["changed"]) == ("", "H=3")
+    assert "changed: H=3" in outcome.out
+
+
+def test_a_short_run_that_is_extended_follows_the_protocol(cli, recipe):
+    assert "changed: rounds=2" in cli(*recipe, "rounds=2", "hydra.run.dir=r").out
+    extended = cli("resume=r", "rounds=4").out
+    assert "68.5" in extended and "changed" not in extended
+
+
+@pytest.mark.parametrize(
+    ("typed", "changed"),
+    [
+        ("seed=7 device=cpu runtime=loop name=x checkpoint.every=1 partition.seed=3", []),
+        ("K=3 strategy.lr=0.1 steps=5 model=logistic", []),
+        ("strategy=fedprox lr=0.05", []),
+        ("strategy=fedprox lr=0.1", ["lr=0.1"]),
+        ("rounds=200", ["rounds=200"]),
+        ("model=mlp strategy.momentum=0.9", ["model=mlp", "strategy.momentum=0.9"]),
+        ("rate=cosine dataset.limit=100", ["rate=cosine", "dataset.limit=100"]),
+        ("+per_strategy.fedavg.lr=0.3", ["lr=0.3"]),
+    ],
+)
+def test_what_counts_as_a_change(recipe, typed, changed):
+    assert record(recipe, typed)["changed"] == changed
+
+
+def test_the_settings_select_the_result(recipe):
+    def values(typed):
+        return [one["value"] for one in record(recipe, typed)["results"]]
+
+    assert values("partition.alpha=1.0") == [80]
+    assert values("partition.alpha=2") == values("strategy=scaffold") == []
+
+
+def test_an_experiment_that_extends_a_recipe_is_compared_with_the_recipe(here, recipe):
+    longer = "# @package _global_\ndefaults: [paper]\nH: 7\n"
+    (here / "mine/experiment/longer.yaml").write_text(longer)
+    assert record(["experiment=longer", recipe[1]])["changed"] == ["H=7"]
+
+
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [(30, "with 7 test images"), (31, "changed: dataset=npz (training images [31, 1, 8, 8], not")],
+)
+def test_images_from_an_npz_file(cli, here, recipe, count, text):
+    x, y = np.random.default_rng(0).random((count + 7, 1, 8, 8)), np.arange(count + 7) % 3
+    np.savez("a.npz", x_train=x[:count], y_train=y[:count], x_test=x[count:], y_test=y[count:])
+    outcome = cli(*recipe, "dataset=npz", "dataset.path=a.npz")
+    assert text in " ".join(outcome.out.split()) and ("changed" in outcome.out) == (count != 30)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, 70),
+        ({"round": 5}, 90),
+        ({"round": 7}, None),
+        ({"statistic": "best"}, 90),
+        ({"statistic": "smoothed", "smoothing": 0.75}, 0.75 * (0.75 * 50 + 0.25 * 90) + 0.25 * 70),
+        ({"statistic": "rounds_to_target", "target": 0.9}, 4),
+        ({"statistic": "rounds_to_target", "target": 0.95}, None),
+    ],
+)
+def test_statistics(options, expected):
+    values = [None, 0.5, None, 0.9, None, 0.7]
+    rows = [{"round": at, "test_accuracy": x} for at, x in enumerate(values, 1)]
+    found = statistic(FinishedRun(Path(), "", rows, {}), PublishedResult("", 1, **options))
+    assert isnan(found) if expected is None else found == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("statistic: best", "statistic: top", "statistic must be one of last, best"),
+        ("statistic: best", "statistic: rounds_to_target", "target must be"),
+        ("statistic: best", "statistics: best", "statistics"),
+        ("70.25", "high", "a result must be"),
+        ("  recipe: paper\n", "", "recipe must be the name"),
+    ],
+)
+def test_a_malformed_block_is_refused(here, recipe, old, new, message):
+    (here / "mine/experiment/paper.yaml").write_text(RECIPE.replace(old, new))
+    with pytest.raises(ConfigError, match=f"the block published of the experiment: .*{message}"):
+        record(recipe)
+
+
+def test_other_runs_have_no_published_results(cli, here):
+    outcome = cli("-m", "K=2", "rounds=1", "+published=true", "hydra.sweep.dir=s")
+    summary = json.loads((here / "s/0/summary.json").read_text())
+    assert summary["config"]["published"] is True and "published" not in summary
+    assert not (here / "s/published.csv").exists() and "difference" not in outcome.out
