@@ -5,16 +5,21 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
+from fedlocal.models.shapes import check_choice
+
 
 class FlatLinear(nn.Module):
-    """A linear map of the flattened input, initialized to zero."""
+    """A linear map of the flattened input, initialized to zero or as `nn.Linear` is."""
 
-    def __init__(self, num_inputs: int, num_outputs: int, bias: bool, l2: float) -> None:
+    def __init__(
+        self, num_inputs: int, num_outputs: int, bias: bool, l2: float, zeros: bool = True
+    ) -> None:
         super().__init__()
         self.l2 = l2
         self.linear = nn.Linear(num_inputs, num_outputs, bias=bias)
-        for parameter in self.parameters():
-            nn.init.zeros_(parameter)
+        if zeros:
+            for parameter in self.parameters():
+                nn.init.zeros_(parameter)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map [batch, ...] -> [batch, num_outputs]."""
@@ -22,7 +27,11 @@ class FlatLinear(nn.Module):
 
 
 def logistic(
-    input_shape: Sequence[int], num_outputs: int, bias: bool = True, l2: float = 0.0
+    input_shape: Sequence[int],
+    num_outputs: int,
+    bias: bool = True,
+    l2: float = 0.0,
+    init: str = "zeros",
 ) -> nn.Module:
     """Return logistic regression: softmax, or one logit if there are two classes.
 
@@ -35,13 +44,19 @@ def logistic(
         num_outputs: Number of classes.
         bias: Whether each logit has an intercept.
         l2: Deprecated; set the run's `l2` instead.
+        init: Initial parameters: "zeros", or "random" for those of `torch.nn.Linear`, which are
+            uniform within 1 / sqrt(number of inputs) of zero.
+
+    Raises:
+        ValueError: Another `init`.
     """
+    check_choice("logistic", "init", init, ("zeros", "random"))
     if not isinstance(bias, bool):
         # In earlier releases l2 preceded bias.
         bias, l2 = bool(l2) if isinstance(l2, bool) else True, bias
     # With two softmax columns one direction would have no curvature.
     columns = 1 if num_outputs == 2 else num_outputs
-    return FlatLinear(math.prod(input_shape), columns, bias, l2)
+    return FlatLinear(math.prod(input_shape), columns, bias, l2, zeros=init == "zeros")
 
 
 def linear(

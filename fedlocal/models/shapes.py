@@ -1,6 +1,6 @@
-"""Checks of input shapes and sizes of models, with one-line errors."""
+"""Checks of input shapes and settings of models, with one-line errors."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from torch import nn
 
@@ -57,6 +57,14 @@ def token_length(input_shape: Sequence[int], model: str, at_least: int = 1) -> i
             f"model {model} needs at least {at_least} tokens per example, got {input_shape[0]}"
         )
     return input_shape[0]
+
+
+def check_choice(model: str, key: str, value: str, allowed: Collection[str]) -> None:
+    """Raise ValueError unless the value of a setting is one of the allowed names."""
+    if value not in allowed:
+        *first, last = allowed
+        names = f"{', '.join(first)} or {last}"
+        raise ValueError(f"model {model}: {key} must be {names}, got {value!r}")
 
 
 def check_sizes(model: str, sizes: Mapping[str, int]) -> None:
