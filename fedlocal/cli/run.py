@@ -243,8 +243,7 @@ def resumable_progress(
             reader += f" (now {'; '.join(job.preparation.lines()[:2])})"
         raise ConfigError(
             f"{folder} holds another run: settings and code are the same, and {difference} differ;"
-            f" a file that the settings name has changed{reader}. Restore it, or run in another"
-            " folder"
+            f" an input file has changed{reader}. Restore that file, or run in another folder"
         )
     progress = continued(job.simulation, saved.progress)
     progress = charged_progress(folder, job, before, origin, progress, saved.identity.version)
@@ -271,8 +270,8 @@ def _check_data(folder: Path, job: Job) -> None:
     before = read_json(folder / SUMMARY).get(DATA)
     if before is not None and job.digest is not None and before != job.digest():
         raise ConfigError(
-            f"{folder} holds a run on other data: a file that its settings name has changed."
-            " Restore it, or run in another folder"
+            f"{folder} holds a run on other data: an input file has changed."
+            " Restore that file, or run in another folder"
         )
 
 

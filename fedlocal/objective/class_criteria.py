@@ -129,8 +129,8 @@ class CrossEntropy(Classes):
         class_weights: Weight of each class, [C]; "balanced" is n / (C' n_c) for the n_c training
             labels of class c, where C' classes have labels; None gives every class the weight 1.
         label_smoothing: Fraction of a target that is spread evenly over all classes, in [0, 1).
-        ignore_index: See `Classes`.
-        class_dim: See `Classes`.
+        ignore_index: Target value that the loss ignores; None ignores no target.
+        class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
 
     >>> loss = CrossEntropy(class_weights=[1.0, 3.0])
     >>> loss(torch.tensor([[0.0, 0.0], [9.0, 0.0]]), torch.tensor([1, 0])).round(decimals=3)

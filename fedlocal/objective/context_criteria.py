@@ -55,8 +55,8 @@ class MOON(InContext):
         mu: Weight of the term.
         temperature: t.
         layer: Layer that returns the features; None uses the input of the last layer.
-        ignore_index: See `Classes`.
-        class_dim: See `Classes`.
+        ignore_index: Target value that the loss ignores; None ignores no target.
+        class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
     """
 
     reads_previous = True
@@ -100,8 +100,8 @@ class FedNTD(InContext):
     Args:
         beta: Weight of the term.
         temperature: t. The authors' configuration uses 1, and the default of their class is 3.
-        ignore_index: See `Classes`.
-        class_dim: See `Classes`.
+        ignore_index: Target value that the loss ignores; None ignores no target.
+        class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
     """
 
     def __init__(
@@ -150,8 +150,8 @@ class FedDecorr(InContext):
     Args:
         beta: Weight of the term.
         layer: Layer that returns the features; None uses the input of the last layer.
-        ignore_index: See `Classes`.
-        class_dim: See `Classes`.
+        ignore_index: Target value that the loss ignores; None ignores no target.
+        class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
     """
 
     trains_features = True
@@ -209,8 +209,8 @@ class FedLC(Calibrated):
         logit_adjustment: Use o_c + tau log(n_c / n) instead, by Menon, Jayasumana, Rawat, Jain,
             Veit, Kumar. Long-tail Learning via Logit Adjustment. 2021.
             https://arxiv.org/abs/2007.07314
-        ignore_index: See `Classes`.
-        class_dim: See `Classes`.
+        ignore_index: Target value that the loss ignores; None ignores no target.
+        class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
     """
 
     def __init__(
@@ -246,8 +246,8 @@ class FedRS(Calibrated):
 
     Args:
         alpha: Factor of these logits; 1 is cross-entropy.
-        ignore_index: See `Classes`.
-        class_dim: See `Classes`.
+        ignore_index: Target value that the loss ignores; None ignores no target.
+        class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
     """
 
     def __init__(

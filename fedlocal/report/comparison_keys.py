@@ -78,7 +78,7 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contes
     for key in compared:
         if key not in (varied := [*dict.fromkeys(named + unnamed)]):
             raise ValueError(
-                f"--compare must be a setting that varies, {', '.join(varied) or 'and none does'};"
+                f"--compare must be a setting that varies ({', '.join(varied) or 'none does'});"
                 f" got {key}"
             )
     if not compared:

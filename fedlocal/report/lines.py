@@ -128,7 +128,7 @@ def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANE
     contenders, conditions = contest_of(rows, [k for k in design.compared if k in rows[0]])
     if unknown := [key for key in design.panels if key not in contenders + conditions]:
         varied = ", ".join(contenders + conditions)
-        raise ValueError(f"--panel must be settings that vary, {varied}; got {unknown[0]}")
+        raise ValueError(f"--panel must be settings that vary ({varied}); got {unknown[0]}")
     panels, names = [*design.panels], design.names
     first, rest = ([key for key in keys if key not in panels] for keys in (contenders, conditions))
     if not first:

@@ -126,7 +126,7 @@ def sweep_table(
     rows, varied = [group.settings for group in finals.groups], [*contest[1], *contest[0]]
     if unknown := [key for key in across if key not in varied]:
         raise ValueError(
-            f"--across must be settings that vary, {', '.join(varied)}; got {unknown[0]}"
+            f"--across must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
     blocks, down = contest.blocks(rows), [key for key in varied if key not in across]
     order = [place for block in blocks for place in block]

@@ -55,7 +55,7 @@ def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> 
     varied = [key for key in groups[0].settings if len({one.settings[key] for one in groups}) > 1]
     if unknown := [key for key in keys if key not in varied]:
         raise ValueError(
-            f"--best must be settings that vary, {', '.join(varied)}; got {unknown[0]}"
+            f"--best must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
     by = _metric(groups, by)
     others = [key for key in groups[0].settings if key not in keys]

@@ -208,4 +208,4 @@ def test_public_knowledge_in_place_of_the_rows(summary, cli, here):
     alike = cli(*known, *further)
     assert alike.code == 0 and "different preprocessing" not in alike.out + alike.err
     (here / "public.json").write_text(text.replace("100", "120"))
-    assert "a file that the settings name has changed" in cli("resume=part", "rounds=6").err
+    assert "an input file has changed" in cli("resume=part", "rounds=6").err

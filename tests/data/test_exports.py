@@ -63,7 +63,10 @@ def test_names_in_other_letter_case_are_matched(saved, tmp_path, caplog):
     first, other = saved(BASE, "h/a.csv"), saved(BASE.rename(columns=str.upper), "h/b.csv")
     table = read_table(first.parent, target="Outcome")
     assert table.x[:60].tolist() == table.x[60:].tolist()
-    assert "b.csv: column names are matched ignoring case: AGE for age" in caplog.text
+    assert (
+        "b.csv: columns with the expected names in another letter case are used: AGE for age"
+        in caplog.text
+    )
     assert csv(first, test=str(other)).x_test.tolist() == table.x[60:].tolist()
     (tmp_path / "c.json").write_text(join({"a": describe(first), "b": describe(other)}).to_json())
     assert read_local(other, columns=tmp_path / "c.json").x_train.numpy() == pytest.approx(

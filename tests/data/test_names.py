@@ -28,7 +28,7 @@ def test_npz(tmp_path, caplog):
 def test_names_that_differ_in_case_stay_apart_with_a_warning(tmp_path, caplog):
     np.savez(tmp_path / "a.npz", x=X, y=IDS, client_ids=["bern", "Bern"] * 3)
     assert npz(tmp_path / "a.npz").client_names == ["Bern", "bern"]
-    assert "different names that seem to be the same: Bern, bern" in caplog.text
+    assert "kept apart; use one spelling if they mean the same: Bern, bern" in caplog.text
 
 
 @pytest.mark.parametrize("encoded", [False, True])

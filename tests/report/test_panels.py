@@ -123,7 +123,7 @@ def test_colours_are_methods_and_dashes_the_rest():
     assert line.get_ydata()[-1] == len(SETTINGS) and line.get_color() == key["VRL-SGD"].get_color()
     assert line.get_linestyle() == key["H = 20"].get_linestyle() != key["H = 5"].get_linestyle()
     assert len(figure_of(curves(), "x", "y").axes) == 1
-    with pytest.raises(ValueError, match="settings that vary, partition; got K"):
+    with pytest.raises(ValueError, match=r"settings that vary \(partition\); got K"):
         figure_of(curves()[:2], "x", "y", "K")
 
 

@@ -34,7 +34,12 @@ def unified_names(spellings: Iterable[str], where: str) -> dict[str, str]:
         log.warning("%s: several spellings are read as one name: %s", where, listed(merged))
     folded = Counter(name.casefold() for name in counts)
     if alike := [name for name in counts if folded[name.casefold()] > 1]:
-        log.warning("%s: different names that seem to be the same: %s", where, listed(alike))
+        log.warning(
+            "%s: these names differ only in letter case and are kept apart; use one spelling"
+            " if they mean the same: %s",
+            where,
+            listed(alike),
+        )
     return names
 
 

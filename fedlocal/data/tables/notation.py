@@ -122,7 +122,9 @@ def with_names(sheet: Sheet, wanted: Collection[str]) -> Sheet:
     if not names:
         return sheet
     taken = listed([f"{name} for {other}" for name, other in names.items()])
-    log.warning("%s: column names are matched ignoring case: %s", sheet.path, taken)
+    log.warning(
+        "%s: columns with the expected names in another letter case are used: %s", sheet.path, taken
+    )
     return sheet._replace(
         frame=sheet.frame.rename(columns=names),
         units={names.get(name, name): unit for name, unit in sheet.units.items()},

@@ -56,11 +56,12 @@ class Trace(Law):
 
 
 def read_trace(path: str) -> Trace:
-    """Read measured step times from a .csv or .npy file, for use as `Clock.law`.
+    """Read measured step times from a file, to pass as `Clock(law=...)`.
 
     Args:
-        path: A `.csv` or `.npy` file of measured step times, with one row per round and one column
-            per client. Rows and columns repeat if the run has more rounds or clients.
+        path: A `.csv` or `.npy` file with one row per round and one column per client. A cell is
+            the duration of one local step, in seconds if the clock has `seconds_per_step=1`. Rows
+            and columns repeat if the run has more rounds or clients.
 
     Raises:
         ValueError: The file is not a table of times, or includes row or column indices.

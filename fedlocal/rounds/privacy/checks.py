@@ -170,8 +170,8 @@ def check_examples(sim: "Simulation") -> None:
     mend = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
     if names := objective.layout.buffers.names:
         raise ValueError(
-            f"the model's forward changes buffers (first: {names[0]}), which leak information"
-            f" about a client's examples without noise; {mend}"
+            f"the model updates buffers such as {names[0]} in its forward pass. Buffers get no"
+            f" noise, so they would leak information about a client's examples; {mend}"
         )
     normed = any(
         isinstance(part, BATCH_NORMS) and part.training for part in objective.model.modules()

@@ -71,7 +71,11 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
         terms: Meaning of each input.
     """
     if len(terms) > WIDEST or len(clients.held) * len(terms) ** 2 > MOST_WORK:
-        log.warning("no %s: %d inputs are too many for these examples", COEFFICIENTS, len(terms))
+        log.warning(
+            "%s is not written: with %d inputs, fitting it would take too long",
+            COEFFICIENTS,
+            len(terms),
+        )
         return []
     terms = [INTERCEPT, *terms]
     # At 0 it is a quarter of the products of all inputs, whose first row counts the levels.
@@ -101,7 +105,11 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
         named = {"column": term.column, "level": term.level, "against": against}
         rows.append(named | numbers | {"filled": term.filled, "note": note})
     if lost := dict.fromkeys(row["column"] for row in rows if row["note"] == SEPARATES):
-        log.warning("%s: the classes are separated, by %s", COEFFICIENTS, ", ".join(lost))
+        log.warning(
+            "%s has no odds ratios for columns that separate the classes perfectly: %s",
+            COEFFICIENTS,
+            ", ".join(lost),
+        )
     return rows
 
 

@@ -29,9 +29,9 @@ class Binned(NamedTuple):
 class BinMeans(Compressor):
     """Quantize to 2^bits bins that span `sigmas` standard deviations; decode to the bin's mean.
 
-    The outermost bins are unbounded. One bin is centered on the mean, so one side has an extra bin:
-    the side of large updates, which are the authors' negative pseudo-gradients. The compressor is
-    biased, and its error is never larger than |v|.
+    The outermost bins are unbounded. One bin is centered on the mean, so there is one more bin
+    above the mean than below it. (The authors quantize the negated update, so their extra bin is
+    below the mean.) The compressor is biased, and its error is at most the norm of the vector.
 
     Reference: the code of Sarfi et al. SparseLoCo. 2025. https://arxiv.org/abs/2508.15706
 
@@ -40,7 +40,7 @@ class BinMeans(Compressor):
         sigmas: Total width of the bins, in standard deviations of the vector's entries.
 
     >>> v = torch.tensor([-4.0, -3.0, 0.0, 1.0, 6.0])
-    >>> message, _ = BinMeans().encode(v, (), noise=v)
+    >>> message, _ = BinMeans().encode(v, state=(), noise=v)  # it uses neither state nor noise
     >>> BinMeans().decode(message, noise=v, size=5)
     tensor([-3.5000, -3.5000,  0.5000,  0.5000,  6.0000])
     """

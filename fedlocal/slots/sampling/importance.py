@@ -18,8 +18,9 @@ class Importance(Choice, IgnoresSeconds):
 
     Clients are selected independently. The server's update is the sum of weight / probability times
     the client's update over the selected clients. Its expectation is the mean over all clients for
-    any probabilities, and its variance is smallest for the probabilities of `best_chances`. A
-    cohort has the desired size on average, and may be empty.
+    any probabilities, and this class chooses the probabilities that minimize its variance:
+    proportional to weight times update norm, and capped at 1. A cohort has the desired size on
+    average, and may be empty.
 
     Reference: Chen, Horvath, Richtarik. 2020. https://arxiv.org/abs/2010.13723
 

@@ -90,7 +90,11 @@ def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
         names = other_case(parts, columns)
         if names:
             taken = listed([f"{name} for {other}" for name, other in names.items()])
-            log.warning("%s: column names are matched ignoring case: %s", file, taken)
+            log.warning(
+                "%s: columns with the expected names in another letter case are used: %s",
+                file,
+                taken,
+            )
         for name, part in parts.items():
             columns.setdefault(names.get(name, name), {})[file] = part
         goal: str = each["target"]["name"]

@@ -38,7 +38,9 @@ class CenteredClipping(RobustRule):
     """Centered clipping: iterate v <- v + mean of (m_i - v) min(1, tau / |m_i - v|).
 
     Attributes:
-        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is
+            checked against the number that the rule tolerates, and passed to the steps in `before`.
+            None uses the largest tolerated number.
         tau: Clipping radius around v, in units of a gradient: it is multiplied by the clients' mean
             sum of learning rates in the round. A very large radius gives the mean.
         iterations: Number of iterations.

@@ -26,7 +26,9 @@ class FLTrust(RobustRule):
     get weight 0; if all do, the model does not change.
 
     Attributes:
-        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is
+            checked against the number that the rule tolerates, and passed to the steps in `before`.
+            None uses the largest tolerated number.
         root_examples: Number of the server's examples, which are taken from the validation set.
         root: Examples (x, y) of the server, instead of examples from the validation set.
         public: Whether the server's examples are public. If not, example-level DP protects them as

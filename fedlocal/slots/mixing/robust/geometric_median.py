@@ -39,7 +39,9 @@ class GeometricMedian(RobustRule):
     """The weighted geometric median.
 
     Attributes:
-        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is
+            checked against the number that the rule tolerates, and passed to the steps in `before`.
+            None uses the largest tolerated number.
         smoothing: Smaller distances are raised to this value; a very large value gives the mean.
         iterations: Maximum number of Weiszfeld iterations, which start at the coordinate-wise
             median and stop when they hardly move. The result may be far from the geometric median.

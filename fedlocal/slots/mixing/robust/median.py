@@ -24,7 +24,9 @@ class Median(RobustRule):
     """The coordinate-wise weighted median; two middle values are averaged.
 
     Attributes:
-        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is
+            checked against the number that the rule tolerates, and passed to the steps in `before`.
+            None uses the largest tolerated number.
         weights: Client weights: "uniform", or "examples" for the example counts that clients
             report.
         before: Pre-aggregation steps, such as `Bucketing(3)`.

@@ -23,7 +23,9 @@ class NormBound(RobustRule):
     The rule bounds the influence of a Byzantine client, but does not remove that influence.
 
     Attributes:
-        f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
+        f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is
+            checked against the number that the rule tolerates, and passed to the steps in `before`.
+            None uses the largest tolerated number.
         norm: Maximum norm of an update; None uses the median norm of the round's updates.
         weights: Client weights: "uniform", or "examples" for the example counts that clients
             report.
