@@ -3,21 +3,30 @@
 `alpha` ranges from clients that hold one or two classes (0.1) to clients with nearly equal class
 distributions (100). Client sizes vary as well. For the other Dirichlet family, with equal sizes,
 see `dirichlet_prior`.
+
+With `self_balancing` the classes are divided in increasing order of their labels, and a client that
+has reached the mean size gets no further classes. The code of Yurochkin et al. does this, although
+the paper does not mention it, and NIID-Bench, MOON, FedNova and PFLlib use the same rule.
 """
 
 import numpy as np
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_proportionally
 from ._counting import encode_classes
 from ._grouping import deal
 from ._repair import repair
 from ._validation import check_alpha, check_arguments
-from .partition import Partition
+from .partition import IntArray, Partition
 
 
 def dirichlet(
-    labels: ArrayLike, num_clients: int, seed: int, alpha: float = 0.1, min_size: int = 10
+    labels: ArrayLike,
+    num_clients: int,
+    seed: int,
+    alpha: float = 0.1,
+    min_size: int = 10,
+    self_balancing: bool = False,
 ) -> Partition:
     """Divide every class among the clients in proportions drawn from Dirichlet(alpha).
 
@@ -28,6 +37,8 @@ def dirichlet(
         alpha: Concentration over clients, positive. Small means skewed.
         min_size: Minimum size of a client, capped at n // num_clients. Smaller clients receive
             random examples of the largest.
+        self_balancing: Whether a client that holds at least n / num_clients examples is left out of
+            the remaining classes. Sizes then vary less, and clients hold fewer classes.
 
     Returns:
         The partition; disjoint and covering 0..n-1.
@@ -46,7 +57,29 @@ def dirichlet(
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
     codes, class_sizes = encode_classes(column)
-    shares = draw_dirichlet_shares(rng, np.full(num_clients, float(alpha)), len(class_sizes))
+    count = _capped_counts if self_balancing else _counts
+    counts = count(class_sizes, np.full(num_clients, float(alpha)), rng)
     # Examples are shuffled within a class, since files are often sorted within a class.
-    owners = deal(codes, split_proportionally(class_sizes, shares), rng)
-    return repair(owners, num_clients, min_size, rng)
+    return repair(deal(codes, counts, rng), num_clients, min_size, rng)
+
+
+def _counts(
+    class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
+) -> IntArray:
+    """Divide classes of these sizes [C] among the clients of `alphas` [K]; return [C, K]."""
+    return split_proportionally(class_sizes, draw_dirichlet_shares(rng, alphas, len(class_sizes)))
+
+
+def _capped_counts(
+    class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
+) -> IntArray:
+    """Divide one class after another among the clients below the mean size; return [C, K]."""
+    counts = np.zeros((len(class_sizes), len(alphas)), dtype=np.int64)
+    held, mean_size = np.zeros(len(alphas), dtype=np.int64), class_sizes.sum() / len(alphas)
+    for code, row in enumerate(counts):
+        # A renormalized part of a Dirichlet vector is again a Dirichlet vector. Drawing that part
+        # directly avoids 0 / 0 when a tiny alpha gives the whole class to a full client.
+        has_room = held < mean_size
+        row[has_room] = _counts(class_sizes[[code]], alphas[has_room], rng)[0]
+        held += row
+    return counts
