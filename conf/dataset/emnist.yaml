@@ -2,3 +2,6 @@ _target_: fedlocal.data.emnist
 root: ???
 split: balanced # byclass, bymerge, balanced, letters, digits, mnist
 download: false
+# Scaling of images: unit, symmetric, standard, imagenet or {mean: [...], std: [...]}.
+normalize: null # null: standard
+merge_test: false # true appends the test set to the training set, before partitioning

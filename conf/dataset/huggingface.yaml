@@ -20,3 +20,5 @@ dataset:
   train_split: null     # name of the training split; null infers it from the split names
   test_split: null      # name of the test split; null infers it from the split names
   validation_split: null  # name of the validation split; null infers it from the split names
+  # Scaling of images: unit, symmetric, standard, imagenet or {mean: [...], std: [...]}.
+  normalize: null # null: unit for images

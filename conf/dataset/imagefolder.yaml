@@ -10,3 +10,5 @@ background: null
 # warns if the folder could have either layout.
 clients: null
 reading: 3 # parser version; runs of earlier versions keep 1 or 2 (docs/formats.md)
+# Scaling of images: unit, symmetric, standard, imagenet or {mean: [...], std: [...]}.
+normalize: null # null: imagenet

@@ -12,3 +12,5 @@ dataset:
   num_classes: null     # null: the largest label plus 1; FEMNIST has 62
   preparation: null     # public text or word list that defines the vocabulary
   reading: 2            # parser version; runs of earlier versions keep 1 (docs/formats.md)
+  # Scaling of images: unit, symmetric, standard, imagenet or {mean: [...], std: [...]}.
+  normalize: null # null: the numbers of the files; imagenet for CelebA

@@ -23,8 +23,14 @@ def standardise(images: NDArray[np.uint8], mean: Sequence[float], std: Sequence[
     """
     x = torch.from_numpy(images.astype(np.float32, order="C"))
     # In place: `x` is a copy, and an image set is the largest thing in memory.
-    x.div_(255.0).sub_(torch.tensor(mean).view(-1, 1, 1))
-    return x.div_(torch.tensor(std).view(-1, 1, 1))
+    return standardise_in_place(x.div_(255.0), mean, std)
+
+
+def standardise_in_place(x: Tensor, mean: Sequence[float], std: Sequence[float]) -> Tensor:
+    """Subtract `mean` from float images [n, C, H, W] and divide by `std`, channel by channel."""
+    dtype = torch.promote_types(x.dtype, torch.get_default_dtype())
+    x.sub_(torch.tensor(mean, dtype=dtype).view(-1, 1, 1))
+    return x.div_(torch.tensor(std, dtype=dtype).view(-1, 1, 1))
 
 
 class Scale(NamedTuple):

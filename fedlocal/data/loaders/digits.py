@@ -8,6 +8,8 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.vision.scaling import ScaledImages
+from fedlocal.data.pixels import Pixels
 from fedlocal.data.stratified_split import stratified_split
 
 # Mean and std over all pixels of the 1,797 images, divided by 16. Not per pixel: some are always 0.
@@ -37,7 +39,8 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
     y = torch.from_numpy(labels)
     train, test = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
     sets = x[train], y[train], x[test], y[test]
-    return Dataset("digits", *sets, num_classes=10, set_aside=("test",))
+    scaling = None if flat else Pixels((_MEAN,), (_STD,))
+    return ScaledImages("digits", *sets, num_classes=10, set_aside=("test",), scaling=scaling)
 
 
 @cache

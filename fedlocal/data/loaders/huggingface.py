@@ -19,6 +19,7 @@ from fedlocal.data.loaders.names import numbered_names, unified_names
 from fedlocal.data.loaders.text.public_vocabulary import public_words
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts
+from fedlocal.data.loaders.vision.scaling import Normalize, normalized
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.checks import did_you_mean
@@ -45,6 +46,7 @@ def huggingface(
     train_split: str | None = None,
     test_split: str | None = None,
     validation_split: str | None = None,
+    normalize: Normalize = None,
 ) -> Dataset:
     """Read a dataset that `save_to_disk` has written, or one downloaded from the Hub as Parquet.
 
@@ -72,6 +74,9 @@ def huggingface(
         train_split: Name of the split to train on; None finds it by its name, as for the next two.
         test_split: Name of the split to test on.
         validation_split: Name of the split to validate on.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
+            training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
+            "unit" for images.
 
     Raises:
         FileNotFoundError: No folder at `path`.
@@ -112,7 +117,7 @@ def huggingface(
         x = inputs_of(whole, columns, str(path), size)
         num_tokens = None if x.is_floating_point() else int(x.max()) + 1
     train, test, *others = rows
-    return DatasetWithVocabulary(
+    data = DatasetWithVocabulary(
         "huggingface",
         x[train],
         y[train],
@@ -129,6 +134,7 @@ def huggingface(
         set_aside=() if len(used) > 1 else ("test",),
         vocabulary=Vocabulary(words=words or (), classes=classes or ()),
     )
+    return normalized(data, normalize)
 
 
 def _load(path: Path, reading: int) -> dict[str, Any]:

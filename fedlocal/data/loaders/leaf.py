@@ -23,6 +23,7 @@ from fedlocal.data.loaders.text.public_vocabulary import public_characters, publ
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
+from fedlocal.data.loaders.vision.scaling import Normalize, normalized
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
@@ -58,6 +59,7 @@ def leaf(
     num_classes: int | None = None,
     preparation: str | None = None,
     reading: int = 2,
+    normalize: Normalize = None,
 ) -> Dataset:
     """Read a dataset that LEAF has prepared, with each user as a natural client.
 
@@ -71,6 +73,9 @@ def leaf(
             the data.
         reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
             docs/formats.md.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
+            training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None
+            keeps the numbers of the files, and is "imagenet" for CelebA.
 
     Returns:
         float32 inputs; inputs of 784 numbers become images [n, 1, 28, 28]. For CelebA, uint8 images
@@ -109,7 +114,7 @@ def leaf(
         num_classes = count_classes(np.concatenate(labels), str(path))
     inputs, words = _inputs(path, [x] if x_test is None else [x, x_test], preparation)
     num_tokens = UNKNOWN + 1 + len(words) if words else None
-    return DatasetWithVocabulary(
+    data = DatasetWithVocabulary(
         "leaf",
         inputs[0],
         y,
@@ -125,6 +130,7 @@ def leaf(
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet or "", words=words or ()),
     )
+    return normalized(data, normalize)
 
 
 def _warn_of_unread(path: Path) -> None:

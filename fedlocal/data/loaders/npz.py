@@ -13,9 +13,11 @@ from fedlocal.data.arrays import as_numbers, as_targets, channels_first
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.masks import class_masks, without_channel
+from fedlocal.data.loaders.merging import with_test_merged
 from fedlocal.data.loaders.names import numbered_names
 from fedlocal.data.loaders.numpy_files import read_archive, read_array
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.vision.scaling import Normalize, normalized
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes, first_label, single
 
@@ -42,6 +44,8 @@ def npz(
     num_classes: int | None = None,
     task: str | None = None,
     reading: int = 3,
+    normalize: Normalize = None,
+    merge_test: bool = False,
 ) -> Dataset:
     """Read `x_train`, `y_train` and, where present, `x_test`, `y_test`, `x_val`, `y_val`.
 
@@ -58,6 +62,10 @@ def npz(
             fractional values as regression targets, and rejects ambiguous targets.
         reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
             docs/formats.md.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
+            training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None
+            divides uint8 by 255 and keeps other inputs. Images are uint8, or floats from 0 to 1.
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Returns:
         Classification with `y` [n] or [n, 1]; or regression with `y` [n] or [n, d]. Labels that
@@ -100,7 +108,7 @@ def npz(
         class_names = class_names or [str(first + label) for label in range(num_classes)]
     tensors = {key: as_numbers(arrays[key], f"{path}: {key}") for key in _INPUTS if key in arrays}
     targets = {key: _targets(path, key, arrays[key], num_classes) for key in _Y if key in arrays}
-    return DatasetWithVocabulary(
+    data = DatasetWithVocabulary(
         "npz",
         tensors["x_train"],
         targets["y_train"],
@@ -114,6 +122,7 @@ def npz(
         client_names=client_names if "client_ids" in arrays else None,
         vocabulary=Vocabulary(classes=(class_names or ()) if classes else ()),
     )
+    return normalized(with_test_merged(data) if merge_test else data, normalize)
 
 
 def _read(

@@ -2,11 +2,11 @@
 
 import logging
 import os
+import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, cast
-from unicodedata import normalize
 
 import numpy as np
 import torch
@@ -17,7 +17,8 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import Colour, read_images, stretch
-from fedlocal.data.pixels import IMAGENET, standardise
+from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, normalized
+from fedlocal.data.pixels import standardise
 from fedlocal.data.stratified_split import stratified_split
 
 log = logging.getLogger(__name__)
@@ -34,8 +35,9 @@ def imagefolder(
     background: Sequence[int] | None = None,
     clients: bool | None = None,
     reading: int = 3,
+    normalize: Normalize = None,
 ) -> Dataset:
-    """Read images as RGB, resized to size x size, standardized like ImageNet.
+    """Read images as RGB, resized to size x size, by default standardized like ImageNet.
 
     Args:
         path: Either `path/CLASS/image.png`, or `path/train/CLASS/...` with `path/test/CLASS/...`;
@@ -52,6 +54,9 @@ def imagefolder(
             either clients or classes.
         reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
             docs/formats.md.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
+            training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
+            "imagenet".
 
     Returns:
         A `Dataset` with float32 inputs [n, 3, size, size].
@@ -81,7 +86,7 @@ def imagefolder(
     else:
         whole = _read(path, size, colour, clients, reading)
         train, test = map(whole.rows, stratified_split(whole.y, test_fraction, seed))
-    return DatasetWithVocabulary(
+    data = DatasetWithVocabulary(
         "imagefolder",
         *train.examples(),
         *test.examples(),
@@ -92,6 +97,7 @@ def imagefolder(
         set_aside=() if parts else ("test",),
         vocabulary=Vocabulary(classes=train.classes),
     )
+    return normalized(data, "imagenet" if normalize is None else normalize)
 
 
 class _Pictures(NamedTuple):
@@ -107,7 +113,7 @@ class _Pictures(NamedTuple):
         return self._replace(x=self.x[rows], y=self.y[rows], client_ids=self.client_ids[rows])
 
     def examples(self) -> tuple[Tensor, Tensor]:
-        return standardise(self.x, IMAGENET.mean, IMAGENET.std), torch.from_numpy(self.y)
+        return standardise(self.x, UNIT.mean, UNIT.std), torch.from_numpy(self.y)
 
 
 def _parts(path: Path, reading: int) -> tuple[Path, Path] | None:
@@ -196,7 +202,7 @@ def subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
     found = (path for path in folder.iterdir() if path.is_dir() and not hidden(path))
     if reading == 1:
         return sorted((path.name, path) for path in found)
-    return sorted((normalize("NFC", path.name), path) for path in found)
+    return sorted((unicodedata.normalize("NFC", path.name), path) for path in found)
 
 
 def train_and_test(folder: Path, reading: int = 2) -> tuple[Path | None, Path | None]:

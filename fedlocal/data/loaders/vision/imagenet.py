@@ -15,6 +15,7 @@ from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.loaders.vision.imagefolder import hidden
+from fedlocal.data.loaders.vision.scaling import Normalize, constants_of
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.utils.reading import read_text
 
@@ -22,7 +23,9 @@ _ENDINGS = {".jpeg", ".jpg", ".png"}
 _ANNOTATIONS = "val_annotations.txt"
 
 
-def tiny_imagenet(root: str | Path, size: int = 64, cache: str | None = None) -> Dataset:
+def tiny_imagenet(
+    root: str | Path, size: int = 64, cache: str | None = None, normalize: Normalize = None
+) -> Dataset:
     """Load Tiny ImageNet: 100,000 + 10,000 photographs, [3, 64, 64], 200 classes, 1.4 GB.
 
     Args:
@@ -30,6 +33,7 @@ def tiny_imagenet(root: str | Path, size: int = 64, cache: str | None = None) ->
             with `val/val_annotations.txt`; or `val/WNID/...` sorted as `train` is.
         size: Height and width in pixels; the images have 64.
         cache: See `imagenet`.
+        normalize: See `imagenet`.
 
     Returns:
         uint8 images, with the validation set as the test set. The published test set has no labels.
@@ -38,10 +42,12 @@ def tiny_imagenet(root: str | Path, size: int = 64, cache: str | None = None) ->
         FileNotFoundError: A folder or file is missing.
         ValueError: An image that cannot be read, or a class that is not in train.
     """
-    return _load("tiny_imagenet", root, size, cache)
+    return _load("tiny_imagenet", root, size, cache, normalize)
 
 
-def imagenet(root: str | Path, size: int = 64, cache: str | None = None) -> Dataset:
+def imagenet(
+    root: str | Path, size: int = 64, cache: str | None = None, normalize: Normalize = None
+) -> Dataset:
     """ImageNet (ILSVRC 2012): 1,281,167 + 50,000 photographs, 1000 classes, or a part of it.
 
     Classes are numbered in the order of their WordNet ids. All images are held in memory, on the
@@ -55,6 +61,8 @@ def imagenet(root: str | Path, size: int = 64, cache: str | None = None) -> Data
         cache: Folder that caches the decoded images, so that the next run starts at once. On the
             CPU the cache is memory-mapped, so it need not fit into memory. None decodes in every
             run.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (the same
+            as "imagenet"), "imagenet", or `{"mean": [...], "std": [...]}`. None is "imagenet".
 
     Returns:
         uint8 images, with the validation set as the test set.
@@ -63,13 +71,16 @@ def imagenet(root: str | Path, size: int = 64, cache: str | None = None) -> Data
         FileNotFoundError: A folder is missing or empty.
         ValueError: An image that cannot be read, or a class that is not in train.
     """
-    return _load("imagenet", root, size, cache)
+    return _load("imagenet", root, size, cache, normalize)
 
 
-def _load(name: str, root: str | Path, size: int, cache: str | None) -> Dataset:
+def _load(
+    name: str, root: str | Path, size: int, cache: str | None, normalize: Normalize
+) -> Dataset:
     root = Path(root).expanduser()
     if size < 1:
         raise ValueError(f"dataset {name}: size must be >= 1, got {size}")
+    pixels = constants_of(normalize, channels=3) or IMAGENET
     train = _by_folder(name, root / "train")
     classes = sorted({label for _, label in train})
     annotated = (root / "val" / _ANNOTATIONS).is_file()
@@ -82,7 +93,7 @@ def _load(name: str, root: str | Path, size: int, cache: str | None) -> Dataset:
         name,
         *parts,
         num_classes=len(classes),
-        pixels=IMAGENET,
+        pixels=pixels,
         vocabulary=Vocabulary(classes=classes),
     )
 

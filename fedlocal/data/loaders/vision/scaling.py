@@ -1,10 +1,31 @@
-"""Scale the images of a dataset, and remember how."""
+"""Scale the images of a dataset as `dataset.normalize` asks, and remember how."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from math import isfinite
+from numbers import Real
+
+import torch
+from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
-from fedlocal.data.pixels import Pixels
+from fedlocal.data.pixels import IMAGENET, Pixels, standardise_in_place
+from fedlocal.utils.checks import did_you_mean
+
+Normalize = str | Mapping[str, Sequence[float] | float] | None
+
+UNIT = Pixels((0.0,), (1.0,))
+# None stands for the constants of the dataset.
+_NAMED = {
+    "unit": UNIT,
+    "symmetric": Pixels((0.5,), (0.5,)),
+    "standard": None,
+    "imagenet": IMAGENET,
+}
+_EXAMPLE = "'dataset.normalize={mean:[0.5],std:[0.25]}'"
+# Taken from training examples; see `Dataset.learnt`.
+_LEARNT = "means and deviations of the images' channels"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -17,3 +38,118 @@ class ScaledImages(DatasetWithVocabulary):
 def scaling_of(dataset: Dataset) -> Pixels | None:
     """Return the mean and std by which a model's input images are scaled; None if unknown."""
     return dataset.scaling if isinstance(dataset, ScaledImages) else dataset.pixels
+
+
+def normalized(data: Dataset, normalize: Normalize) -> Dataset:
+    """Return a loader's dataset with its images scaled; floats are changed in place.
+
+    Args:
+        data: Images are [n, C, H, W] or [n, H, W]: floats from 0 to 1, or bytes with `pixels`.
+        normalize: See `constants_of`. "standard" takes the statistics of the training images, and
+            None keeps the inputs as they are, whether they are images or not.
+
+    Raises:
+        ValueError: The inputs are not such images, or as `constants_of`.
+    """
+    parts = [x for x in (data.x_train, data.x_test, data.x_val) if x is not None and x.numel()]
+    if normalize is None and data.pixels is not None:
+        return data
+    if problem := _why_no_images(data, parts):
+        if normalize is None:
+            return data
+        raise ValueError(f"dataset.normalize is for images, but the inputs of {problem}")
+    parts = [x if x.dim() == 4 else x[:, None] for x in parts]
+    pixels = constants_of("unit" if normalize is None else normalize, parts[0].shape[1])
+    if pixels is None:
+        pixels, data = _measured(parts[0]), replace(data, learnt=(*data.learnt, _LEARNT))
+    if data.pixels is not None:
+        return replace(data, pixels=pixels)
+    for x in parts:
+        standardise_in_place(x, pixels.mean, pixels.std)
+    return ScaledImages(**vars(data), scaling=pixels)
+
+
+def constants_of(normalize: Normalize, channels: int) -> Pixels | None:
+    """Return a mean and a std for each channel; None where the dataset decides.
+
+    Args:
+        normalize: None, a name, or `{"mean": ..., "std": ...}` on the 0..1 scale, each with one
+            number per channel or one for all channels.
+        channels: Number of channels of the images.
+
+    Raises:
+        ValueError: An unknown name, or constants that do not fit.
+
+    >>> constants_of("symmetric", 3)
+    Pixels(mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5))
+    """
+    given = None if normalize is None else _parsed(normalize)
+    if given is None:
+        return None
+    for values in (given.mean, given.std):
+        if len(values) not in (1, channels):
+            raise ValueError(
+                f"dataset.normalize={normalize} has constants for {len(values)} channels, but the"
+                f" images have {channels}; use standard, or give constants: {_EXAMPLE}"
+            )
+    return Pixels(*(values * (channels // len(values)) for values in (given.mean, given.std)))
+
+
+def _parsed(normalize: object) -> Pixels | None:
+    if isinstance(normalize, str) and normalize in _NAMED:
+        return _NAMED[normalize]
+    if not isinstance(normalize, Mapping) or {*normalize} != {"mean", "std"}:
+        near = did_you_mean(normalize, _NAMED) if isinstance(normalize, str) else ""
+        raise ValueError(
+            f"dataset.normalize must be {', '.join(_NAMED)}, null or a mean and a std as in"
+            f" {_EXAMPLE}, got {normalize!r}{near}"
+        )
+    mean, std = _numbers("mean", normalize["mean"]), _numbers("std", normalize["std"])
+    if min(std) <= 0:
+        raise ValueError(f"dataset.normalize.std must be above 0, got {[*std]}")
+    if not 0 <= min(mean) <= max(mean) <= 1 or max(std) > 1:
+        raise ValueError(
+            f"dataset.normalize takes constants from 0 to 1, got mean {[*mean]} and std {[*std]};"
+            " divide constants for bytes by 255"
+        )
+    return Pixels(mean, std)
+
+
+def _numbers(key: str, given: object) -> tuple[float, ...]:
+    values = [*given] if isinstance(given, Sequence) else [given]
+    numbers = [float(v) for v in values if isinstance(v, Real) and not isinstance(v, bool)]
+    if not values or len(numbers) < len(values) or not all(map(isfinite, numbers)):
+        raise ValueError(
+            f"dataset.normalize.{key} must be a number or a list of numbers, got {given!r}"
+        )
+    return tuple(numbers)
+
+
+def _why_no_images(data: Dataset, parts: Sequence[Tensor]) -> str:
+    """Return what keeps the inputs from being images on a known scale; "" if they are."""
+    if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
+        return (
+            f"{data.name} are {list(data.x_train.shape)}; images are [n, C, H, W] or [n, H, W]."
+            " For other inputs set dataset.normalize=null"
+        )
+    if data.pixels is not None:
+        return ""
+    low, high = min(float(x.amin()) for x in parts), max(float(x.amax()) for x in parts)
+    if low < 0 or high > 1:
+        return (
+            f"{data.name} range from {low:g} to {high:g}; save images as uint8 or as floats from 0"
+            " to 1. For inputs that are already scaled set dataset.normalize=null"
+        )
+    return ""
+
+
+def _measured(images: Tensor) -> Pixels:
+    """Return the mean and std of each channel; a constant channel gets the std 1."""
+    top = 1 if images.is_floating_point() else 255
+    # A float64 copy of all images may not fit into memory.
+    blocks = images.split(max(1, 2**20 // images[0].numel()))
+    count, axes = images[:, 0].numel(), (0, 2, 3)
+    mean = torch.stack([x.double().sum(axes, keepdim=True) for x in blocks]).sum(0) / count
+    squares = torch.stack([(x.double() - mean).square().sum(axes) for x in blocks]).sum(0)
+    std = torch.where(images.amin(axes) == images.amax(axes), top, (squares / count).sqrt())
+    return Pixels(*(tuple((each.flatten() / top).tolist()) for each in (mean, std)))

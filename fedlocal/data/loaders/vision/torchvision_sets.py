@@ -11,11 +11,13 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import download_with, read_idx
-from fedlocal.data.pixels import standardise
+from fedlocal.data.loaders.merging import with_test_merged
+from fedlocal.data.loaders.vision.scaling import Normalize, ScaledImages, constants_of
+from fedlocal.data.pixels import Pixels, standardise
 
 _EMNIST_CLASSES = {
     "byclass": 62,
@@ -25,17 +27,35 @@ _EMNIST_CLASSES = {
     "digits": 10,
     "mnist": 10,
 }
+# Mean and standard deviation of the training images, as commonly published.
+_STANDARD = {
+    "mnist": Pixels((0.1307,), (0.3081,)),
+    "fashion_mnist": Pixels((0.2860,), (0.3530,)),
+    "kmnist": Pixels((0.1918,), (0.3483,)),
+    "emnist": Pixels((0.1751,), (0.3332,)),
+    "cifar10": Pixels((0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)),
+    "cifar100": Pixels((0.5071, 0.4865, 0.4409), (0.2673, 0.2564, 0.2762)),
+    "svhn": Pixels((0.4377, 0.4438, 0.4728), (0.1980, 0.2010, 0.1970)),
+}
+# Images [n, C, H, W] and labels [n] of the training set, then of the test set.
+_Parts = list[tuple[NDArray[np.uint8], NDArray[np.int64]]]
 
 
-def mnist(root: str | Path, download: bool = False) -> Dataset:
+def mnist(
+    root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
+) -> Dataset:
     """MNIST: 60,000 + 10,000 handwritten digits, [1, 28, 28], 10 classes.
 
     Args:
         root: Folder that holds `MNIST/raw/` with the four idx files, gzipped or not.
         download: Fetch them with torchvision if they are not there.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
+            dataset's published mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None
+            is "standard".
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Returns:
-        A `Dataset` with standardized float32 inputs.
+        A `Dataset` with float32 inputs.
 
     Raises:
         FileNotFoundError: A file is missing and download is false.
@@ -43,10 +63,13 @@ def mnist(root: str | Path, download: bool = False) -> Dataset:
 
     Source: LeCun, Bottou, Bengio, Haffner. 1998. http://yann.lecun.com/exdb/mnist/
     """
-    return _load("mnist", "MNIST", root, download, mean=0.1307, std=0.3081)
+    parts = _load("mnist", "MNIST", root, download)
+    return _dataset("mnist", parts, 10, normalize, merge_test)
 
 
-def fashion_mnist(root: str | Path, download: bool = False) -> Dataset:
+def fashion_mnist(
+    root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
+) -> Dataset:
     """Fashion-MNIST: 60,000 + 10,000 images of clothes; otherwise as `mnist`.
 
     The files are in `root/FashionMNIST/raw/`.
@@ -55,11 +78,16 @@ def fashion_mnist(root: str | Path, download: bool = False) -> Dataset:
     Args:
         root: Folder that contains `FashionMNIST/raw/`.
         download: Whether to download the files with torchvision if they are missing.
+        normalize: Scaling of the images; see `mnist`.
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
-    return _load("fashion_mnist", "FashionMNIST", root, download, mean=0.2860, std=0.3530)
+    parts = _load("fashion_mnist", "FashionMNIST", root, download)
+    return _dataset("fashion_mnist", parts, 10, normalize, merge_test)
 
 
-def kmnist(root: str | Path, download: bool = False) -> Dataset:
+def kmnist(
+    root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
+) -> Dataset:
     """Kuzushiji-MNIST: 60,000 + 10,000 cursive Japanese characters; otherwise as `mnist`.
 
     The files are in `root/KMNIST/raw/`.
@@ -68,11 +96,20 @@ def kmnist(root: str | Path, download: bool = False) -> Dataset:
     Args:
         root: Folder that contains `KMNIST/raw/`.
         download: Whether to download the files with torchvision if they are missing.
+        normalize: Scaling of the images; see `mnist`.
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
-    return _load("kmnist", "KMNIST", root, download, mean=0.1918, std=0.3483)
+    parts = _load("kmnist", "KMNIST", root, download)
+    return _dataset("kmnist", parts, 10, normalize, merge_test)
 
 
-def emnist(root: str | Path, split: str = "balanced", download: bool = False) -> Dataset:
+def emnist(
+    root: str | Path,
+    split: str = "balanced",
+    download: bool = False,
+    normalize: Normalize = None,
+    merge_test: bool = False,
+) -> Dataset:
     """EMNIST: handwritten letters and digits; otherwise as `mnist`.
 
     The files are in `root/EMNIST/raw/`, named `emnist-SPLIT-train-images-idx3-ubyte` and so on.
@@ -83,6 +120,8 @@ def emnist(root: str | Path, split: str = "balanced", download: bool = False) ->
         root: Folder that holds `EMNIST/raw/`.
         split: byclass (62 classes), bymerge (47), balanced (47), letters (26), digits or mnist.
         download: Fetch the files with torchvision if they are not there.
+        normalize: Scaling of the images; see `mnist`.
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Raises:
         ValueError: An unknown split, or a damaged file.
@@ -91,19 +130,27 @@ def emnist(root: str | Path, split: str = "balanced", download: bool = False) ->
     """
     if split not in _EMNIST_CLASSES:
         raise ValueError(f"dataset emnist: no split {split!r}; one of {', '.join(_EMNIST_CLASSES)}")
-    return _load(
+    parts = _load(
         "emnist",
         "EMNIST",
         root,
         download,
-        mean=0.1751,
-        std=0.3332,
         prefixes=(f"emnist-{split}-train", f"emnist-{split}-test"),
-        num_classes=_EMNIST_CLASSES[split],
         first_label=int(split == "letters"),
         transposed=True,
         options={"split": split},
     )
+    return _dataset("emnist", parts, _EMNIST_CLASSES[split], normalize, merge_test)
+
+
+def _dataset(
+    name: str, parts: _Parts, num_classes: int, normalize: Normalize, merge_test: bool
+) -> Dataset:
+    standard = _STANDARD[name]
+    pixels = constants_of(normalize, len(standard.mean)) or standard
+    train, test = ((standardise(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in parts)
+    data = ScaledImages(name, *train, *test, num_classes, scaling=pixels)
+    return with_test_merged(data) if merge_test else data
 
 
 def _load(
@@ -111,21 +158,18 @@ def _load(
     class_name: str,
     root: str | Path,
     download: bool,
-    mean: float,
-    std: float,
     prefixes: Sequence[str] = ("train", "t10k"),
-    num_classes: int = 10,
     first_label: int = 0,
     transposed: bool = False,
     options: dict[str, str] | None = None,
-) -> Dataset:
+) -> _Parts:
     root = Path(root).expanduser()
     folder = root / class_name / "raw"
     names = [f"{p}-{kind}-ubyte" for p in prefixes for kind in ("images-idx3", "labels-idx1")]
     if download and any(_find(folder, file) is None for file in names):
         download_with(class_name, root, name, **(options or {}))
     arrays = [read_idx(_required(folder, file, name)) for file in names]
-    tensors = []
+    parts: _Parts = []
     for images, labels in zip(arrays[::2], arrays[1::2], strict=True):
         if images.ndim != 3 or labels.ndim != 1:
             raise ValueError(
@@ -133,9 +177,8 @@ def _load(
                 f"{list(images.shape)} and {list(labels.shape)}"
             )
         upright = images.swapaxes(1, 2) if transposed else images
-        tensors.append(standardise(upright[:, None], [mean], [std]))
-        tensors.append(torch.from_numpy(labels.astype(np.int64) - first_label))
-    return Dataset(name, *tensors, num_classes=num_classes)
+        parts.append((upright[:, None], labels.astype(np.int64) - first_label))
+    return parts
 
 
 def _find(folder: Path, file: str) -> Path | None:
@@ -153,26 +196,32 @@ def _required(folder: Path, file: str, name: str) -> Path:
     return path
 
 
-def cifar10(root: str | Path, download: bool = False) -> Dataset:
+def cifar10(
+    root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
+) -> Dataset:
     """CIFAR-10: 50,000 + 10,000 photographs, [3, 32, 32], 10 classes.
 
     Args:
         root: Folder that holds `cifar-10-batches-py/`, the unpacked cifar-10-python.tar.gz.
         download: Fetch it with torchvision if it is not there.
+        normalize: Scaling of the images; see `mnist`.
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Returns:
-        A `Dataset` with standardized float32 inputs.
+        A `Dataset` with float32 inputs.
 
     Raises:
         FileNotFoundError: The files are missing, or fail torchvision's checksums.
 
     Source: Krizhevsky. 2009. https://www.cs.toronto.edu/~kriz/cifar.html
     """
-    mean, std = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)
-    return _cifar("cifar10", "CIFAR10", "cifar-10-batches-py", root, download, 10, mean, std)
+    parts = _cifar("cifar10", "CIFAR10", "cifar-10-batches-py", root, download)
+    return _dataset("cifar10", parts, 10, normalize, merge_test)
 
 
-def cifar100(root: str | Path, download: bool = False) -> Dataset:
+def cifar100(
+    root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
+) -> Dataset:
     """CIFAR-100 with its 100 fine labels; otherwise as `cifar10`.
 
     `root` holds `cifar-100-python/`, the unpacked cifar-100-python.tar.gz.
@@ -180,51 +229,41 @@ def cifar100(root: str | Path, download: bool = False) -> Dataset:
     Args:
         root: Folder that contains `cifar-100-python/`.
         download: Whether to download the files with torchvision if they are missing.
+        normalize: Scaling of the images; see `mnist`.
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
-    mean, std = (0.5071, 0.4865, 0.4409), (0.2673, 0.2564, 0.2762)
-    return _cifar("cifar100", "CIFAR100", "cifar-100-python", root, download, 100, mean, std)
+    parts = _cifar("cifar100", "CIFAR100", "cifar-100-python", root, download)
+    return _dataset("cifar100", parts, 100, normalize, merge_test)
 
 
-def svhn(root: str | Path, download: bool = False) -> Dataset:
+def svhn(
+    root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
+) -> Dataset:
     """SVHN, cropped: 73,257 + 26,032 house number digits, [3, 32, 32], 10 classes.
 
     Args:
         root: Folder that holds `train_32x32.mat` and `test_32x32.mat`.
         download: Fetch them with torchvision if they are not there.
+        normalize: Scaling of the images; see `mnist`.
+        merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Returns:
-        A `Dataset` with standardized float32 inputs. The digit 0 (10 in the files) has label 0.
+        A `Dataset` with float32 inputs. The digit 0 (10 in the files) has label 0.
 
     Raises:
         FileNotFoundError: The files are missing, or fail torchvision's checksums.
 
     Source: Netzer et al. 2011. http://ufldl.stanford.edu/housenumbers/
     """
-    mean, std = (0.4377, 0.4438, 0.4728), (0.1980, 0.2010, 0.1970)
     content = "train_32x32.mat and test_32x32.mat"
-    parts: list[Tensor] = []
-    for split in ("train", "test"):
-        data = _open("svhn", "SVHN", root, content, download, split=split)
-        parts += [standardise(data.data, mean, std), torch.from_numpy(data.labels)]
-    return Dataset("svhn", *parts, num_classes=10)
+    sets = (_open("svhn", "SVHN", root, content, download, split=s) for s in ("train", "test"))
+    return _dataset("svhn", [(each.data, each.labels) for each in sets], 10, normalize, merge_test)
 
 
-def _cifar(
-    name: str,
-    class_name: str,
-    folder: str,
-    root: str | Path,
-    download: bool,
-    num_classes: int,
-    mean: Sequence[float],
-    std: Sequence[float],
-) -> Dataset:
-    parts: list[Tensor] = []
-    for train in (True, False):
-        data = _open(name, class_name, root, f"the folder {folder}", download, train=train)
-        parts += [standardise(data.data.transpose(0, 3, 1, 2), mean, std)]
-        parts += [torch.from_numpy(np.asarray(data.targets, dtype=np.int64))]
-    return Dataset(name, *parts, num_classes=num_classes)
+def _cifar(name: str, class_name: str, folder: str, root: str | Path, download: bool) -> _Parts:
+    content = f"the folder {folder}"
+    sets = (_open(name, class_name, root, content, download, train=t) for t in (True, False))
+    return [(each.data.transpose(0, 3, 1, 2), np.asarray(each.targets, np.int64)) for each in sets]
 
 
 def _open(

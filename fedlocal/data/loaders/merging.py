@@ -1,0 +1,39 @@
+"""Merge the test set into the training set, for protocols that split each client's examples."""
+
+import logging
+from dataclasses import replace
+
+import numpy as np
+import torch
+
+from fedlocal.data.dataset import Dataset
+
+log = logging.getLogger(__name__)
+
+
+def with_test_merged(data: Dataset) -> Dataset:
+    """Return the dataset with its test examples after its training examples, and no test set.
+
+    Raises:
+        ValueError: The training examples have natural clients, and the test examples have none.
+    """
+    if data.x_test is None or data.y_test is None:
+        log.warning("dataset.merge_test has no effect: %s has no test set", data.name)
+        return data
+    ids = data.client_ids
+    if ids is not None:
+        if data.test_client_ids is None:
+            raise ValueError(
+                f"dataset.merge_test needs the client of each test example, since {data.name} has"
+                " client_ids; add test_client_ids"
+            )
+        ids = np.concatenate([ids, data.test_client_ids])
+    return replace(
+        data,
+        x_train=torch.cat([data.x_train, data.x_test]),
+        y_train=torch.cat([data.y_train, data.y_test]),
+        client_ids=ids,
+        x_test=None,
+        y_test=None,
+        test_client_ids=None,
+    )
