@@ -1,2 +1,3 @@
 _target_: fedlocal.models.cnn
 _partial_: true
+padding: true # false gives PFLlib's CNN, whose convolutions shrink the image

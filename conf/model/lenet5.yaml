@@ -1,3 +1,4 @@
 _target_: fedlocal.models.lenet5
 _partial_: true
 activation: relu # or tanh
+projection: null # output width of MOON's projection head, such as 256; null for no head

@@ -155,7 +155,8 @@ def _check_positions(target: str, dataset: Dataset) -> None:
             f"model={name} predicts at every position, and dataset {dataset.name} has one target"
             " per example; use dataset=tokens, or model=char_transformer"
         )
-    if name in ("char_gru", "char_transformer", "text_cnn") and dataset.has_token_targets:
+    per_window = ("char_gru", "char_lstm", "char_transformer", "text_cnn")
+    if name in per_window and dataset.has_token_targets:
         raise ValueError(
             f"model={name} makes one prediction per window, and dataset {dataset.name} has a target"
             " at every position; use model=gpt"

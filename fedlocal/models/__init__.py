@@ -11,12 +11,12 @@ it.
 from fedlocal.models.attention import char_transformer
 from fedlocal.models.causal import CausalLM, causal_lm
 from fedlocal.models.convex import linear, logistic
-from fedlocal.models.convolutional import cnn, dropout_cnn, lenet5
+from fedlocal.models.convolutional import cnn, dropout_cnn, lenet5, vgg11_cifar
 from fedlocal.models.decoder import gpt
 from fedlocal.models.normalisation import batch_norm_to_group_norm
 from fedlocal.models.perceptron import mlp
 from fedlocal.models.pretrained import TextClassifier
-from fedlocal.models.recurrent import char_gru
+from fedlocal.models.recurrent import char_gru, char_lstm
 from fedlocal.models.residual import resnet18_gn, resnet20_gn
 from fedlocal.models.sentence import text_cnn
 
@@ -26,6 +26,7 @@ __all__ = [
     "batch_norm_to_group_norm",
     "causal_lm",
     "char_gru",
+    "char_lstm",
     "char_transformer",
     "cnn",
     "dropout_cnn",
@@ -37,4 +38,5 @@ __all__ = [
     "resnet18_gn",
     "resnet20_gn",
     "text_cnn",
+    "vgg11_cifar",
 ]

@@ -1,15 +1,24 @@
-"""Small convolutional networks: LeNet-5, the CNN of the FedAvg paper, and one with dropout."""
+"""Small convolutional networks: LeNet-5, the FedAvg paper's CNN, one with dropout, and VGG-11."""
 
 from collections.abc import Sequence
 
 from torch import nn
 
-from fedlocal.models.shapes import image_shape, with_channel
+from fedlocal.models.shapes import check_choice, check_sizes, image_shape, with_channel
 
 _ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh}
+# Channels of the convolutions of VGG-11; each stage ends with max pooling.
+_VGG11_STAGES = ((64,), (128,), (256, 256), (512, 512), (512, 512))
+# Standard deviation of a standard normal distribution that is truncated at -2 and 2.
+_TRUNCATED_STD = 0.8796256610342398
 
 
-def lenet5(input_shape: Sequence[int], num_outputs: int, activation: str = "relu") -> nn.Module:
+def lenet5(
+    input_shape: Sequence[int],
+    num_outputs: int,
+    activation: str = "relu",
+    projection: int | None = None,
+) -> nn.Module:
     """Return LeNet-5 for 28x28 (padded to 32x32) or 32x32 images; 61,706 parameters on MNIST.
 
     Source: LeCun, Bottou, Bengio, Haffner. 1998. https://doi.org/10.1109/5.726791. Used by
@@ -20,17 +29,20 @@ def lenet5(input_shape: Sequence[int], num_outputs: int, activation: str = "relu
         input_shape: (C, 28, 28) or (C, 32, 32); grayscale also without C.
         num_outputs: Number of classes.
         activation: "relu" or "tanh".
+        projection: Output width of MOON's projection head, two dense layers before the last layer;
+            None for no head. The head's output is the features of `loss=moon`. Li, He, Song. 2021.
+            https://arxiv.org/abs/2103.16257
 
     Raises:
-        ValueError: Another input shape or activation.
+        ValueError: Another input shape or activation, or a projection below 1.
     """
     channels, height, width = image_shape(input_shape, "lenet5", at_least=28)
     if (height, width) not in ((28, 28), (32, 32)):
         raise ValueError(
             f"model lenet5 needs 28x28 or 32x32 images, got {height}x{width}; use model=cnn"
         )
-    if activation not in _ACTIVATIONS:
-        raise ValueError(f"model lenet5: activation must be relu or tanh, got {activation!r}")
+    check_choice("lenet5", "activation", activation, _ACTIVATIONS)
+    check_sizes("lenet5", {} if projection is None else {"projection": projection})
     act = _ACTIVATIONS[activation]
     return nn.Sequential(
         *with_channel(input_shape),
@@ -45,11 +57,12 @@ def lenet5(input_shape: Sequence[int], num_outputs: int, activation: str = "relu
         act(),
         nn.Linear(120, 84),
         act(),
-        nn.Linear(84, num_outputs),
+        *([nn.Linear(84, 84), act(), nn.Linear(84, projection)] if projection else []),
+        nn.Linear(projection or 84, num_outputs),
     )
 
 
-def cnn(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
+def cnn(input_shape: Sequence[int], num_outputs: int, padding: bool = True) -> nn.Module:
     """Return the CNN of the FedAvg paper; 1,663,370 parameters on MNIST.
 
     Two 5x5 convolutions (32 and 64 channels, each with ReLU and 2x2 max pooling) and a dense
@@ -57,53 +70,118 @@ def cnn(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     Source: McMahan et al. 2017. https://arxiv.org/abs/1602.05629
 
     Args:
-        input_shape: (C, H, W) or (H, W), at least 4x4 pixels.
+        input_shape: (C, H, W) or (H, W), at least 4x4 pixels, or 16x16 without padding.
         num_outputs: Number of classes.
+        padding: Whether the convolutions keep the image size. False gives PFLlib's CNN, with
+            582,026 parameters on MNIST.
 
     Raises:
         ValueError: Not an image, or too small an image.
     """
-    channels, height, width = image_shape(input_shape, "cnn", at_least=4)
+    smallest = (4, "model=logistic") if padding else (16, "model.padding=true")
+    channels, height, width = image_shape(input_shape, "cnn", *smallest)
+    pad, lost = (2, 0) if padding else (0, 3)
     return nn.Sequential(
         *with_channel(input_shape),
-        nn.Conv2d(channels, 32, 5, padding=2),
+        nn.Conv2d(channels, 32, 5, padding=pad),
         nn.ReLU(),
         nn.MaxPool2d(2),
-        nn.Conv2d(32, 64, 5, padding=2),
+        nn.Conv2d(32, 64, 5, padding=pad),
         nn.ReLU(),
         nn.MaxPool2d(2),
         nn.Flatten(),
-        nn.Linear(64 * (height // 4) * (width // 4), 512),
+        nn.Linear(64 * (height // 4 - lost) * (width // 4 - lost), 512),
         nn.ReLU(),
         nn.Linear(512, num_outputs),
     )
 
 
-def dropout_cnn(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
-    """Return the CNN of the paper on bucketing; 1,199,882 parameters on MNIST.
+def dropout_cnn(
+    input_shape: Sequence[int], num_outputs: int, variant: str = "bucketing"
+) -> nn.Module:
+    """Return a CNN with dropout; 1,199,882 parameters on MNIST.
 
-    Two 3x3 convolutions (32 and 64 channels), 2x2 max pooling, and a dense layer of 128. In a local
-    step a quarter of the channels and half of the dense layer's outputs are dropped.
-    Source: Karimireddy, He, Jaggi. 2022. https://arxiv.org/abs/2006.09365, in its authors' code.
+    Two 3x3 convolutions (32 and 64 channels), 2x2 max pooling, and a dense layer of 128. Dropout
+    has the rate 0.25 after the pooling, and 0.5 after the dense layer. The variants follow their
+    authors' code:
+
+    - "bucketing": no ReLU after the second convolution, dropout of whole channels, and PyTorch's
+      initialization. Karimireddy, He, Jaggi. 2022. https://arxiv.org/abs/2006.09365
+    - "pfl": ReLU after both convolutions, dropout of single values, Glorot-uniform weights and
+      PyTorch's biases. This is `simple_cnn` of https://github.com/apple/pfl-research
+    - "reddi": the layers of "pfl", with Keras's truncated Glorot-normal weights and zero biases.
+      Reddi et al. 2021. https://arxiv.org/abs/2003.00295
 
     Args:
         input_shape: (C, H, W) or (H, W), at least 6x6 pixels.
         num_outputs: Number of classes.
+        variant: "bucketing", "pfl" or "reddi".
 
     Raises:
-        ValueError: Not an image, or too small an image.
+        ValueError: Not an image, too small an image, or another variant.
     """
     channels, height, width = image_shape(input_shape, "dropout_cnn", at_least=6)
-    return nn.Sequential(
+    check_choice("dropout_cnn", "variant", variant, ("bucketing", "pfl", "reddi"))
+    is_bucketing = variant == "bucketing"
+    model = nn.Sequential(
         *with_channel(input_shape),
         nn.Conv2d(channels, 32, 3),
         nn.ReLU(),
         nn.Conv2d(32, 64, 3),
+        *([] if is_bucketing else [nn.ReLU()]),
         nn.MaxPool2d(2),
-        nn.Dropout2d(0.25),
+        nn.Dropout2d(0.25) if is_bucketing else nn.Dropout(0.25),
         nn.Flatten(),
         nn.Linear(64 * ((height - 4) // 2) * ((width - 4) // 2), 128),
         nn.ReLU(),
         nn.Dropout(0.5),
         nn.Linear(128, num_outputs),
     )
+    for layer in model:
+        if isinstance(layer, nn.Conv2d | nn.Linear) and variant == "pfl":
+            nn.init.xavier_uniform_(layer.weight)
+        elif isinstance(layer, nn.Conv2d | nn.Linear) and variant == "reddi":
+            _keras_glorot_normal(layer)
+    return model
+
+
+def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
+    """Return VGG-11 for small images, without normalization; 9,750,922 parameters on CIFAR-10.
+
+    Eight 3x3 convolutions with He-normal weights, and two dense layers of 512 whose inputs have
+    dropout at the rate 0.5. Simonyan, Zisserman. 2015. https://arxiv.org/abs/1409.1556, as in
+    Flower's baseline of FedNova.
+
+    Args:
+        input_shape: (C, H, W) or (H, W), at least 32x32 pixels.
+        num_outputs: Number of classes.
+
+    Raises:
+        ValueError: Not an image, or too small an image.
+    """
+    channels, height, width = image_shape(input_shape, "vgg11_cifar", at_least=32)
+    layers = with_channel(input_shape)
+    for stage in _VGG11_STAGES:
+        for after in stage:
+            layers += [_he_convolution(channels, after), nn.ReLU()]
+            channels = after
+        layers.append(nn.MaxPool2d(2))
+    layers.append(nn.Flatten())
+    for before in (channels * (height // 32) * (width // 32), 512):
+        layers += [nn.Dropout(0.5), nn.Linear(before, 512), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Linear(512, num_outputs))
+
+
+def _he_convolution(before: int, after: int) -> nn.Conv2d:
+    conv = nn.Conv2d(before, after, 3, padding=1)
+    nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
+    nn.init.zeros_(conv.get_parameter("bias"))
+    return conv
+
+
+def _keras_glorot_normal(layer: nn.Conv2d | nn.Linear) -> None:
+    """Draw weights of variance 2 / (fan in + fan out) from a truncated normal distribution."""
+    fans = layer.weight[0].numel() + layer.weight[:, 0].numel()
+    std = (2 / fans) ** 0.5 / _TRUNCATED_STD
+    nn.init.trunc_normal_(layer.weight, std=std, a=-2 * std, b=2 * std)
+    nn.init.zeros_(layer.get_parameter("bias"))

@@ -1,10 +1,10 @@
-"""A recurrent network over token indices, built from plain tensor operations.
+"""Recurrent networks over token indices, built from plain tensor operations.
 
-`torch.nn.GRU` is a fused kernel on a GPU, which `torch.vmap` cannot run with separate weights per
-client.
+`torch.nn.GRU` and `torch.nn.LSTM` are fused kernels on a GPU, which `torch.vmap` cannot run with
+separate weights per client.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -23,8 +23,7 @@ def char_gru(
 ) -> nn.Module:
     """Return an embedding, a GRU and a linear map of the last state, for next-token prediction.
 
-    The architecture is that of LEAF's Shakespeare model (embedding 8, two layers of 256), with GRU
-    instead of LSTM cells. Caldas et al. 2018. https://arxiv.org/abs/1812.01097
+    This is a smaller `char_lstm`, with GRU instead of LSTM cells.
 
     Args:
         input_shape: (length,).
@@ -40,16 +39,70 @@ def char_gru(
     token_length(input_shape, "char_gru")
     check_sizes("char_gru", {"embedding": embedding, "hidden": hidden, "layers": layers})
     check_model_fits(4 * layers * 3 * hidden**2)
+    return _stacked(GRU, num_outputs, num_tokens, embedding, hidden, layers)
+
+
+def char_lstm(
+    input_shape: Sequence[int],
+    num_outputs: int,
+    num_tokens: int,
+    embedding: int = 8,
+    hidden: int = 256,
+    layers: int = 2,
+) -> nn.Module:
+    """Return LEAF's Shakespeare model, which predicts the token that follows a window.
+
+    An embedding, stacked LSTMs and a linear map of the last state; 819,920 parameters for 80
+    characters. Caldas et al. 2018. https://arxiv.org/abs/1812.01097. LEAF's code uses TensorFlow;
+    this model has the initialization and the two bias vectors of `torch.nn.LSTM`.
+
+    Args:
+        input_shape: (length,).
+        num_outputs: Number of classes.
+        num_tokens: Size of the vocabulary.
+        embedding: Embedding width.
+        hidden: Width of the state.
+        layers: Number of stacked LSTMs.
+
+    Raises:
+        ValueError: Not a sequence of tokens, or a width below 1.
+    """
+    token_length(input_shape, "char_lstm")
+    check_sizes("char_lstm", {"embedding": embedding, "hidden": hidden, "layers": layers})
+    check_model_fits(4 * layers * 4 * hidden**2)
+    return _stacked(LSTM, num_outputs, num_tokens, embedding, hidden, layers)
+
+
+def _stacked(
+    layer: Callable[[int, int], nn.Module],
+    num_outputs: int,
+    num_tokens: int,
+    embedding: int,
+    hidden: int,
+    layers: int,
+) -> nn.Module:
     widths = [embedding] + [hidden] * (layers - 1)
     return nn.Sequential(
         nn.Embedding(num_tokens, embedding),
-        *(GRU(width, hidden) for width in widths),
+        *(layer(width, hidden) for width in widths),
         Last(),
         nn.Linear(hidden, num_outputs),
     )
 
 
-class GRU(nn.Module):
+class _Gated(nn.Module):
+    """The linear maps of a recurrent layer's input and state, with PyTorch's initialization."""
+
+    def __init__(self, num_inputs: int, hidden: int, gates: int) -> None:
+        super().__init__()
+        self.hidden = hidden
+        self.of_input = nn.Linear(num_inputs, gates * hidden)
+        self.of_state = nn.Linear(hidden, gates * hidden)
+        for parameter in self.parameters():
+            nn.init.uniform_(parameter, -(hidden**-0.5), hidden**-0.5)
+
+
+class GRU(_Gated):
     """One layer of gated recurrent units; equals `torch.nn.GRU(..., batch_first=True)`.
 
     Cho et al. 2014. https://arxiv.org/abs/1406.1078, with the reset gate applied after the matrix,
@@ -58,12 +111,7 @@ class GRU(nn.Module):
     """
 
     def __init__(self, num_inputs: int, hidden: int) -> None:
-        super().__init__()
-        self.hidden = hidden
-        self.of_input = nn.Linear(num_inputs, 3 * hidden)
-        self.of_state = nn.Linear(hidden, 3 * hidden)
-        for parameter in self.parameters():
-            nn.init.uniform_(parameter, -(hidden**-0.5), hidden**-0.5)
+        super().__init__(num_inputs, hidden, gates=3)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map [batch, length, num_inputs] to all states, [batch, length, hidden]."""
@@ -81,6 +129,28 @@ class GRU(nn.Module):
         update = torch.sigmoid(update_in + update_own)
         new = torch.tanh(new_in + torch.sigmoid(reset_in + reset_own) * new_own)
         return new + update * (state - new)
+
+
+class LSTM(_Gated):
+    """One layer of long short-term memory; equals `torch.nn.LSTM(..., batch_first=True)`.
+
+    The rows of both maps are those of torch's weight_ih_l0 and weight_hh_l0: input gate, forget
+    gate, candidate, output gate.
+    """
+
+    def __init__(self, num_inputs: int, hidden: int) -> None:
+        super().__init__(num_inputs, hidden, gates=4)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Map [batch, length, num_inputs] to all hidden states, [batch, length, hidden]."""
+        state = cell = x.new_zeros(x.shape[0], self.hidden)
+        states = []
+        for mapped in self.of_input(x).unbind(1):
+            write, forget, candidate, read = (mapped + self.of_state(state)).chunk(4, dim=-1)
+            cell = forget.sigmoid() * cell + write.sigmoid() * candidate.tanh()
+            state = read.sigmoid() * cell.tanh()
+            states.append(state)
+        return torch.stack(states, dim=1)
 
 
 class Last(nn.Module):

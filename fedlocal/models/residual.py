@@ -5,8 +5,8 @@
     Two groups per layer as in Reddi et al. Adaptive Federated Optimization. 2021.
     https://arxiv.org/abs/2003.00295
 
-torchvision's ResNet-18 is not used: its blocks add and rectify in place, and its first layers
-shrink a 32x32 image to 8x8 before the first block.
+The first layer keeps the image size. That of torchvision's ResNet-18 (`model=resnet18`) shrinks a
+32x32 image to 8x8 before the first block.
 """
 
 import math
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.models.shapes import image_shape, with_channel
+from fedlocal.models.shapes import check_choice, image_shape, with_channel
 
 
 def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
@@ -34,18 +34,27 @@ def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -
     return _resnet("resnet20_gn", input_shape, num_outputs, groups, (16, 32, 64), 3, False)
 
 
-def resnet18_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
+def resnet18_gn(
+    input_shape: Sequence[int], num_outputs: int, groups: int = 2, init: str = "he"
+) -> nn.Module:
     """Return ResNet-18 with a 3x3 first layer: widths 64 to 512, 1x1 shortcuts; 11.2 M.
 
     Args:
         input_shape: (C, H, W), at least 8x8 pixels.
         num_outputs: Number of classes.
         groups: Desired number of groups per GroupNorm.
+        init: Initial weights of the convolutions: "he" for He-normal weights by fan-out, as in
+            torchvision, or "random" for those of `torch.nn.Conv2d`, as in FedMLB's code.
 
     Raises:
-        ValueError: Not an image, too small an image, or groups < 1.
+        ValueError: Not an image, too small an image, groups < 1, or another `init`.
     """
-    return _resnet("resnet18_gn", input_shape, num_outputs, groups, (64, 128, 256, 512), 2, True)
+    check_choice("resnet18_gn", "init", init, ("he", "random"))
+    model = _resnet("resnet18_gn", input_shape, num_outputs, groups, (64, 128, 256, 512), 2, True)
+    for layer in model.modules():
+        if init == "random" and isinstance(layer, nn.Conv2d):
+            layer.reset_parameters()
+    return model
 
 
 class PadShortcut(nn.Module):

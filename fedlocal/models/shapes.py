@@ -5,13 +5,16 @@ from collections.abc import Collection, Mapping, Sequence
 from torch import nn
 
 
-def image_shape(input_shape: Sequence[int], model: str, at_least: int) -> tuple[int, int, int]:
+def image_shape(
+    input_shape: Sequence[int], model: str, at_least: int, instead: str = "model=cnn"
+) -> tuple[int, int, int]:
     """Return (channels, height, width); an example [H, W] is a gray image.
 
     Args:
         input_shape: Shape of one example.
         model: The model's name, for the message.
         at_least: Smallest height and width of the model's input, in pixels.
+        instead: The setting that the message suggests for smaller images.
 
     Raises:
         ValueError: Not an image, or too small an image.
@@ -26,7 +29,7 @@ def image_shape(input_shape: Sequence[int], model: str, at_least: int) -> tuple[
     if min(height, width) < at_least:
         raise ValueError(
             f"model {model} needs images of at least {at_least}x{at_least} pixels, got "
-            f"{height}x{width}; use model=cnn or model=mlp"
+            f"{height}x{width}; use {instead} or model=mlp"
         )
     return channels, height, width
 

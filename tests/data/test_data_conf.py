@@ -66,7 +66,7 @@ def test_model_keys_are_the_arguments(composed, name):
     assert set(node) - {"_target_", "_partial_"} == arguments - given
     if name == "causal_lm":
         return  # it needs a pretrained model
-    example = ((9,), 10, 30) if "num_tokens" in arguments else ((1, 28, 28), 10)
+    example = ((9,), 10, 30) if "num_tokens" in arguments else ((1, 32, 32), 10)
     assert sum(p.numel() for p in instantiate(node)(*example).parameters()) > 0
 
 

@@ -18,6 +18,7 @@ LENGTH, CLASSES, TOKENS = 6, 5, 11
 CASES = {
     "char_gru": (models.char_gru, {"embedding": 3, "hidden": 4}),
     "char_gru_2": (models.char_gru, {"embedding": 3, "hidden": 4, "layers": 2}),
+    "char_lstm": (models.char_lstm, {"embedding": 3, "hidden": 4}),
     "char_transformer": (models.char_transformer, {"width": 8, "heads": 2}),
     "text_cnn": (models.text_cnn, {"embedding": 3, "filters": 4, "widths": [2, 3]}),
 }
@@ -114,9 +115,10 @@ def test_gru_equals_torch():
     assert (ours.of_input.bias.grad - theirs.bias_ih_l0.grad).abs().max() < 1e-12
 
 
-def test_char_gru_is_the_same_model_as_with_torchs_layers():
-    module = build("char_gru_2")
-    theirs = nn.GRU(3, 4, num_layers=2, batch_first=True).double()
+@pytest.mark.parametrize(("case", "plain"), [("char_gru_2", nn.GRU), ("char_lstm", nn.LSTM)])
+def test_a_recurrent_model_is_the_same_as_with_torchs_layers(case, plain):
+    module = build(case)
+    theirs = plain(3, 4, num_layers=2, batch_first=True).double()
     for layer in range(2):
         for own, name in (("of_input", "ih"), ("of_state", "hh")):
             for part in ("weight", "bias"):

@@ -24,6 +24,7 @@ _VECTORS = "dataset=npz dataset.path=vectors.npz partition=iid"
 _OWN = "model=own model._target_=fedlocal.cli.check.models"
 _IMAGES = "dataset.path=small_images.npz"
 _LARGE_IMAGES = "dataset.path=images.npz K=2 rounds=2 batch_size=4"
+_COLOR_IMAGES = "dataset.path=color_images.npz"
 _TOKENS = "dataset=tokens dataset.path=text.txt dataset.context=8 K=2 rounds=2"
 _CHARACTERS = (
     "dataset=text dataset.path=text.txt dataset.speakers=false dataset.sequence_length=8"
@@ -59,6 +60,8 @@ _NEEDS = {
     **{f"model={name}": f"{_IMAGES} {_TWO_STEPS}" for name in ("resnet18_gn", "resnet20_gn")},
     **{f"model={name}": _LARGE_IMAGES for name in ("cnn", "dropout_cnn", "lenet5")},
     **{f"model={name}": _CHARACTERS for name in ("char_gru", "char_transformer")},
+    "model=char_lstm": f"{_CHARACTERS} model.hidden=16",
+    "model=vgg11_cifar": f"{_COLOR_IMAGES} {_TWO_STEPS}",
     "model=gpt": f"{_TOKENS} model.layers=1 model.width=16",
     # Llama normalizes in float32 whatever its dtype is.
     "model=causal_lm": f"{_TOKENS} model.name=llama dtype=float32",

@@ -14,6 +14,7 @@ _ARRAYS = {
     "two_classes.npz": ((200, 64), 2),
     "small_images.npz": ((200, 1, 8, 8), 10),
     "images.npz": ((60, 1, 28, 28), 10),
+    "color_images.npz": ((60, 3, 32, 32), 10),
 }
 
 
