@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal._compat.import_hooks import present_name
+from fedlocal.report.later_settings import with_later_settings
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import encodable
-from fedlocal.utils.formats import LATER_DEFAULTS, check_format, with_lost_metrics
+from fedlocal.utils.formats import check_format, with_lost_metrics
 from fedlocal.utils.reading import parsing, read_json, read_text
 from fedlocal.utils.used_settings import used_settings
 
@@ -193,8 +194,7 @@ def with_present_settings(summary: dict[str, Any]) -> dict[str, Any]:
     summary = summary | {"used": used_settings(summary)}
     if "config" in summary:
         config = _with_present_names(summary["config"])
-        lacking = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
-        summary["config"] = config | lacking | summary["used"]
+        summary["config"] = with_later_settings(config, summary) | summary["used"]
     return summary
 
 

@@ -1,0 +1,38 @@
+"""Give the runs of earlier releases the settings that were added since, so that they group alike.
+
+The default of an added setting is what runs did without it. The exceptions are `FORMER_SETTINGS`.
+"""
+
+from collections.abc import Mapping
+from functools import cache
+from importlib.resources import files
+from typing import Any
+
+from omegaconf import OmegaConf
+
+from fedlocal.utils.formats import BROUGHT, FORMAT, LATER_DEFAULTS
+
+
+def with_later_settings(config: dict[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored configuration of a run with the defaults of the settings that it lacks."""
+    added = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
+    is_earlier = summary.get("format", 0) < FORMAT
+    for group, option in summary.get("choices", {}).items() if is_earlier else ():
+        stored, defaults = config.get(group), _defaults(str(group), str(option))
+        if defaults and isinstance(stored, dict) and stored.get("_target_") == defaults["_target_"]:
+            added[group] = stored | {key: x for key, x in defaults.items() if key not in stored}
+    return config | added
+
+
+@cache
+def _defaults(group: str, option: str) -> dict[str, Any]:
+    """Return the plain default values of one of fedlocal's options; {} for any other option."""
+    file = files("fedlocal.conf") / group / f"{option}.yaml"
+    if not (group.isidentifier() and option.isidentifier() and file.is_file()):
+        return {}
+    written: Any = OmegaConf.to_container(OmegaConf.create(file.read_text(encoding="utf-8")))
+    return {
+        key: value
+        for key, value in (written if "_target_" in written else {}).items()
+        if key not in (*BROUGHT, "defaults") and value != "???" and "${" not in str(value)
+    }
