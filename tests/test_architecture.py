@@ -6,6 +6,8 @@ from pathlib import Path
 
 import networkx
 
+from tests.strategies_in_conf import ALIASES
+
 ROOT = Path(__file__).parents[1]
 FILES = {
     str(path.relative_to(ROOT)): path
@@ -43,6 +45,7 @@ PARTITIONS = {
 }
 HYDRA = (
     "fedlocal/cli/failures.py",
+    "fedlocal/cli/legacy_recipes.py",
     "fedlocal/cli/main.py",
     "fedlocal/cli/slurm.py",
     "fedlocal/cli/sweep_size.py",
@@ -170,7 +173,8 @@ def test_no_algorithm_is_named_outside_its_file():
 def test_every_strategy_has_conf_and_test():
     for path in (ROOT / "strategies").glob("[a-z]*.py"):
         assert (ROOT / "conf/strategy" / f"{path.stem}.yaml").exists(), path.stem
-        assert (ROOT / "tests/strategies" / f"test_{path.stem}.py").exists(), path.stem
+        tested = "aliases" if path.stem in ALIASES else path.stem
+        assert (ROOT / "tests/strategies" / f"test_{tested}.py").exists(), path.stem
     for path in (ROOT / "partitions").glob("[a-z]*.py"):
         function = f"def {path.stem}("
         if function in path.read_text():

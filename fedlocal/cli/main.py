@@ -32,6 +32,7 @@ from fedlocal.cli.failures import (
     tell,
 )
 from fedlocal.cli.lazy_help import lazy_help_allowed
+from fedlocal.cli.legacy_recipes import with_legacy_recipes
 from fedlocal.cli.restarts import note_folder, with_former_folder
 from fedlocal.cli.resume_arguments import resume_arguments
 from fedlocal.config.arguments import (
@@ -90,7 +91,7 @@ def main() -> None:
         _find_modules_in(os.getcwd())
         check_spelling(sys.argv[1:])
         given = [digits_as_text(argument) for argument in resume_arguments(sys.argv[1:])]
-        arguments = keys_of_each_job(with_limit(with_sweep(given)))
+        arguments = keys_of_each_job(with_limit(with_sweep(with_legacy_recipes(given))))
         use_goal_direction()
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from fedlocal._compat.package_shadowing import HOME, full_name, users_own
+from fedlocal._compat.recipes_v4 import as_legacy
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate
@@ -97,7 +98,8 @@ def load_origin(folder: Path) -> Origin:
         content["versions"]["fedlocal"] = writing_version(content["versions"]["fedlocal"], number)
         origin = Origin(**content)
         config = with_former_settings(origin.config, origin.versions["fedlocal"])
-        return origin._replace(config=config, overrides=_with_null(origin))
+        overrides = [as_legacy(one) if number < 5 else one for one in _with_null(origin)]
+        return origin._replace(config=config, overrides=overrides)
 
 
 def _with_null(origin: Origin) -> list[str]:

@@ -2,6 +2,7 @@
 
 import logging
 import shlex
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from time import strftime
@@ -10,6 +11,7 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.cli.kept_settings import former_version, keep_settings
+from fedlocal.cli.legacy_recipes import with_legacy_recipes
 from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
@@ -42,6 +44,9 @@ def main(grid: Grid, context: Context) -> None:
     for index, line in enumerate(lines):
         place = folder if len(lines) == 1 else folder / str(index)
         place.mkdir(parents=True, exist_ok=True)
+        with suppress(ValueError):  # composing the line reports unbalanced quotes
+            if (given := with_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
+                line = shlex.join(given)
         _run(grid, line, place, sweep, met)
 
 

@@ -18,19 +18,21 @@ GROUPS = (
     *("deadline", "faults", "availability", "clock", "augment", "model"),
 )
 _NO_OPTIONS = ("own", "none")
+# Short names of large networks; smaller networks of their libraries are cases.
+_TOO_LARGE = ("model=resnet50", "model=vgg11")
 
 _RUN = "K=8 H=2 rounds=3 batch_size=8"
 _VECTORS = "dataset=npz dataset.path=vectors.npz partition=iid"
 _OWN = "model=own model._target_=fedlocal.cli.check.models"
 _IMAGES = "dataset.path=small_images.npz"
 _LARGE_IMAGES = "dataset.path=images.npz K=2 rounds=2 batch_size=4"
-_COLOR_IMAGES = "dataset.path=color_images.npz"
 _TOKENS = "dataset=tokens dataset.path=text.txt dataset.context=8 K=2 rounds=2"
 _CHARACTERS = (
     "dataset=text dataset.path=text.txt dataset.speakers=false dataset.sequence_length=8"
     " partition=iid K=2 rounds=2"
 )
 _TWO_STEPS = "K=2 H=1 rounds=2 batch_size=2 dataset.limit=40"
+_SHORT_COLOR_RUN = f"dataset.path=color_images.npz {_TWO_STEPS}"
 _NUMBERS = "dataset=quadratic"
 _VALIDATED = "dataset.validation_fraction=0.2"
 
@@ -61,7 +63,14 @@ _NEEDS = {
     **{f"model={name}": _LARGE_IMAGES for name in ("cnn", "dropout_cnn", "lenet5")},
     **{f"model={name}": _CHARACTERS for name in ("char_gru", "char_transformer")},
     "model=char_lstm": f"{_CHARACTERS} model.hidden=16",
-    "model=vgg11_cifar": f"{_COLOR_IMAGES} {_TWO_STEPS}",
+    "model=vgg11_cifar": _SHORT_COLOR_RUN,
+    # BatchNorm of two values, as on the last 1x1 feature maps, would magnify rounding errors.
+    **dict.fromkeys(
+        ("model=resnet18", "model=mobilenet_v2"), f"{_SHORT_COLOR_RUN} model.norm=group"
+    ),
+    "model=torchvision": f"{_SHORT_COLOR_RUN} model.name=squeezenet1_1",
+    "model=timm": f"{_SHORT_COLOR_RUN} model.name=test_resnet model.image_size=64",
+    "model=vit_tiny": f"{_SHORT_COLOR_RUN} model.image_size=32",
     "model=gpt": f"{_TOKENS} model.layers=1 model.width=16",
     # Llama normalizes in float32 whatever its dtype is.
     "model=causal_lm": f"{_TOKENS} model.name=llama dtype=float32",
@@ -80,6 +89,7 @@ _SETTINGS = (
 _EXTRAS = {
     "privacy=": (("dp_accounting",), "privacy"),
     "model=causal_lm": (("transformers", "peft"), "language"),
+    **dict.fromkeys(("model=timm", "model=vit_tiny"), (("timm",), "timm")),
 }
 _QUICK = (
     *("strategy=fedavg", "strategy=scaffold", "strategy=diloco", "strategy=d_psgd"),
@@ -122,7 +132,7 @@ def all_cases() -> list[Case]:
         f"{group}={path.stem}"
         for group in GROUPS
         for path in sorted((HOME / "conf" / group).glob("*.yaml"))
-        if path.stem not in _NO_OPTIONS
+        if path.stem not in _NO_OPTIONS and f"{group}={path.stem}" not in _TOO_LARGE
     ]
     return [
         *map(_case_of, options),

@@ -1,0 +1,67 @@
+"""Runs that began with a recipe before it was repaired continue with the earlier recipe."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+
+from fedlocal.report.groups import groups_of
+from fedlocal.report.runs import read_run
+from tests.cli.test_upgrade_in_place import as_written_by
+
+SMALL = "dataset=npz dataset.path=images.npz model=logistic K=4 participation=1".split()
+
+
+@pytest.fixture(autouse=True)
+def images(here):
+    x = np.random.default_rng(0).integers(256, size=(80, 3, 8, 8), dtype=np.uint8)
+    np.savez("images.npz", x_train=x, y_train=np.arange(80) % 4, x_test=x, y_test=np.arange(80) % 4)
+
+
+def as_release_4(folder, *records):
+    """Make a run of a legacy recipe look as if release 0.4 had written it."""
+    for path in (folder / "origin.json", *(folder / ".hydra").iterdir(), *records):
+        path.write_text(path.read_text().replace("legacy/", ""))
+    as_written_by(folder, "0.4.0", 4)
+
+
+def summary_in(folder):
+    return json.loads((folder / "summary.json").read_text())
+
+
+@pytest.mark.parametrize("name", ["fl_simulator_cifar10", "pfl_cifar10"])
+def test_a_run_resumes_as_it_began(cli, here, summary, name):
+    earlier = f"experiment=legacy/{name}", *SMALL
+    expected = summary(*earlier, "rounds=3", name="whole")["params_sha256"]
+    summary(*earlier, "rounds=1", name="a")
+    as_release_4(here / "a")
+    shutil.copytree(here / "a", here / "b")
+    assert cli("resume=a", "rounds=3").code == 0
+    for rounds in (2, 3):
+        assert cli(f"experiment={name}", *SMALL, f"rounds={rounds}", "hydra.run.dir=b").code == 0
+    for resumed in map(summary_in, (here / "a", here / "b")):
+        assert resumed["params_sha256"] == expected and "published" not in resumed
+    assert summary(f"experiment={name}", *SMALL, "rounds=1")["choices"]["experiment"] == name
+
+
+def test_jobs_that_had_not_begun_use_the_earlier_recipe(cli, here):
+    sweep = "-m", "experiment=legacy/pfl_cifar10", *SMALL, "rounds=1", "seed=0,1"
+    assert cli(*sweep, "hydra.sweep.dir=s").code == 0
+    expected = summary_in(here / "s/1")
+    shutil.rmtree(here / "s/1")
+    as_release_4(here / "s/0", here / "s/multirun.yaml")
+    outcome = cli("resume=s")
+    assert outcome.code == 0, outcome.err
+    for key in ("params_sha256", "choices"):
+        assert summary_in(here / "s/1")[key] == expected[key]
+
+
+def test_runs_from_before_a_key_was_added_group_with_later_runs(here, summary):
+    for seed in (0, 1):
+        summary("K=2", "rounds=1", f"seed={seed}", name=str(seed))
+    earlier = summary_in(here / "0") | {"format": 4}
+    del earlier["config"]["partition"]["self_balancing"]
+    (here / "0/summary.json").write_text(json.dumps(earlier))
+    (here / "0/SHA256SUMS").unlink()
+    assert len(groups_of([read_run(here / name, name) for name in "01"])) == 1
