@@ -6,15 +6,20 @@ steps see augmented images; evaluations and full gradients do not.
 """
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
-from math import log
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+from math import isfinite, log
+from numbers import Real
+from typing import Literal
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
+from fedlocal.objective.resampling import Fill, cropped, rotated, take_columns, take_rows, turns_of
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.checks import check_number
+from fedlocal.utils.stable_repr import stable_repr
 
 _TRIES = 10
 
@@ -100,13 +105,15 @@ class NoAugment(Augment):
 
 @dataclass(frozen=True)
 class CropFlip(Augment, MovesTargets):
-    """Random crop and horizontal flip: pad with zeros, crop to the original size, and mirror.
+    """Random crop and horizontal flip: pad, crop to the original size, and mirror.
 
-    In standardized inputs zero is the mean color, so the padding has that color, as in the paper.
-    The usual torchvision pipeline pads with black, before standardization.
+    It equals torchvision's `RandomRotation(rotation)`, `RandomCrop(size, padding)` and
+    `RandomHorizontalFlip()`, in this order, applied to normalized images. In standardized inputs
+    zero is the mean color, so the default padding has that color, as in the paper. The usual
+    torchvision pipeline pads with black before it normalizes, which is `fill` = -mean / std here.
 
-    Dense targets are padded with a target that the loss ignores. If the loss ignores no target,
-    images and targets are both padded by reflection.
+    Dense targets are padded with a target that the loss ignores. If the loss ignores no target, or
+    with `padding_mode="reflect"`, images and targets are both padded by reflection.
 
     Reference: He, Zhang, Ren, Sun. Deep Residual Learning for Image Recognition. 2016, section 4.2.
     https://arxiv.org/abs/1512.03385
@@ -114,15 +121,42 @@ class CropFlip(Augment, MovesTargets):
     Attributes:
         padding: Pixels added on each side; there are (2 padding + 1)^2 crop positions.
         flip: Whether to mirror left and right, with probability 1/2.
+        padding_mode: "constant" pads with `fill`. "reflect" mirrors the image at its border,
+            without repeating the outermost pixels. The corners of a rotated image follow it too.
+        fill: Value of constant padding in the normalized image: a number, or one for each channel.
+        rotation: Largest angle of a random rotation in either direction, in degrees. Each pixel
+            takes the value of the nearest pixel of the original.
+        crop_probability: Probability that an image is cropped; otherwise it stays centered.
     """
 
     padding: int = 4
     flip: bool = True
+    _: KW_ONLY
+    padding_mode: Literal["constant", "reflect"] = "constant"
+    fill: float | Sequence[float] = 0
+    rotation: float = 0.0
+    crop_probability: float = 1.0
+
+    __repr__ = stable_repr
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a negative padding."""
+        """Raise ValueError for a value outside its range."""
         if self.padding < 0:
             raise ValueError(f"augment.padding must be >= 0, got {self.padding}; the default is 4")
+        if self.padding_mode not in ("constant", "reflect"):
+            raise ValueError(
+                f"augment.padding_mode must be constant or reflect, got {self.padding_mode!r}"
+            )
+        for key, most in (("rotation", 180), ("crop_probability", 1)):
+            check_number(f"augment.{key}", value := getattr(self, key))
+            if not 0 <= value <= most:
+                raise ValueError(f"augment.{key} must be in [0, {most}], got {value}")
+        object.__setattr__(self, "fill", _checked_fill(self.fill))
+        if self.padding_mode == "reflect" and self.fill != 0:
+            raise ValueError(
+                f"augment.fill={self.fill} needs augment.padding_mode=constant, got reflect; set"
+                " only one of the two"
+            )
 
     def check(self, x: Tensor) -> None:
         super().check(x)
@@ -131,33 +165,44 @@ class CropFlip(Augment, MovesTargets):
                 f"augment.padding={self.padding} may crop away all of an image of {x.shape[2]} x"
                 f" {x.shape[3]}; a typical padding is an eighth of the image size"
             )
+        if isinstance(self.fill, Sequence) and len(self.fill) != x.shape[1]:
+            raise ValueError(
+                f"augment.fill has values for {len(self.fill)} channels, but the images have"
+                f" {x.shape[1]}; give one number, or one for each channel"
+            )
 
     def draw(
         self, rng: np.random.Generator, steps: int, batch: int, size: tuple[int, int]
     ) -> IntArray:
-        """Draw top, left and whether to mirror, [steps, batch, 3]."""
+        """Draw top, left and whether to mirror, [steps, batch, 3]; a rotation adds two numbers."""
+        is_plain = self.rotation == 0 and self.crop_probability == 1
+        uniforms = rng.random((steps, batch, 3 if is_plain else 5))
         choices = np.array([2 * self.padding + 1, 2 * self.padding + 1, 1 + self.flip])
-        return (rng.random((steps, batch, 3)) * choices).astype(np.int64)
+        drawn = (uniforms[..., :3] * choices).astype(np.int64)
+        if self.crop_probability < 1:
+            drawn[uniforms[..., 3] >= self.crop_probability, :2] = self.padding
+        if self.rotation == 0:
+            return drawn
+        return np.concatenate([drawn, turns_of((2 * uniforms[..., 4] - 1) * self.rotation)], -1)
 
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
-        return self._cropped(x, draws, 0)
+        return self._moved(x, draws, None if self.padding_mode == "reflect" else self.fill)
 
     def apply_with_targets(
         self, x: Tensor, y: Tensor, draws: Tensor, targets: DenseTargets
     ) -> tuple[Tensor, Tensor]:
-        fill = None if targets.ignored is None else 0
-        return self._cropped(x, draws, fill), self._cropped(y, draws, targets.ignored)
+        if self.padding_mode == "reflect" or targets.ignored is None:
+            return self._moved(x, draws, None), self._moved(y, draws, None)
+        return self._moved(x, draws, self.fill), self._moved(y, draws, targets.ignored)
 
-    def _cropped(self, x: Tensor, draws: Tensor, fill: int | None) -> Tensor:
-        """Crop [B, C, H, W] after padding it with a value, or by reflection for None."""
-        top, left, mirrored = draws.unbind(-1)
+    def _moved(self, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
+        """Rotate, crop and mirror [B, C, H, W]."""
+        top, left, mirrored = draws[:, :3].unbind(-1)
         height, width = x.shape[-2:]
         rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
         columns = left.unsqueeze(1) + _order(width, mirrored)
-        if fill is not None:
-            return _columns(_rows(F.pad(x, [self.padding] * 4, value=fill), rows), columns)
-        rows, columns = rows - self.padding, columns - self.padding
-        return _columns(_rows(x, _reflected(rows, height)), _reflected(columns, width))
+        turned = rotated(x, draws[:, 3:], fill) if self.rotation else x
+        return cropped(turned, rows, columns, self.padding, fill)
 
 
 @dataclass(frozen=True)
@@ -206,10 +251,12 @@ class ResizedCrop(Augment, MovesTargets):
         top, left, tall, wide, mirrored = draws.unbind(-1)
         height, width = x.shape[-2:]
         upper, lower, down = _between(top, tall, torch.arange(height, device=x.device), height, x)
-        stretched = torch.lerp(_rows(x, upper), _rows(x, lower), down[:, None, :, None])
+        stretched = torch.lerp(take_rows(x, upper), take_rows(x, lower), down[:, None, :, None])
         first, second, across = _between(left, wide, _order(width, mirrored), width, x)
         return torch.lerp(
-            _columns(stretched, first), _columns(stretched, second), across[:, None, None, :]
+            take_columns(stretched, first),
+            take_columns(stretched, second),
+            across[:, None, None, :],
         )
 
     def apply_with_targets(
@@ -221,17 +268,23 @@ class ResizedCrop(Augment, MovesTargets):
         height, width = y.shape[-2:]
         rows = _nearest(top, tall, torch.arange(height, device=y.device), height)
         columns = _nearest(left, wide, _order(width, mirrored), width)
-        return self.apply(x, draws), _columns(_rows(y, rows), columns)
+        return self.apply(x, draws), take_columns(take_rows(y, rows), columns)
+
+
+def _checked_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
+    """Return a number or a tuple; the lists of a configuration are not hashable."""
+    values = tuple(fill) if isinstance(fill, Sequence) else (fill,)
+    if not values or not all(isinstance(value, Real) and isfinite(value) for value in values):
+        raise ValueError(
+            f"augment.fill must be a number or a list with one for each channel, got {fill!r}; in"
+            " normalized images, black is -mean / std"
+        )
+    return values if len(values) > 1 else values[0]
 
 
 def _nearest(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
     """Return the crop's row or column nearest to each output row or column, [B, size]."""
     return start.unsqueeze(1) + (2 * target + 1) * length.unsqueeze(1) // (2 * size)
-
-
-def _reflected(lines: Tensor, size: int) -> Tensor:
-    """Reflect row or column indices outside 0..size-1 at the border of the image."""
-    return size - 1 - (size - 1 - lines.abs()).abs()
 
 
 def _between(
@@ -253,13 +306,3 @@ def _order(width: int, mirrored: Tensor) -> Tensor:
     """Return columns from left to right, or from right to left where mirrored, [B, width]."""
     forwards = torch.arange(width, device=mirrored.device)
     return torch.where(mirrored.unsqueeze(1) > 0, width - 1 - forwards, forwards)
-
-
-def _rows(x: Tensor, rows: Tensor) -> Tensor:
-    """Gather the rows [B, H] of images [B, C, ., W]; return [B, C, H, W]."""
-    return x.take_along_dim(rows[:, None, :, None], 2)
-
-
-def _columns(x: Tensor, columns: Tensor) -> Tensor:
-    """Gather the columns [B, W] of images [B, C, H, .]; return [B, C, H, W]."""
-    return x.take_along_dim(columns[:, None, None, :], 3)

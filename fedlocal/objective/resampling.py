@@ -1,0 +1,71 @@
+"""Pad, crop and rotate a batch of images by gathering pixels, which `torch.vmap` can batch."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from fedlocal.utils.arrays import FloatArray, IntArray
+
+# The value of pixels outside an image, for all channels or for each; None reflects the image.
+Fill = float | Sequence[float] | None
+
+# Rotations are computed in fixed point, so every device and dtype picks the same pixels.
+_ONE = 2**30
+
+
+def cropped(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fill) -> Tensor:
+    """Gather rows [B, H] and columns [B, W] of images [B, C, H, W] after padding each side."""
+    if fill is not None:
+        return take_columns(take_rows(_padded(x, padding, fill), rows), columns)
+    height, width = x.shape[-2:]
+    rows, columns = _reflected(rows - padding, height), _reflected(columns - padding, width)
+    return take_columns(take_rows(x, rows), columns)
+
+
+def turns_of(degrees: FloatArray) -> IntArray:
+    """Return the fixed-point cosines and sines of angles [...] for `rotated`, [..., 2]."""
+    angles = np.deg2rad(degrees)
+    return np.rint(_ONE * np.stack([np.cos(angles), np.sin(angles)], -1)).astype(np.int64)
+
+
+def rotated(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
+    """Rotate images [B, C, H, W] counterclockwise by `turns` [B, 2], taking the nearest pixels."""
+    height, width = x.shape[-2:]
+    cos, sin = turns[:, None, None].unbind(-1)
+    # Twice the distances from the center, which are whole numbers.
+    down = torch.arange(1 - height, height, 2, device=x.device).unsqueeze(1)
+    across = torch.arange(1 - width, width, 2, device=x.device)
+    rows = (sin * across + cos * down + height * _ONE) // (2 * _ONE)
+    columns = (cos * across - sin * down + width * _ONE) // (2 * _ONE)
+    if fill is None:
+        places = _reflected(rows, height) * width + _reflected(columns, width)
+    else:
+        places = (rows + 1).clamp(0, height + 1) * (width + 2) + (columns + 1).clamp(0, width + 1)
+        x = _padded(x, 1, fill)
+    return x.flatten(2).take_along_dim(places.flatten(1)[:, None], 2).unflatten(2, (height, width))
+
+
+def take_rows(x: Tensor, rows: Tensor) -> Tensor:
+    """Gather the rows [B, H] of images [B, C, ., W]; return [B, C, H, W]."""
+    return x.take_along_dim(rows[:, None, :, None], 2)
+
+
+def take_columns(x: Tensor, columns: Tensor) -> Tensor:
+    """Gather the columns [B, W] of images [B, C, H, .]; return [B, C, H, W]."""
+    return x.take_along_dim(columns[:, None, None, :], 3)
+
+
+def _padded(x: Tensor, padding: int, fill: float | Sequence[float]) -> Tensor:
+    if not isinstance(fill, Sequence):
+        return F.pad(x, [padding] * 4, value=fill)
+    channels = zip(x.split(1, 1), fill, strict=True)
+    return torch.cat([_padded(channel, padding, value) for channel, value in channels], 1)
+
+
+def _reflected(lines: Tensor, size: int) -> Tensor:
+    """Reflect row or column indices outside 0..size-1 at the borders of the image."""
+    last = size - 1
+    return last - (last - lines % max(2 * last, 1)).abs()
