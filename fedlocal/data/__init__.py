@@ -12,6 +12,7 @@ inside the function that needs them.
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.flwr_partitioner import flwr_partition
 from fedlocal.data.loaders.digits import digits
+from fedlocal.data.loaders.flamby_heart import flamby_heart
 from fedlocal.data.loaders.heart_disease import heart_disease
 from fedlocal.data.loaders.huggingface import huggingface
 from fedlocal.data.loaders.leaf import leaf
@@ -48,6 +49,7 @@ __all__ = [
     "emnist",
     "extract_features",
     "fashion_mnist",
+    "flamby_heart",
     "flwr_partition",
     "heart_disease",
     "huggingface",

@@ -10,7 +10,7 @@ makes 22 features.
 Differences from FLamby's Fed-Heart-Disease: it drops slope, ca and thal, most of whose values are
 missing outside Cleveland, and then every patient with a missing value, which leaves 740 of 920. We
 keep all and impute. A cholesterol or blood pressure of 0, as all of Switzerland's cholesterol, is
-not a measurement and counts as missing.
+not a measurement and counts as missing. `flamby_heart` prepares the files as FLamby does.
 """
 
 import csv
@@ -176,9 +176,20 @@ class _Fit(NamedTuple):
 
 
 def _read(folder: Path, hospital: str) -> tuple[FloatArray, NDArray[np.int64]]:
-    """Read a hospital's columns, [n, 13] with NaN where missing, and its labels [n]."""
+    """Read a hospital's columns and labels, with NaN also for zeros that are no measurements."""
+    table, labels = read_hospital(folder, hospital, "heart_disease")
+    return np.where((table == 0) & np.isin(COLUMNS, NEVER_ZERO), np.nan, table), labels
+
+
+def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray, NDArray[np.int64]]:
+    """Read a hospital's columns, [n, 13] with NaN for "?", and its labels [n].
+
+    Raises:
+        FileNotFoundError: The file is missing; the message names the `loader`.
+        ValueError: A malformed line.
+    """
     file = existing_file(
-        folder / f"processed.{hospital}.data", "heart_disease", "one of UCI's four processed files"
+        folder / f"processed.{hospital}.data", loader, "one of UCI's four processed files"
     )
     with parsing(file, "CSV"):
         lines = list(csv.reader(read_text(file).splitlines()))
@@ -207,9 +218,6 @@ def _row(cells: list[str]) -> list[float]:
             raise ValueError(f"{name} is missing")
     if values[-1] not in (0, 1, 2, 3, 4):
         raise ValueError(f"the target is {cells[-1]}; it must be 0 to 4")
-    for name in NEVER_ZERO:
-        place = COLUMNS.index(name)
-        values[place] = values[place] or float("nan")
     return values
 
 

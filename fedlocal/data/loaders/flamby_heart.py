@@ -1,0 +1,111 @@
+"""UCI's heart disease data, prepared and split as FLamby's Fed-Heart-Disease.
+
+    du Terrail et al. FLamby. 2022. https://arxiv.org/abs/2210.04620
+    https://github.com/owkin/FLamby, flamby/datasets/fed_heart_disease/dataset.py
+
+The columns slope, ca and thal are dropped, and then every patient with a missing value. A
+cholesterol or blood pressure of 0 counts as a measurement, unlike in `heart_disease`.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS, LEVELS, read_hospital
+from fedlocal.utils.arrays import FloatArray, IntArray
+
+_PLAIN = ("age", "sex", "trestbps", "chol", "fbs", "thalach", "exang", "oldpeak")
+_ONE_HOT = ("cp", "restecg")
+_TRAIN_FRACTION, _SEED = 0.66, 43
+# Added to each standard deviation.
+_EPSILON = 1e-9
+# Taken from training examples; see `Dataset.learnt`.
+LEARNT = "each hospital's means and deviations"
+
+
+class _Patients(NamedTuple):
+    x: FloatArray
+    y: NDArray[np.int64]
+
+
+def flamby_heart(path: str | Path) -> Dataset:
+    """FLamby's heart disease benchmark: 740 patients of four hospitals, 13 inputs, 2 classes.
+
+    The split is FLamby's fixed one: Cleveland, Hungarian, Switzerland and VA train on 199, 172, 30
+    and 85 patients, and test on 104, 89, 16 and 45. Each hospital standardizes all inputs by its
+    own training patients.
+
+    Args:
+        path: Folder with UCI's four files; see `heart_disease`.
+
+    Returns:
+        float32 inputs [n, 13]: age, sex, trestbps, chol, fbs, thalach, exang, oldpeak, then cp and
+        restecg one-hot without their first levels. Each hospital is a natural client with its own
+        test patients. Class 1 is disease.
+
+    Raises:
+        FileNotFoundError: A file is missing.
+        ValueError: A malformed line, or a hospital with fewer than four complete patients.
+    """
+    folder = Path(path).expanduser()
+    train, test = zip(*(_prepared(folder, hospital) for hospital in HOSPITALS), strict=True)
+    return Dataset(
+        "flamby_heart",
+        *_joined(train),
+        *_joined(test),
+        num_classes=2,
+        client_ids=_owners(train),
+        test_client_ids=_owners(test),
+        client_names=HOSPITALS,
+        learnt=(LEARNT,),
+        set_aside=("test",),
+    )
+
+
+def _prepared(folder: Path, hospital: str) -> tuple[_Patients, _Patients]:
+    """Return the standardized training and test patients of a hospital, in the file's order."""
+    x, y = _complete(*read_hospital(folder, hospital, "flamby_heart"))
+    if len(y) < 4:
+        raise ValueError(
+            f"dataset flamby_heart: {hospital} has {len(y)} patients without missing values, and"
+            f" at least 4 are needed; {folder} should hold UCI's files as published"
+        )
+    tested = np.isin(np.arange(len(y)), _test_rows(y))
+    x = (x - x[~tested].mean(0)) / (x[~tested].std(0, ddof=1) + _EPSILON)
+    return _Patients(x[~tested], y[~tested]), _Patients(x[tested], y[tested])
+
+
+def _complete(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
+    """Return the 13 inputs and the labels of the patients who have a value in each kept column."""
+    columns = dict(zip(COLUMNS, table.T, strict=True))
+    kept = ~np.isnan([columns[name] for name in (*_PLAIN, *_ONE_HOT)]).any(0)
+    levels = [columns[name] == level for name in _ONE_HOT for level in LEVELS[name][1:]]
+    x = np.column_stack([*(columns[name] for name in _PLAIN), *levels])
+    return _Patients(x[kept], y[kept])
+
+
+def _test_rows(y: NDArray[np.int64]) -> IntArray:
+    from sklearn.model_selection import train_test_split
+
+    _, rows = train_test_split(
+        np.arange(len(y)),
+        train_size=_TRAIN_FRACTION,
+        test_size=1 - _TRAIN_FRACTION,
+        random_state=_SEED,
+        stratify=y if np.bincount(y, minlength=2).min() > 2 else None,
+    )
+    return np.asarray(rows)
+
+
+def _joined(hospitals: tuple[_Patients, ...]) -> tuple[Tensor, Tensor]:
+    x, y = (torch.from_numpy(np.concatenate(part)) for part in zip(*hospitals, strict=True))
+    return x.float(), y
+
+
+def _owners(hospitals: tuple[_Patients, ...]) -> NDArray[np.int64]:
+    return np.repeat(np.arange(len(hospitals)), [len(each.y) for each in hospitals])
