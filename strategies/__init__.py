@@ -27,4 +27,5 @@ from pkgutil import iter_modules
 import fedlocal  # noqa: F401 - forwards former names
 
 for _module in iter_modules(__path__):
-    globals()[_module.name] = getattr(import_module(f"{__name__}.{_module.name}"), _module.name)
+    if not (_name := _module.name).startswith("_"):
+        globals()[_name] = getattr(import_module(f"{__name__}.{_name}"), _name)

@@ -15,7 +15,11 @@ CONF = Path(__file__).parents[1] / "conf"
 FILES = {path.stem: path.read_text() for path in sorted((CONF / "strategy").glob("*.yaml"))}
 # Another strategy with settings of other groups: tests/strategies/test_settings.py.
 SETTINGS = [name for name, text in FILES.items() if "_target_" not in text]
-NAMES = [name for name in FILES if name not in ("own", *SETTINGS)]
+# Functions that equal `fedopt` with this optimiser: tests/strategies/test_aliases.py.
+OF_FEDOPT = {"fedadagrad": "adagrad", "fedadam": "adam", "fedavgm": "sgd", "fedyogi": "yogi"}
+# Further names of a method in `NAMES`, whose tests cover them.
+ALIASES = [*OF_FEDOPT, "ri_sgd"]
+NAMES = [name for name in FILES if name not in ("own", *SETTINGS, *ALIASES)]
 # They need a model with adapters: `tests.ragged.model_for`.
 OF_ADAPTERS = ["ffa_lora", "flex_lora", "flora"]
 ANY_MODEL = [name for name in NAMES if name not in OF_ADAPTERS]

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from omegaconf import DictConfig, open_dict
+from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.errors import made
 from fedlocal.config.named_clients import warn_of_other_clients
@@ -29,6 +29,8 @@ BY_LABEL = (
     "shards",
     "similarity",
 )
+# The method that wraps the run's partition in the scheme `REDUNDANT`.
+RI_SGD, REDUNDANT = "strategies._redundancy.ri_sgd", "partitions.redundant"
 
 
 def labels_of(dataset: Dataset) -> NDArray[np.int64]:
@@ -79,13 +81,35 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
             f"partition._target_={cfg.partition._target_} is called with (labels, num_clients,"
             f" seed=...), which fails: {error}"
         ) from error
+    split = _with_copies(cfg, scheme)
     try:
-        found = Partition.of(scheme(column, cfg.K, seed=seed), cfg.K, len(column))
+        found = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
     warn_of_other_clients(cfg, dataset, _by_client_id(scheme))
     return found if ties is None else _of_examples(found, ties)
+
+
+def _with_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the scheme, which `strategy=ri_sgd` wraps in `redundant`.
+
+    Raises:
+        ValueError: The scheme would be wrapped twice.
+    """
+    if OmegaConf.select(cfg, "strategy._target_") != RI_SGD:
+        return scheme
+    if cfg.partition._target_ == REDUNDANT:
+        raise ValueError(
+            "strategy=ri_sgd adds the copies of partition=redundant itself; choose a partition"
+            " without copies and set strategy.mu, or use strategy=local_sgd"
+        )
+
+    def base(column: NDArray[Any], num_clients: int, seed: int) -> Partition:
+        return Partition.of(scheme(column, num_clients, seed=seed), num_clients, len(column))
+
+    wrapper = OmegaConf.create({"_target_": REDUNDANT, "mu": cfg.strategy.mu})
+    return partial(made("partition", wrapper, _partial_=True), base=base)
 
 
 def _of_examples(groups: Partition, ties: Ties) -> Partition:

@@ -26,6 +26,14 @@ WORDS = (
 )
 # Last parts of keys that mislead by themselves.
 VAGUE = ("seed", "clients")
+# The key of a method's variant, and the option of `strategy` that equals each variant.
+VARIANT = "strategy.optimiser"
+VARIANTS = {
+    ("fedopt", "adam"): "fedadam",
+    ("fedopt", "yogi"): "fedyogi",
+    ("fedopt", "adagrad"): "fedadagrad",
+    ("fedopt", "sgd"): "fedavgm",
+}
 # Significant digits of the smallest mean of a column, at most.
 DIGITS = 4
 # A column has exponents if it would have more decimals, or if its means are so far apart.
@@ -84,6 +92,8 @@ class Names:
         >>> Names().title({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
         'alpha = 1'
         """
+        if (named := self._by_variant({key: row[key] for key in keys})) is not None:
+            row, keys = named, [key for key in keys if key != VARIANT]
         heads = self._heads(keys)
         return ", ".join(
             heads[key] + self.value(key, row[key] or empty) for key in keys if row[key] or empty
@@ -91,10 +101,18 @@ class Names:
 
     def labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
         """Return a label for each row; see `fedlocal.report.overrides.labels`."""
+        rows = [self._by_variant(row) or row for row in rows]
         keys = sorted(rows[0], key=lambda key: key != "strategy")
         spelled = [{key: self.value(key, row[key]) for key in keys} for row in rows]
         varied = [key for key in keys if len({row[key] for row in rows}) > 1]
         return [one.replace("  ", ", ") for one in labels(spelled, self._heads(varied))]
+
+    def _by_variant(self, row: Mapping[str, str]) -> dict[str, str] | None:
+        """Return settings with the name of the method's variant; None if they name no variant."""
+        given = row.get("strategy", ""), row.get(VARIANT, "")
+        if given not in VARIANTS or self.chosen.keys() & {*given}:
+            return None
+        return {**row, "strategy": VARIANTS[given], VARIANT: ""}
 
     def _heads(self, keys: Sequence[str]) -> dict[str, str]:
         plain = NAME, "strategy", "client"

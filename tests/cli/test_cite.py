@@ -15,11 +15,11 @@ import yaml
 from pylatexenc.latex2text import LatexNodes2Text
 
 from fedlocal.cli.cite import cite, main, targets
-from tests.strategies_in_conf import FILES, NAMES, SETTINGS
+from tests.strategies_in_conf import ALIASES, FILES, NAMES, SETTINGS
 
 ROOT = Path(__file__).parents[2]
 REFERENCES = bibtexparser.parse_file(str(ROOT / "strategies/references.bib"))
-RULES = [name for name in targets() if name not in (*NAMES, *SETTINGS)]
+RULES = [name for name in targets() if name not in FILES]
 REQUIRED = {"inproceedings": {"booktitle"}, "article": {"journal"}, "misc": {"howpublished"}}
 
 
@@ -60,7 +60,7 @@ def test_the_file_is_bibtex_with_keys_of_its_own():
 
 def test_every_entry_belongs_to_strategies_that_there_are():
     for entry in REFERENCES.entries:
-        assert set(entry["strategies"].split(", ")) <= {*NAMES, *SETTINGS}, entry.key
+        assert set(entry["strategies"].split(", ")) <= {*NAMES, *ALIASES, *SETTINGS}, entry.key
 
 
 @pytest.mark.parametrize("name", SETTINGS)
@@ -73,7 +73,7 @@ def test_entries_of_settings_are_those_of_their_file(name):
 PLAIN = ("gaussian", "label_flip", "sign_flip")
 
 
-@pytest.mark.parametrize("name", [name for name in (*NAMES, *RULES) if name not in PLAIN])
+@pytest.mark.parametrize("name", [name for name in (*NAMES, *ALIASES, *RULES) if name not in PLAIN])
 def test_entries_say_what_the_strategy_says(name):
     said, entries = sources(name), parsed(name)
     assert {e["url"] for e in entries if "url" in e} == set(
@@ -108,7 +108,7 @@ def test_the_project_itself(capsys):
 def test_without_a_name_it_lists(capsys):
     main([])
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert [name for name, *_ in lines] == sorted([*NAMES, *SETTINGS]) + RULES
+    assert [name for name, *_ in lines] == sorted([*NAMES, *ALIASES, *SETTINGS]) + RULES
     assert ["choco_sgd", "koloskova2019choco", "koloskova2020decentralized"] in lines
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.strategies_in_conf import NAMES, SETTINGS
+from tests.strategies_in_conf import FILES
 
 
 def complete(cli, line: str) -> list[str]:
@@ -18,7 +18,7 @@ def complete(cli, line: str) -> list[str]:
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("fedlocal strategy=", {f"strategy={name}" for name in (*NAMES, *SETTINGS, "own")}),
+        ("fedlocal strategy=", {f"strategy={name}" for name in FILES}),
         ("fedlocal strategy=vrl", {"strategy=vrl_sgd"}),
         (
             "fedlocal H=3 runtime=",

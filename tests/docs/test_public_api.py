@@ -13,7 +13,7 @@ import pytest
 
 import fedlocal
 from tests.released import surface
-from tests.strategies_in_conf import NAMES, SETTINGS
+from tests.strategies_in_conf import NAMES, OF_FEDOPT, SETTINGS
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -36,7 +36,7 @@ def test_the_declared_names_exist():
     assert [name for name in PUBLIC if surface.find(name) is None] == []
     assert [name for name in PUBLIC if inspect.ismodule(surface.find(name))] == []
     assert sorted(fedlocal.HOMES) == sorted(fedlocal.__all__) == sorted(DECLARED["fedlocal"])
-    assert sorted(DECLARED["strategies"]) == sorted(NAMES)
+    assert sorted(DECLARED["strategies"]) == sorted([*NAMES, *OF_FEDOPT])
     assert {"Partition", "dirichlet"} <= {*DECLARED["partitions"]}
 
 
@@ -136,12 +136,12 @@ def test_every_public_name_has_one_place_in_the_reference():
 
 def test_every_strategy_is_in_exactly_one_family():
     listed = Counter(name for names in API["families"]().values() for name in names)
-    assert listed == Counter(NAMES)
+    assert listed == Counter([*NAMES, *OF_FEDOPT])
 
 
 def test_the_reference_names_the_strategies_without_a_function():
     named = re.findall(r"`(\w+)`", (DOCS / "reference/strategies.md").read_text())
-    assert {*SETTINGS} <= {*named}
+    assert {*SETTINGS, "ri_sgd"} <= {*named}
 
 
 def undocumented_arguments(function):
