@@ -9,6 +9,7 @@ from sklearn.model_selection import train_test_split
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+from fedlocal.config.private_examples import learnt_by_data
 from fedlocal.data import flamby_heart
 
 HEART = Path(__file__).parents[3] / "shared/data/heart_disease"
@@ -61,7 +62,8 @@ def assert_as_flamby(folder):
 
 
 def test_made_up_hospitals(made_up):
-    assert assert_as_flamby(made_up).learnt
+    (cost,) = learnt_by_data(assert_as_flamby(made_up))
+    assert cost.epsilon == np.inf and cost.instead.startswith("dataset=heart_disease")
 
 
 @published

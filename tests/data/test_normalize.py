@@ -13,6 +13,7 @@ from fedlocal import data as loaders
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import dataset_of
+from fedlocal.config.private_examples import learnt_by_data
 from fedlocal.data.loaders.vision import torchvision_sets
 from fedlocal.data.loaders.vision.scaling import scaling_of
 
@@ -134,6 +135,18 @@ def test_cifar10_and_npz_give_the_same_bits_on_the_command_line(tmp_path, typed,
     one, other = (dataset_of(compose(f"{each} dataset.normalize={typed}").cfg) for each in sources)
     assert torch.equal(one.x_train, other.x_train) and torch.equal(one.x_test, other.x_test)
     assert_scaled(one, constants)
+
+
+def test_names_and_constants_override_each_other(tmp_path):
+    line, typed = f"dataset=npz dataset.path={saved(tmp_path)}", "{mean:0.25,std:0.5}"
+    for first, last, constants in (("unit", typed, (0.25, 0.5)), (typed, "unit", (0, 1))):
+        cfg = compose(f"{line} dataset.normalize={first} dataset.normalize={last}").cfg
+        assert_scaled(dataset_of(cfg), constants)
+
+
+def test_measured_constants_have_a_privacy_cost(tmp_path):
+    (cost,) = learnt_by_data(loaders.npz(saved(tmp_path), normalize="standard"))
+    assert cost.epsilon == np.inf and cost.instead.startswith("dataset.normalize=unit")
 
 
 def test_the_defaults_keep_their_bits(tmp_path):

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
+from fedlocal.data.loaders.flamby_heart import LEARNT as OF_HOSPITALS
+from fedlocal.data.loaders.vision.scaling import LEARNT as OF_IMAGES
 from fedlocal.rounds.privacy.accounting import Learnt
 from fedlocal.slots.period import Period
 
@@ -21,11 +23,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+# How to avoid the statistics that `dataset.preparation` does not replace.
+_REMEDIES = {
+    OF_IMAGES: "dataset.normalize=unit and public constants have no privacy cost",
+    OF_HOSPITALS: "dataset=heart_disease has no privacy cost with a public dataset.preparation",
+}
+
 
 def taken_exactly(what: Sequence[str]) -> Learnt:
     """Return the infinite privacy cost of noise-free preprocessing statistics; see `Dataset`."""
     mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
-    return Learnt(", ".join(what), inf, mend)
+    named = ", ".join(what)
+    return Learnt(named, inf, _REMEDIES.get(named, mend))
 
 
 def learnt_before(sim: "Simulation") -> Iterator[Learnt]:

@@ -25,7 +25,7 @@ _NAMED = {
 }
 _EXAMPLE = "'dataset.normalize={mean:[0.5],std:[0.25]}'"
 # Taken from training examples; see `Dataset.learnt`.
-_LEARNT = "means and deviations of the images' channels"
+LEARNT = "means and deviations of the images' channels"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -61,7 +61,7 @@ def normalized(data: Dataset, normalize: Normalize) -> Dataset:
     parts = [x if x.dim() == 4 else x[:, None] for x in parts]
     pixels = constants_of("unit" if normalize is None else normalize, parts[0].shape[1])
     if pixels is None:
-        pixels, data = _measured(parts[0]), replace(data, learnt=(*data.learnt, _LEARNT))
+        pixels, data = _measured(parts[0]), replace(data, learnt=(*data.learnt, LEARNT))
     if data.pixels is not None:
         return replace(data, pixels=pixels)
     for x in parts:
