@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import fields
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,10 @@ from torch import Tensor, nn
 from fedlocal.config.errors import made, own_failure
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.tables.preparation import PREPARATION, read_preparation
 from fedlocal.models.causal import CausalLM
+from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.options import ModelOptions
@@ -29,6 +32,8 @@ log = logging.getLogger(__name__)
 # Keys of the group model that configure the run and not the model.
 MODEL_OPTIONS = tuple(field.name for field in fields(ModelOptions))
 RUN_KEYS = (*MODEL_OPTIONS, "initial_weights")
+# Models that convert images to the scaling of their pretrained weights.
+_RESCALING = ("fedlocal.models.torchvision", "fedlocal.models.timm")
 
 
 def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
@@ -39,6 +44,8 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
         ValueError: Its constructor, the kind of its inputs or the initial weights do not fit.
     """
     make = model_maker(cfg)
+    if cfg.model._target_ in _RESCALING and "scaling" not in cfg.model:
+        make = partial(make, scaling=scaling_of(dataset))
     # For two classes, binary cross-entropy needs a single logit.
     one = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     given: list[Any] = [dataset.input_shape, 1 if one else dataset.num_outputs]
@@ -63,11 +70,32 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
             if said := own_failure(error):
                 raise ValueError(f"model._target_={cfg.model._target_}: {said}") from error
             raise
+    if cfg.model._target_ in _RESCALING and cfg.model.get("pretrained"):
+        _check_pretrained_input(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
         load_weights(model, Path(cfg.model.initial_weights))
         if isinstance(model, CausalLM):
             model.has_stored_base = False
     return model
+
+
+def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module) -> None:
+    """Warn if a pretrained network gets images of unknown scale, or shrunk and enlarged again."""
+    conversion = model.image_input
+    assert isinstance(conversion, ImageInput) and conversion.size and conversion.expected
+    if conversion.given is None:
+        log.warning(
+            "the scaling of the images of %s is unknown, so %s gets them unchanged; its weights"
+            " expect values from 0 to 1, minus the mean %s and divided by the std %s",
+            *(dataset.name, cfg.model.name, conversion.expected.mean, conversion.expected.std),
+        )
+    loaded, side = cfg.dataset.get("size"), conversion.size[0]
+    if isinstance(loaded, int) and loaded < side:
+        log.warning(
+            "images are loaded at dataset.size=%d and enlarged to %d pixels for %s; if the files"
+            " are larger, dataset.size=%d keeps their detail",
+            *(loaded, side, cfg.model.name, side),
+        )
 
 
 def check_weights(cfg: DictConfig, dataset: Dataset) -> None:

@@ -3,9 +3,9 @@
 A model of token indices (characters, words) has `num_tokens`, the size of the vocabulary, as third
 argument; a run recognizes such models by that name.
 
-No model has buffers or in-place operations, so one flat vector holds the whole model and
-`torch.func` can run many models at once. Initial weights come from torch's global generator: seed
-it.
+The models defined here have no in-place operations, so `torch.func` can run many of them at once;
+`torchvision`, `timm` and `causal_lm` return the networks of those libraries. Initial weights come
+from torch's global generator: seed it.
 """
 
 from fedlocal.models.attention import char_transformer
@@ -19,6 +19,8 @@ from fedlocal.models.pretrained import TextClassifier
 from fedlocal.models.recurrent import char_gru, char_lstm
 from fedlocal.models.residual import resnet18_gn, resnet20_gn
 from fedlocal.models.sentence import text_cnn
+from fedlocal.models.timm_networks import timm
+from fedlocal.models.torchvision_networks import torchvision
 
 __all__ = [
     "CausalLM",
@@ -38,5 +40,7 @@ __all__ = [
     "resnet18_gn",
     "resnet20_gn",
     "text_cnn",
+    "timm",
+    "torchvision",
     "vgg11_cifar",
 ]

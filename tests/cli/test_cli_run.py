@@ -211,6 +211,8 @@ GIVEN = {
     "strategy=own": ["strategy._target_=strategies.local_sgd"],
     "mixing=fltrust": ["dataset=digits", "dataset.validation_fraction=0.1"],
     "partition=own": ["partition._target_=partitions.iid"],
+    "model=timm": ["model.name=test_resnet"],
+    "model=torchvision": ["model.name=squeezenet1_1"],
     "model=own": ["model._target_=fedlocal.models.mlp"],
     "dataset=own": ["dataset._target_=fedlocal.data.digits"],
     "metrics=own": ["metrics.own._target_=fedlocal.objective.metrics.MSE"],
@@ -264,7 +266,9 @@ def test_every_model_instantiates(option):
         assert make((9,), 10, 30)(torch.zeros(2, 9, dtype=torch.int64)).shape == shape
         return
     shape = (1, 28, 28) if option in ("model=lenet5", "model=cnn") else (3, 32, 32)
-    assert make(shape, 10)(torch.zeros(2, *shape)).shape == (2, 10)
+    # Some networks are large, and shapes need no values.
+    with torch.device("meta"):
+        assert make(shape, 10)(torch.zeros(2, *shape)).shape == (2, 10)
 
 
 @pytest.mark.parametrize("option", options("dataset", "experiment"))

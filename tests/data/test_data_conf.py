@@ -15,6 +15,10 @@ CONF = Path(__file__).parents[2] / "conf"
 DATASETS = sorted(path.stem for path in (CONF / "dataset").glob("*.yaml"))
 # A user's own has another target.
 MODELS = sorted(path.stem for path in (CONF / "model").glob("*.yaml"))
+SHORT_NAMES = {
+    **dict.fromkeys(("resnet18", "resnet50", "vgg11", "mobilenet_v2"), "torchvision"),
+    "vit_tiny": "timm",
+}
 PRIMARY = """\
 defaults:
   - _self_
@@ -59,13 +63,14 @@ def test_dataset_keys_are_the_arguments(composed, name):
 @pytest.mark.parametrize("name", sorted(set(MODELS) - {"own"}))
 def test_model_keys_are_the_arguments(composed, name):
     node = composed(f"model={name}").model
-    assert (node._target_, node._partial_) == (f"fedlocal.models.{name}", True)
+    function = SHORT_NAMES.get(name, name)
+    assert (node._target_, node._partial_) == (f"fedlocal.models.{function}", True)
     arguments = set(inspect.signature(get_method(node._target_)).parameters)
-    # The run gives the shapes, and l2 is its own.
-    given = {"input_shape", "num_outputs", "num_tokens", "l2"}
+    # The run gives the shapes and the scaling, and l2 is its own.
+    given = {"input_shape", "num_outputs", "num_tokens", "l2", "scaling"}
     assert set(node) - {"_target_", "_partial_"} == arguments - given
-    if name == "causal_lm":
-        return  # it needs a pretrained model
+    if function in ("causal_lm", "timm", "torchvision"):
+        return  # the libraries' networks have tests of their own
     example = ((9,), 10, 30) if "num_tokens" in arguments else ((1, 32, 32), 10)
     assert sum(p.numel() for p in instantiate(node)(*example).parameters()) > 0
 

@@ -1,0 +1,5 @@
+# Short for model=timm model.name=vit_tiny_patch16_224.
+defaults:
+  - timm
+  - _self_
+name: vit_tiny_patch16_224

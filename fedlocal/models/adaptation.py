@@ -1,0 +1,128 @@
+"""Fit a network of torchvision or timm to a dataset's images, and replace its BatchNorm."""
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from difflib import get_close_matches
+
+import torch
+from torch import nn
+
+from fedlocal.data.pixels import Pixels
+from fedlocal.models.image_input import ImageInput
+from fedlocal.models.normalisation import batch_norm_to_group_norm
+from fedlocal.models.shapes import check_choice, check_sizes, image_shape
+from fedlocal.utils.checks import suggest
+from fedlocal.utils.memory import is_out_of_memory
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Adaptation:
+    """The settings that networks of both libraries share; see `fedlocal.models.torchvision`."""
+
+    name: str
+    input_shape: Sequence[int]
+    norm: str
+    groups: int
+    image_size: int | None
+    scaling: Pixels | None
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for invalid settings, before anything is downloaded."""
+        channels, _, _ = image_shape(self.input_shape, self.name, at_least=1)
+        if channels not in (1, 3):
+            raise ValueError(
+                f"model {self.name} needs grayscale or RGB images [C, H, W], but an example has"
+                f" shape {list(self.input_shape)}; use model=resnet18_gn for {channels} channels"
+            )
+        check_choice(self.name, "norm", self.norm, ("batch", "group"))
+        size = {} if self.image_size is None else {"image_size": self.image_size}
+        check_sizes(self.name, {"groups": self.groups} | size)
+
+    def apply(
+        self, network: nn.Module, size: tuple[int, int] | None, expected: Pixels | None
+    ) -> nn.Module:
+        """Change the network in place, and return it.
+
+        Args:
+            network: The library's network, with a head for the dataset's classes.
+            size: Input size that its weights or its layers expect; None if there is none.
+            expected: Scaling that its pretrained weights expect; None without such weights.
+
+        Raises:
+            ValueError: The network cannot process images of the resulting size.
+        """
+        if self.norm == "group":
+            self._replace_batch_norm(network, is_pretrained=expected is not None)
+        if self.image_size is not None:
+            size = (self.image_size, self.image_size)
+        if size is not None or tuple(self.input_shape[:-2]) != (3,):
+            ImageInput(size, self.scaling, expected).attach(network)
+        self._check_size(network, size or self.input_shape[-2:])
+        return network
+
+    def _replace_batch_norm(self, network: nn.Module, is_pretrained: bool) -> None:
+        if not any(isinstance(one, nn.BatchNorm1d | nn.BatchNorm2d) for one in network.modules()):
+            log.warning("model.norm=group has no effect: %s has no BatchNorm", self.name)
+        elif is_pretrained:
+            log.warning(
+                "model.norm=group discards the BatchNorm statistics that the pretrained weights of"
+                " %s rely on; to keep them fixed, use model.norm=batch model.buffers=frozen",
+                self.name,
+            )
+        for path, layer in [*network.named_modules()]:
+            # timm fuses the activation into its subclass of BatchNorm2d.
+            if isinstance(layer, nn.BatchNorm2d) and hasattr(layer, "act"):
+                network.set_submodule(path, _group_norm_with_activation(layer, self.groups))
+        batch_norm_to_group_norm(network, self.groups)
+
+    @torch.no_grad()
+    def _check_size(self, network: nn.Module, size: Sequence[int]) -> None:
+        try:
+            network.eval()(torch.zeros(1, *self.input_shape))
+        except (RuntimeError, AssertionError, ValueError) as error:
+            if is_out_of_memory(error):
+                raise
+            advice = "set model.image_size=224 to resize them"
+            if self.image_size is not None:
+                advice = "choose another model.image_size"
+            raise ValueError(
+                f"model {self.name} cannot process images of {size[0]}x{size[1]} pixels"
+                f" ({_reason(error)}); {advice}"
+            ) from error
+        network.train()
+
+
+def _group_norm_with_activation(layer: nn.BatchNorm2d, groups: int) -> nn.Module:
+    from timm.layers.norm_act import GroupNormAct
+
+    plain = batch_norm_to_group_norm(layer, groups)
+    assert isinstance(plain, nn.GroupNorm)
+    fused = GroupNormAct(plain.num_channels, plain.num_groups, plain.eps, plain.affine)
+    for part in ("weight", "bias", "drop", "act"):
+        setattr(fused, part, getattr(layer, part))
+    return fused
+
+
+def unknown_name(library: str, name: str, names: Sequence[str], listing: str) -> ValueError:
+    """Return the error for a name that a library does not know, with the nearest known names."""
+    near = suggest(get_close_matches(name.lower(), names, n=3))
+    return ValueError(f"{library} has no model.name={name}{near}; {listing} lists the names")
+
+
+@contextmanager
+def loading(name: str, advice: str) -> Iterator[None]:
+    """Turn a failed download, or a damaged file of weights, into a ValueError of one line."""
+    try:
+        yield
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise
+        raise ValueError(f"cannot load model {name} ({_reason(error)}); {advice}") from error
+
+
+def _reason(error: Exception) -> str:
+    return " ".join(str(error).split())[:200] or type(error).__name__

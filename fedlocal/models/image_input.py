@@ -1,0 +1,60 @@
+"""Give a library's network images of the size, channels and scale that it expects.
+
+A forward pre-hook converts the images, so the network keeps its class and its parameter names, and
+its weights load into the library's own model.
+"""
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from fedlocal.data.pixels import Pixels
+
+
+@dataclass(frozen=True)
+class ImageInput:
+    """Forward pre-hook that turns grayscale or RGB images into the RGB input of a network.
+
+    Attributes:
+        size: Height and width to resize to; None keeps the size.
+        given: Scaling of the incoming images; None keeps their values.
+        expected: Scaling of the network's input; None keeps the images' values.
+    """
+
+    size: tuple[int, int] | None
+    given: Pixels | None
+    expected: Pixels | None
+
+    def attach(self, network: nn.Module) -> None:
+        """Register the hook, and keep it as the network's attribute `image_input`."""
+        network.register_forward_pre_hook(self)
+        vars(network)["image_input"] = self
+
+    def __call__(self, network: nn.Module, inputs: tuple[Tensor]) -> Tensor:
+        """Map [batch, H, W] or [batch, 1 or 3, H, W] -> [batch, 3, height, width]."""
+        (x,) = inputs
+        x = (x.unsqueeze(1) if x.dim() == 3 else x).expand(-1, 3, -1, -1)
+        if self.given is not None and self.expected is not None and self.given != self.expected:
+            x = _rescaled(x, self.given, self.expected)
+        if self.size is None or x.shape[2:] == self.size:
+            return x
+        shrinks = x.shape[2] > self.size[0] or x.shape[3] > self.size[1]
+        return F.interpolate(x, self.size, mode="bilinear", antialias=shrinks)
+
+
+def _rescaled(x: Tensor, given: Pixels, expected: Pixels) -> Tensor:
+    """Undo one scaling and apply another; Python floats fit every device and dtype."""
+    channels = [
+        (channel * old_std + (old_mean - mean)) / std
+        for channel, (old_mean, old_std), (mean, std) in zip(
+            x.unbind(1), _rgb(given), _rgb(expected), strict=True
+        )
+    ]
+    return torch.stack(channels, dim=1)
+
+
+def _rgb(pixels: Pixels) -> list[tuple[float, float]]:
+    """Return the mean and std of each of three channels."""
+    return [*zip(pixels.mean, pixels.std, strict=True)] * (3 // len(pixels.mean))

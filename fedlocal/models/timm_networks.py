@@ -1,0 +1,89 @@
+"""The image classifiers of timm, by name."""
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+from typing import Any
+
+from torch import nn
+
+from fedlocal.data.pixels import Pixels
+from fedlocal.models.adaptation import Adaptation, loading, unknown_name
+
+_OFFLINE = (
+    "if the Hugging Face Hub cannot be reached, copy the model's repository to this machine and"
+    " give model.name=local-dir:FOLDER"
+)
+
+
+def timm(
+    input_shape: Sequence[int],
+    num_outputs: int,
+    name: str,
+    pretrained: bool = False,
+    norm: str = "batch",
+    groups: int = 2,
+    image_size: int | None = None,
+    scaling: Pixels | None = None,
+) -> nn.Module:
+    """Return an image classifier of timm, with a new head for `num_outputs` classes.
+
+    The network keeps its class and its parameter names. A forward pre-hook repeats a grayscale
+    channel three times, resizes the images, and scales them as pretrained weights expect.
+
+    Args:
+        input_shape: (3, H, W), (1, H, W) or (H, W).
+        num_outputs: Number of classes.
+        name: What `timm.create_model` takes: a name such as "resnet18" or "resnet18.a1_in1k",
+            "hf-hub:ORG/NAME" or "local-dir:FOLDER".
+        pretrained: Whether to start from pretrained weights, which timm downloads once.
+        norm: "batch" keeps the network's layers; "group" replaces every BatchNorm by a GroupNorm.
+        groups: Desired number of groups per GroupNorm.
+        image_size: Height and width to which images are resized. None takes the size that
+            pretrained weights or the layers of a transformer expect, and else keeps the images'.
+        scaling: Mean and std by which the input images have been scaled; a run passes those of its
+            dataset. None means that the images are already scaled as the pretrained weights expect.
+
+    Raises:
+        ImportError: timm is missing.
+        ValueError: An unknown name, an invalid setting, images that the network cannot process, or
+            weights that cannot be loaded.
+    """
+    if find_spec("timm") is None:
+        raise ImportError(f"model {name} needs the package timm: uv pip install 'fedlocal[timm]'")
+    adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
+    network = _create(name, num_outputs, pretrained, image_size)
+    config = network.pretrained_cfg
+    if pretrained and config.get("num_classes") == num_outputs:
+        # timm keeps a head of the same size, although its classes are others.
+        network.reset_classifier(num_outputs)
+    _, height, width = config["input_size"]
+    size = (height, width) if pretrained or config.get("fixed_input_size") else None
+    expected = Pixels(tuple(config["mean"]), tuple(config["std"])) if pretrained else None
+    return adaptation.apply(network, size, expected)
+
+
+def _create(name: str, num_outputs: int, pretrained: bool, image_size: int | None) -> Any:
+    from timm import create_model
+
+    # A name with a source is not in timm's registry.
+    has_source = ":" in name
+    is_fixed = not has_source and _registered(name, pretrained).fixed_input_size
+    size: dict[str, Any] = {"img_size": image_size} if is_fixed else {}
+    with loading(name, _OFFLINE if pretrained or has_source else "check model.image_size"):
+        return create_model(name, pretrained, num_classes=num_outputs, **size)
+
+
+def _registered(name: str, pretrained: bool) -> Any:
+    """Return timm's `PretrainedCfg` for a name of its registry."""
+    from timm import models
+
+    names = [*models.list_models(), *models.list_models(include_tags=True)]
+    if not models.is_model(name) or ("." in name and name not in names):
+        raise unknown_name("timm", name, sorted({*names}), "timm.list_models(include_tags=True)")
+    config = models.get_pretrained_cfg(name) or models.PretrainedCfg()
+    if pretrained and not config.has_weights:
+        raise ValueError(
+            f"timm has no pretrained weights for model.name={name}; set model.pretrained=false, or"
+            " choose one of timm.list_pretrained()"
+        )
+    return config

@@ -1,0 +1,112 @@
+"""The image classifiers of torchvision, by name."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from fedlocal.data.pixels import Pixels
+from fedlocal.models.adaptation import Adaptation, loading, unknown_name
+
+# These return the outputs of auxiliary heads too, unless the heads are left out.
+_AUXILIARY = ("googlenet", "inception_v3")
+# Input size of the transformers whose layers depend on it, unless their weights state another.
+_FIXED_SIZE = 224
+
+
+def torchvision(
+    input_shape: Sequence[int],
+    num_outputs: int,
+    name: str,
+    pretrained: bool = False,
+    norm: str = "batch",
+    groups: int = 2,
+    image_size: int | None = None,
+    scaling: Pixels | None = None,
+) -> nn.Module:
+    """Return an image classifier of torchvision, with a new head for `num_outputs` classes.
+
+    The network keeps its class and its parameter names. A forward pre-hook repeats a grayscale
+    channel three times, resizes the images, and scales them as pretrained weights expect.
+
+    Args:
+        input_shape: (3, H, W), (1, H, W) or (H, W).
+        num_outputs: Number of classes.
+        name: Name of the network, such as "resnet18". A suffix selects pretrained weights other
+            than torchvision's default, as in "resnet50.IMAGENET1K_V1".
+        pretrained: Whether to start from pretrained weights, which torchvision downloads once.
+        norm: "batch" keeps the network's layers; "group" replaces every BatchNorm by a GroupNorm.
+        groups: Desired number of groups per GroupNorm.
+        image_size: Height and width to which images are resized. None takes the size that
+            pretrained weights or the layers of a transformer expect, and else keeps the images'.
+        scaling: Mean and std by which the input images have been scaled; a run passes those of its
+            dataset. None means that the images are already scaled as the pretrained weights expect.
+
+    Raises:
+        ValueError: An unknown name, an invalid setting, images that the network cannot process, or
+            weights that cannot be loaded.
+
+    >>> torchvision((1, 28, 28), 10, "squeezenet1_1")(torch.zeros(2, 1, 28, 28)).shape
+    torch.Size([2, 10])
+    """
+    adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
+    architecture, weights = _resolve(name)
+    if not pretrained:
+        network, size = _untrained(architecture, num_outputs, image_size or _FIXED_SIZE)
+        return adaptation.apply(network, size, None)
+    network, inputs = _pretrained(architecture, weights), weights.transforms()
+    _replace_head(network, num_outputs)
+    (side,) = inputs.crop_size
+    return adaptation.apply(network, (side, side), Pixels(tuple(inputs.mean), tuple(inputs.std)))
+
+
+def _resolve(name: str) -> tuple[str, Any]:
+    """Return the name of the architecture, and its chosen member of torchvision's `WeightsEnum`."""
+    from torchvision import models
+
+    architecture, _, tag = name.lower().partition(".")
+    if architecture not in (names := models.list_models(models)):
+        raise unknown_name("torchvision", name, names, "torchvision.models.list_models()")
+    weights = models.get_model_weights(architecture).__members__
+    if (chosen := tag.upper() or "DEFAULT") not in weights:
+        raise ValueError(
+            f"torchvision has no model.name={name}; the weights of {architecture} are"
+            f" {', '.join(weights)}"
+        )
+    return architecture, weights[chosen]
+
+
+def _untrained(name: str, num_outputs: int, side: int) -> tuple[nn.Module, tuple[int, int] | None]:
+    """Return a network, and its input size if that is fixed: `side` x `side`."""
+    from torchvision.models import get_model
+
+    if name.startswith(("vit_", "maxvit_")):
+        size = {"image_size": side} if name.startswith("vit_") else {"input_size": (side, side)}
+        with loading(name, "choose another model.image_size"):
+            return get_model(name, num_classes=num_outputs, **size), (side, side)
+    options = {"aux_logits": False, "init_weights": True} if name in _AUXILIARY else {}
+    return get_model(name, num_classes=num_outputs, **options), None
+
+
+def _pretrained(name: str, weights: Any) -> nn.Module:
+    from torchvision.models import get_model
+
+    options = {"aux_logits": False} if name in _AUXILIARY else {}
+    folder = Path(torch.hub.get_dir(), "checkpoints")
+    with loading(name, f"check the connection, or download {weights.url} into {folder}"):
+        return get_model(name, weights=weights, progress=False, **options)
+
+
+def _replace_head(network: nn.Module, num_outputs: int) -> None:
+    """Replace the last layer, which is a 1x1 convolution in SqueezeNet and linear elsewhere."""
+    *_, (path, head) = (
+        (path, layer)
+        for path, layer in network.named_modules()
+        if isinstance(layer, nn.Linear | nn.Conv2d)
+    )
+    if isinstance(head, nn.Linear):
+        network.set_submodule(path, nn.Linear(head.in_features, num_outputs, head.bias is not None))
+    else:
+        network.set_submodule(path, nn.Conv2d(head.in_channels, num_outputs, 1))

@@ -1,0 +1,105 @@
+"""The networks of torchvision and timm, against the libraries' own models."""
+
+from pathlib import Path
+
+import pytest
+import timm
+import torch
+import torchvision
+from torch import nn
+from torch.nn import functional as F
+
+from fedlocal import models
+from fedlocal.data.pixels import Pixels
+
+CIFAR = (3, 32, 32)
+MEAN, STD = (
+    torch.tensor(each, dtype=torch.float64).view(3, 1, 1)
+    for each in ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
+)
+
+
+def seeded(make, *arguments, **named):
+    torch.manual_seed(0)
+    return make(*arguments, **named)
+
+
+def resized(x, side):
+    return F.interpolate(x, side, mode="bilinear", antialias=True)
+
+
+def test_the_resnet_of_fl_simulator():
+    ours = seeded(models.torchvision, CIFAR, 10, "resnet18", norm="group")
+    plain = seeded(
+        torchvision.models.resnet18, num_classes=10, norm_layer=lambda n: nn.GroupNorm(2, n)
+    )
+    assert sum(p.numel() for p in ours.parameters()) == 11_181_642
+    assert ours.conv1.kernel_size == (7, 7) and not [*ours.buffers()] and ours.training
+    x = torch.randn(2, *CIFAR)
+    assert torch.equal(ours(x), plain(x))
+
+
+def test_group_norm_keeps_the_activations_that_timm_fuses_into_batch_norm():
+    ours = seeded(models.timm, CIFAR, 5, "test_efficientnet", norm="group", groups=4)
+    x = torch.randn(2, *CIFAR)
+    expected = seeded(timm.create_model, "test_efficientnet", num_classes=5)
+    for name, layer in [*expected.named_modules()]:
+        if isinstance(layer, nn.BatchNorm2d):
+            expected.set_submodule(
+                name, nn.Sequential(nn.GroupNorm(4, layer.num_features), layer.act)
+            )
+    assert not [*ours.buffers()] and torch.equal(ours(x), expected(x))
+
+
+@pytest.mark.parametrize("shape", [(1, 20, 24), (20, 24)])
+def test_grayscale_images_are_repeated(shape):
+    ours = seeded(models.torchvision, shape, 4, "squeezenet1_1").eval()
+    plain = seeded(torchvision.models.squeezenet1_1, num_classes=4).eval()
+    x = torch.randn(2, 1, 20, 24)
+    assert torch.allclose(ours(x.view(2, *shape)), plain(x.repeat(1, 3, 1, 1)), atol=1e-6)
+
+
+@pytest.mark.parametrize(("image_size", "side"), [(None, 160), (32, 32)])
+def test_a_transformer_gets_its_input_size(image_size, side):
+    ours = seeded(models.timm, (3, 40, 50), 4, "test_vit", image_size=image_size)
+    plain = seeded(timm.create_model, "test_vit", num_classes=4, img_size=side)
+    x = torch.randn(2, 3, 40, 50)
+    assert torch.allclose(ours(x), plain(resized(x, side)), atol=1e-6)
+
+
+@pytest.mark.parametrize("name", ["googlenet", "inception_v3", "vit_b_32"])
+def test_unusual_networks_of_torchvision_return_one_tensor(name):
+    size = 96 if name == "inception_v3" else None
+    with torch.device("meta"):
+        model = models.torchvision(CIFAR, 7, name, image_size=size)
+        assert model(torch.zeros(2, *CIFAR)).shape == (2, 7)
+
+
+@pytest.mark.parametrize(
+    ("name", "head"), [("squeezenet1_1", "classifier.1"), ("mobilenet_v3_small", "classifier.3")]
+)
+def test_pretrained_weights_of_torchvision(tmp_path, monkeypatch, name, head):
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path))
+    monkeypatch.delattr(torch.hub, "download_url_to_file")
+    (cache := tmp_path / "hub/checkpoints").mkdir(parents=True)
+    plain = torchvision.models.get_model(name).eval()
+    url = torchvision.models.get_model_weights(name).DEFAULT.url
+    torch.save(plain.state_dict(), cache / Path(url).name)
+    ours = models.torchvision((1, 28, 28), 4, name, True, scaling=Pixels((0.1,), (0.3,))).eval()
+    plain.set_submodule(head, ours.get_submodule(head))
+    torch.testing.assert_close(ours.state_dict(), plain.state_dict(), rtol=0, atol=0)
+    seen = []
+    ours.features.register_forward_pre_hook(lambda _, inputs: seen.extend(inputs))
+    pixels = torch.rand(2, 1, 28, 28, dtype=torch.float64)
+    assert ours.double()((pixels - 0.1) / 0.3).shape == (2, 4)
+    assert (seen[0] - (resized(pixels, 224) - MEAN) / STD).abs().max() < 1e-12
+
+
+def test_group_norm_without_batch_norm_gets_a_warning(caplog):
+    models.torchvision(CIFAR, 2, "squeezenet1_1", norm="group")
+    assert caplog.messages == ["model.norm=group has no effect: squeezenet1_1 has no BatchNorm"]
+
+
+def test_other_channels_are_refused():
+    with pytest.raises(ValueError, match="use model=resnet18_gn for 4 channels"):
+        models.torchvision((4, 32, 32), 2, "resnet18")
