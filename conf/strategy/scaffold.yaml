@@ -7,3 +7,4 @@ option: II          # II derives the control variates from the updates; I comput
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
+weights: uniform    # weights of the updates and the control variates; or examples

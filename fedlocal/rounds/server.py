@@ -15,6 +15,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import start_models
 from fedlocal.slots import Compressor, Round, Timing, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, TracksDirection
+from fedlocal.slots.correction.example_weights import weighs_examples
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
@@ -95,7 +96,7 @@ def round_info(
         round_index=plan.round_index,
         read=read,
         weights=placed(weights),
-        fraction=len(members) / len(sim.clients),
+        fraction=_fraction(sim, members),
         lr=placed(_mean(rates)),
         steps=placed(steps),
         step_sums=placed(torch.cumsum(effective, 0)[torch.from_numpy(answered - 1)]),
@@ -104,6 +105,13 @@ def round_info(
         staleness=like.new_full((len(members),), staleness(sim)),
         batch_sizes=placed(sim.widths[members]),
     )
+
+
+def _fraction(sim: Simulation, members: IntArray) -> float:
+    """Return `Round.fraction` of a cohort."""
+    if weighs_examples(sim.strategy.correction):
+        return float(sim.clients.counts[members].sum() / sim.clients.counts.sum())
+    return len(members) / len(sim.clients)
 
 
 def received_of(

@@ -83,12 +83,31 @@ class TracksDirection(ABC):
         return False
 
 
+class WeighsExamples(ABC):  # noqa: B024 - a marker
+    """A correction whose server keeps a mean over all clients, weighted by their examples.
+
+    With it, `Round.fraction` is the cohort's share of all examples, so that `fraction` times
+    `Round.weights` is each client's share. Aggregation with other weights is rejected.
+    """
+
+
 class ScalesSteps(ABC):
     """A period whose number of local steps depends on the speed of each client."""
 
     @abstractmethod
     def scaled(self, steps: IntArray, speeds: FloatArray) -> IntArray:
         """Return each client's local steps [S]; `speeds` [S] are fractions of the top speed."""
+
+
+class DrawsEpochs(ABC):
+    """A period that shortens each client's epochs at random; `steps` alone gives the upper bound.
+
+    This applies only to the `steps` of a class that lists `DrawsEpochs` as a direct base.
+    """
+
+    @abstractmethod
+    def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
+        """Return the factor in (0, 1] of each client's batches per epoch in a round, [S]."""
 
 
 class GroupsArrivals(ABC):

@@ -14,6 +14,7 @@ from fedlocal.slots.companion.base import Companion
 from fedlocal.slots.component import Component
 from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.correction.base import Correction, NoCorrection
+from fedlocal.slots.correction.example_weights import check_example_weights
 from fedlocal.slots.guarantees import Guarantee, Timing
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing import WeightedMean
@@ -76,6 +77,7 @@ class Strategy:
 
     def __post_init__(self) -> None:
         """Raise ValueError if a component requires a guarantee that another one breaks."""
+        check_example_weights(self.correction, self.mixing, self.sampling)
         for slot, component in self.components():
             for broken in sorted(component.requires & self.timing.breaks, key=str):
                 raise ValueError(

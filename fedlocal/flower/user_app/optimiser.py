@@ -11,6 +11,7 @@ from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradi
 from fedlocal.slots import Guarantee, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
+from fedlocal.slots.correction.example_weights import weighs_examples
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
@@ -73,6 +74,12 @@ def check_method(method: Strategy) -> None:
         raise ValueError(
             f"{correction} needs gradients over all examples of a client; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
+        )
+    if weighs_examples(correction):
+        raise ValueError(
+            f"{correction} needs the numbers of examples of all clients, which the server of your"
+            " app does not know; use weights='uniform', or fedlocal's ServerApp"
+            " (fedlocal.flower.server_app)"
         )
     if has_own(correction.control(torch.zeros(1))):
         raise ValueError(

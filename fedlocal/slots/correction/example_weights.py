@@ -1,0 +1,27 @@
+"""Corrections whose server keeps a mean over all clients that is weighted by their examples."""
+
+from fedlocal._compat.member_clashes import meant
+from fedlocal.slots.capabilities import WeighsExamples
+from fedlocal.slots.correction.base import Correction
+from fedlocal.slots.correction.chain import Chain
+from fedlocal.slots.mixing.base import Mixing, WeightedMean
+from fedlocal.slots.sampling import Sampling
+
+
+def weighs_examples(correction: Correction) -> bool:
+    """Return whether the correction, or a part of its chain, is a `WeighsExamples`."""
+    parts = correction.parts if isinstance(correction, Chain) else (correction,)
+    return any(isinstance(part, WeighsExamples) for part in parts)
+
+
+def check_example_weights(correction: Correction, mixing: Mixing, sampling: Sampling) -> None:
+    """Raise ValueError if the correction needs weights by examples, and the round has others."""
+    if not weighs_examples(correction):
+        return
+    reweighs = meant(type(sampling), "chances") is not Sampling.chances
+    if reweighs or mixing != WeightedMean("examples"):
+        other = f"sampling={sampling}" if reweighs else f"mixing={mixing}"
+        raise ValueError(
+            f"correction={correction} needs: the server takes the mean of the updates, weighted by"
+            f" examples; {other} breaks that. Use strategy.weights=uniform"
+        )
