@@ -34,6 +34,7 @@ class Purpose(IntEnum):
     PRIVACY = 16
     AVAILABILITY = 17
     COIN = 18
+    EPOCHS = 19
 
 
 def generator(

@@ -96,6 +96,7 @@ def test_the_streams_of_a_run_never_change():
         "PRIVACY": 16,
         "AVAILABILITY": 17,
         "COIN": 18,
+        "EPOCHS": 19,
     }
 
 

@@ -1,14 +1,18 @@
 """Fixed schedules of the period, which are known before the run."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.period.base import ConstantPeriod, Period, check_period
+from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.stable_repr import stable_repr
+from fedlocal.vectors.rng import Purpose, client_keys, unit_interval
 from fedlocal.vectors.trees import Tree
 
 
@@ -41,18 +45,28 @@ class SwitchPeriod(Period):
 
 
 @dataclass(frozen=True)
-class Epochs(Period):
+class Epochs(Period, DrawsEpochs):
     """A number of epochs over each client's own data; large clients take more steps.
 
     Attributes:
         epochs: Number of epochs per round, which may be fractional; the steps are rounded up.
+        max_epochs: If given, each client draws a whole number of epochs in every round, uniformly
+            from `epochs` to `max_epochs` with both included. Privacy accounting assumes
+            `max_epochs`.
     """
 
     epochs: float
+    max_epochs: int | None = field(default=None, kw_only=True)
+
+    __repr__ = stable_repr
 
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
         check_number("epochs", self.epochs, "; for example epochs=1", above=0)
+        if self.max_epochs is not None:
+            advice = "; clients draw a whole number from epochs to max_epochs"
+            check_whole("epochs", self.epochs, 1, advice)
+            check_whole("max_epochs", self.max_epochs, int(self.epochs), advice)
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
@@ -61,7 +75,15 @@ class Epochs(Period):
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
         # The small allowance keeps 1.1 * 50 = 55.00000000000001 from becoming 56.
-        return np.maximum(1, np.ceil(self.epochs * epoch - 1e-9)).astype(np.int64)
+        most = self.max_epochs or self.epochs
+        return np.maximum(1, np.ceil(most * epoch - 1e-9)).astype(np.int64)
+
+    def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
+        if self.max_epochs is None:
+            return np.ones(len(clients))
+        uniforms = unit_interval(client_keys(seed, Purpose.EPOCHS, clients, round_index))
+        extra = np.floor(uniforms * (self.max_epochs - self.epochs + 1))
+        return (self.epochs + extra) / self.max_epochs
 
 
 @dataclass(frozen=True)
