@@ -3,15 +3,17 @@
 import logging
 from bisect import bisect_left
 from copy import deepcopy
-from dataclasses import fields, replace
+from dataclasses import replace
+from functools import partial
 from inspect import signature
-from typing import Any, get_args, get_type_hints
+from typing import Any, cast, get_args, get_type_hints
 
 import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 import fedlocal.config.resolvers  # noqa: F401 - what the configuration computes with
 from fedlocal._compat.member_clashes import ours
+from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
 from fedlocal.config.errors import OURS, made
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.partitions_used import Partition
@@ -26,11 +28,8 @@ from fedlocal.rounds.clock import Clock
 from fedlocal.slots import Companion, Component, Correction, InnerOptimiser, Period, Rate
 from fedlocal.slots.compress import Compressor, Identity, has_error_feedback
 from fedlocal.slots.correction import Chain, WeightDecay, decay_of
-from fedlocal.slots.inner import SGD, AdamW, WarmupRate, WeightedIterate
-from fedlocal.slots.inner.adamw import LayeredAdamW
+from fedlocal.slots.inner import SGD, Adam, WarmupRate
 from fedlocal.slots.inner.base import Buffered
-from fedlocal.slots.inner.desynced import Desynced
-from fedlocal.slots.mixing.gradient_step import GradientStep
 from fedlocal.slots.mixing.regions import InRegions
 from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
@@ -60,27 +59,11 @@ def strategy_of(cfg: DictConfig) -> Strategy:
     links = {slot: made(slot, cfg[slot]) for slot in chosen}
     for slot in set(free) - set(chosen):
         _check_read(cfg, slot)
-    strategy = replace(_with_inner(cfg, strategy), correction=_correction(cfg, strategy), **links)
+    strategy = with_inner(cfg, strategy, partial(make, **schedules))
+    strategy = replace(strategy, correction=_correction(cfg, strategy), **links)
     for slot in ("uplink", "downlink"):
         _check_feedback(cfg, slot, getattr(strategy, slot))
     return strategy
-
-
-def _with_inner(cfg: DictConfig, strategy: Strategy) -> Strategy:
-    """Return the strategy with the chosen optimizer in place of AdamW, whose settings it takes."""
-    if cfg.get("inner") is None:
-        return strategy
-    if type(own := strategy.inner) not in (AdamW, LayeredAdamW):
-        raise ValueError(
-            f"inner= replaces AdamW, but the local optimizer of {cfg.strategy._target_} is"
-            f" {type(own).__name__}; leave inner= out, or use strategy=diloco or adamw"
-        )
-    settings = {one.name: getattr(own, one.name) for one in fields(own) if one.repr}
-    make = made("inner", cfg.inner, _convert_="all", _partial_=True)
-    inner = make(**{key: value for key, value in settings.items() if key not in cfg.inner})
-    if not isinstance(strategy.mixing, GradientStep):
-        return replace(strategy, inner=inner)
-    return replace(strategy, inner=inner, mixing=GradientStep(replace(inner, lr=1.0)))
 
 
 def _correction(cfg: DictConfig, strategy: Strategy) -> Correction:
@@ -107,8 +90,7 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     """
     if (group := cfg.get("companion")) is None:
         return None
-    inner = strategy.inner
-    inner = inner.inner if isinstance(inner, WeightedIterate | Desynced) else inner
+    inner = unwrapped(strategy.inner)
     # A null in an option of the user's own has the meaning that they gave it.
     is_ours = str(group._target_).startswith(OURS)
     steps = _steps(inner, decay_of(strategy.correction)) if is_ours else {}
@@ -123,6 +105,9 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     if part is None or "momentum" not in left_open or isinstance(inner, SGD):
         return part
     fresh = replace(inner, lr=1.0, buffers="reset") if isinstance(inner, Buffered) else inner
+    if isinstance(inner, Adam) or (is_standard(cfg) and "weight_decay" not in left_open):
+        # The component has already put its weight decay into its optimizer or its gradient.
+        fresh = replace(fresh, weight_decay=cast(Any, part).inner.weight_decay)
     return replace(part, inner=fresh)
 
 

@@ -52,6 +52,8 @@ ONLY_WITH = {
         "clip_rate": ("clip", ("adaptive",)),
     },
 }
+# The target of `inner=sgd`, which drops these settings of a method's AdamW.
+SGD, OF_ADAMW = "fedlocal.config.client_optimizer.sgd", ("strategy.betas", "strategy.eps")
 
 
 def unread(cfg: DictConfig) -> dict[str, str]:
@@ -116,6 +118,9 @@ def tell_unread(cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str,
             log.warning("%s=%s has no effect with %s=%s", key, value, group, choices.get(group))
     for key in sorted(given):
         _tell_alone(cfg, key)
+    if OmegaConf.select(cfg, "inner._target_") == SGD and "betas" in cfg.strategy:
+        for key in sorted(given.intersection(OF_ADAMW)):
+            log.warning("%s=%s has no effect with inner=sgd", key, OmegaConf.select(cfg, key))
 
 
 def _tell_alone(cfg: DictConfig, key: str) -> None:

@@ -44,7 +44,7 @@ TERMS = (
     Term("learning rate decay per round", "rate=exponential rate.factor=0.99",
          "learning_rate_decay_gamma lr_decay gamma"),
     Term("learning rate warmup", "rate=warmup_cosine", "warmup warmup_steps warmup_rounds"),
-    Term("client optimizer, which the method chooses", "strategy=local_adam",
+    Term("client optimizer", "inner=adam",
          "optimizer optimiser optim client_optimizer local_optimizer"),
     Term("momentum of the clients", "strategy.momentum=0.9", "momentum client_momentum"),
     Term("weight decay", "strategy.weight_decay=0.0005", "weight_decay wd"),

@@ -1,6 +1,6 @@
 """Client optimizers and their learning rate schedules."""
 
-from fedlocal.slots.inner.adamw import AdamW
+from fedlocal.slots.inner.adamw import Adam, AdamW
 from fedlocal.slots.inner.averaged import WeightedIterate
 from fedlocal.slots.inner.base import SGD, Buffers, ConstantRate, InnerOptimiser, Rate
 from fedlocal.slots.inner.lars import LARS
@@ -19,6 +19,7 @@ from fedlocal.slots.inner.sgd import Momentum, sgd
 __all__ = [
     "LARS",
     "SGD",
+    "Adam",
     "AdamW",
     "Buffers",
     "ConstantRate",

@@ -1,0 +1,223 @@
+"""`inner=`: replace the client optimizer of a strategy.
+
+`sgd`, `adam` and `adamw` are the targets of the options with these names. Each returns an
+optimizer's class with the option's settings. The learning rate, the weight decay and the treatment
+of the optimizer state between rounds remain those of the strategy.
+"""
+
+from collections.abc import Callable
+from dataclasses import fields, replace
+from functools import partial
+from inspect import signature
+from typing import Any
+
+from omegaconf import DictConfig
+
+from fedlocal.config.errors import made
+from fedlocal.slots import Companion, Guarantee, InnerOptimiser
+from fedlocal.slots.correction import decay_of
+from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIterate
+from fedlocal.slots.inner import sgd as plain_or_momentum
+from fedlocal.slots.inner.adamw import LayeredAdamW
+from fedlocal.slots.inner.base import Buffered
+from fedlocal.slots.inner.desynced import Desynced
+from fedlocal.slots.mixing.gradient_step import GradientStep
+from fedlocal.slots.strategy import Strategy
+
+Choice = partial[Buffered]
+
+# Methods that are defined by SGD steps, although none of their components requires `LINEAR_STEPS`.
+# A requirement would refuse programs that combine these components with other optimizers.
+DEFINED_BY_SGD = {
+    "strategies.anytime_minibatch": "its server reads the clients' updates as sums of gradients",
+    "strategies.demo": "its clients send the momentum of their gradients",
+    "strategies.mime": "its local steps apply the server's optimizer",
+    "strategies.minibatch_sgd": (
+        "the mean of the clients' Adam steps is not an Adam step along the mean gradient, which"
+        " strategy=adamw takes"
+    ),
+    "strategies.qffl": "its server takes 1 / lr as the Lipschitz constant of the gradients",
+    "strategies.qg_dsgdm": "its quasi-global momentum is the clients' optimizer",
+    "strategies.sign_sgd": "its clients vote with the signs of their gradients",
+}
+_LINEAR = "it computes with the clients' updates as known multiples of their gradients"
+
+
+def sgd(momentum: float | None = None, nesterov: bool | None = None) -> Choice:
+    """Choose SGD; None means no momentum of the option's own."""
+    return _choice(plain_or_momentum, momentum=momentum, nesterov=nesterov)
+
+
+def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
+    """Choose Adam; None takes the strategy's value, or else PyTorch's default."""
+    return _choice(Adam, betas=_pair(betas), eps=eps)
+
+
+def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
+    """Choose AdamW; None takes the strategy's value, or else PyTorch's default."""
+    return _choice(AdamW, betas=_pair(betas), eps=eps)
+
+
+def _choice(kind: Callable[..., Buffered], **settings: object) -> Choice:
+    return partial(kind, **{key: value for key, value in settings.items() if value is not None})
+
+
+def _pair(betas: tuple[float, float] | None) -> tuple[float, ...] | None:
+    if betas is not None and len(betas) != 2:
+        raise ValueError(f"betas must be two numbers, got {betas}; for example [0.9,0.999]")
+    return betas and tuple(betas)
+
+
+def is_standard(cfg: DictConfig) -> bool:
+    """Return whether a configuration has `inner=sgd`, `adam` or `adamw`."""
+    return cfg.get("inner") is not None and cfg.inner._target_.startswith(f"{__name__}.")
+
+
+def with_inner(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]) -> Strategy:
+    """Return the strategy with the chosen client optimizer.
+
+    Args:
+        cfg: The configuration.
+        strategy: The strategy with its own optimizer.
+        make: Builds that strategy again with other arguments.
+
+    Raises:
+        ValueError: The method needs its own optimizer, or a setting would have no effect.
+    """
+    if cfg.get("inner") is None:
+        return strategy
+    if not is_standard(cfg):
+        return _with_optimizer(strategy, _in_place_of_adamw(cfg, strategy.inner))
+    choice: Choice = made("inner", cfg.inner, _convert_="all")
+    own = unwrapped(strategy.inner)
+    if isinstance(own, SGD):
+        return _in_place_of_sgd(cfg, strategy, choice, make)
+    return _with_optimizer(strategy, _from_adamw(cfg, strategy.inner, choice))
+
+
+def unwrapped(inner: InnerOptimiser) -> InnerOptimiser:
+    """Return the optimizer that takes the steps, without a wrapper that averages."""
+    return inner.inner if isinstance(inner, WeightedIterate | Desynced) else inner
+
+
+def _with_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
+    """Return the strategy with this optimizer, within its wrapper and also on the server."""
+    own = strategy.inner
+    inner = optimizer if unwrapped(own) is own else replace(own, inner=optimizer)
+    if not isinstance(strategy.mixing, GradientStep):
+        return replace(strategy, inner=inner)
+    return replace(strategy, inner=inner, mixing=GradientStep(replace(optimizer, lr=1.0)))
+
+
+def _in_place_of_adamw(cfg: DictConfig, own: InnerOptimiser) -> InnerOptimiser:
+    """Return Muon or a user's optimizer, which takes over all settings of AdamW."""
+    if type(own) not in (AdamW, LayeredAdamW):
+        raise ValueError(
+            f"this option of inner= replaces AdamW, but the local optimizer of"
+            f" {cfg.strategy._target_} is {type(own).__name__}; use inner=sgd, adam or adamw, or"
+            " strategy=diloco or adamw"
+        )
+    make = made("inner", cfg.inner, _convert_="all", _partial_=True)
+    return make(**{key: value for key, value in _settings(own).items() if key not in cfg.inner})
+
+
+def _from_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffered:
+    """Return the chosen optimizer with the settings of a strategy's AdamW."""
+    own: Any = unwrapped(inner)
+    if type(own) not in (Adam, AdamW, LayeredAdamW):
+        raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
+    _check_given_once(cfg, [key for key in ("betas", "eps") if key in choice.keywords])
+    if choice.func is AdamW and type(own) is not Adam:
+        return replace(own, **choice.keywords)
+    if type(own) is LayeredAdamW and own.decayed != "all":
+        raise _refusal(cfg, f"only AdamW supports decayed={own.decayed}", "strategy.decayed=all")
+    if "optimiser" in cfg.strategy:
+        raise _refusal(cfg, "strategy.optimiser has chosen AdamW", "its default")
+    shared = {"lr": own.lr, "buffers": own.buffers, "weight_decay": own.weight_decay}
+    if choice.func is not plain_or_momentum:
+        return choice(**shared, **{"betas": own.betas, "eps": own.eps} | choice.keywords)
+    if isinstance(inner, Desynced):
+        raise _refusal(cfg, "it averages Adam's two moments")
+    return choice(**shared)
+
+
+def _in_place_of_sgd(
+    cfg: DictConfig, strategy: Strategy, choice: Choice, make: Callable[..., Strategy]
+) -> Strategy:
+    """Return a strategy that has SGD with the chosen optimizer, also for personalized models."""
+    if choice.func is plain_or_momentum:
+        for key in choice.keywords:
+            name = f"local_{key}" if f"local_{key}" in cfg.strategy else key
+            raise ValueError(f"{cfg.strategy._target_} has its own SGD; set strategy.{name} for it")
+        return strategy
+    own: Any = unwrapped(strategy.inner)
+    _check_allows_adam(cfg, strategy)
+    companion = strategy.companion
+    if choice.func is AdamW and (decay_of(strategy.correction) or _decay(companion)):
+        reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"
+        raise _refusal(cfg, reason, "inner=adam")
+    optimizer = choice(own.lr, _buffers(cfg, own, make), weight_decay=own.weight_decay)
+    if companion is not None and type(theirs := getattr(companion, "inner", None)) is SGD:
+        fresh = choice(1.0, "reset", weight_decay=theirs.weight_decay)
+        strategy = replace(strategy, companion=replace(companion, inner=fresh))
+    return _with_optimizer(strategy, optimizer)
+
+
+def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
+    """Raise ValueError if a method needs SGD, or has settings that only SGD can apply."""
+    linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
+    if reason := _LINEAR if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
+        raise _refusal(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
+    own = unwrapped(strategy.inner)
+    if isinstance(own, Momentum):
+        key = f"strategy.{_momentum_key(cfg.strategy)}"
+        raise _refusal(cfg, f"{key}={own.momentum} applies only to SGD", f"{key}=0 and inner.betas")
+    if type(own) is not SGD:
+        raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
+
+
+def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffers:
+    """Return how a method treats the optimizer state between rounds; "reset" if it has none.
+
+    Plain SGD has no state, so the method's treatment of momentum shows the answer.
+    """
+    parameters = signature(make).parameters
+    if own.buffers != "keep":
+        return own.buffers
+    key = _momentum_key(parameters)
+    try:
+        moving = unwrapped(make(**{key: 0.5}).inner) if key in parameters else own
+    except ValueError:
+        # The method takes no momentum.
+        moving = own
+    if type(moving) is Momentum:
+        return moving.buffers
+    if type(moving) is not SGD:
+        reason = "it restarts the optimizer state on a schedule that only SGD supports"
+        raise _refusal(cfg, reason, "strategy.buffers=keep")
+    return own.buffers if "buffers" in parameters else "reset"
+
+
+def _momentum_key(keys: Any) -> str:
+    """Return the name of the clients' momentum among a method's settings."""
+    return "local_momentum" if "local_momentum" in keys else "momentum"
+
+
+def _check_given_once(cfg: DictConfig, keys: list[str]) -> None:
+    for key in (key for key in keys if key in cfg.strategy):
+        raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
+
+
+def _decay(companion: Companion | None) -> float:
+    return getattr(companion, "weight_decay", 0.0)
+
+
+def _settings(inner: InnerOptimiser) -> dict[str, Any]:
+    return {one.name: getattr(inner, one.name) for one in fields(inner) if one.repr}
+
+
+def _refusal(cfg: DictConfig, reason: str, other: str = "") -> ValueError:
+    return ValueError(
+        f"inner={cfg.inner._target_.rpartition('.')[2]} does not work with {cfg.strategy._target_}:"
+        f" {reason}; leave inner= out{f', or use {other}' if other else ''}"
+    )
