@@ -50,18 +50,19 @@ def with_method_settings(
             _warn_once(no_effect(setting))
     settings = method_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
     own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
-    typed = [*map(method_setting, overrides)]
-    given = for_strategy([*overrides, *(one.override for one in own if one not in typed)], strategy)
+    given, typed = for_strategy(overrides, strategy), [*map(method_setting, overrides)]
     if own:
         cfg = load([*ordinary(given), *(one.applied for one in own)])
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
-    return _with_overrides(cfg, given)
+    return _with_overrides(cfg, given, [one.applied for one in own if one not in typed])
 
 
-def _with_overrides(cfg: DictConfig, given: Sequence[str]) -> DictConfig:
-    """Put the `per_strategy` settings back among the overrides that Hydra recorded."""
-    recorded = overrides_of(cfg)
+def _with_overrides(
+    cfg: DictConfig, given: Sequence[str], of_recipe: Collection[str] = ()
+) -> DictConfig:
+    """Record the typed `per_strategy` settings as overrides, and none of a recipe's settings."""
+    recorded = [one for one in overrides_of(cfg) if one not in of_recipe]
     for place, one in enumerate(one for one in given if not _is_hydras(one)):
         if method_setting(one):
             recorded.insert(place, one)

@@ -1,7 +1,8 @@
 """`+per_strategy.NAME.KEY=VALUE`: settings that apply only to the runs of one strategy.
 
 Composition turns each setting of the run's own strategy into the ordinary override `KEY=VALUE`. A
-run stores both forms, and reports learn from the first form which keys belong to the method.
+run stores both forms of a typed setting, and reports learn from the first form which keys belong to
+the method. A recipe's settings are not stored as overrides, so reports have no columns for them.
 """
 
 import re

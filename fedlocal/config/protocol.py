@@ -129,8 +129,9 @@ def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[st
     """Yield the settings in which a run differs from its protocol, as overrides."""
     ignored = [*_FREE, *unread(cfg)]
     if is_npz:
-        lacking = (key for key in protocol.dataset if key not in cfg.dataset.keys())
-        ignored += [*_OF_NPZ, *(f"dataset.{key}" for key in map(str, lacking))]
+        # A key that only one of the two loaders has counts only if the run sets it.
+        unshared = (f"dataset.{key}" for key in map(str, {*protocol.dataset} ^ {*cfg.dataset}))
+        ignored += [*_OF_NPZ, *(key for key in unshared if not _value(cfg, key))]
     for group in dict.fromkeys([*cfg.hydra.runtime.choices, *protocol.hydra.runtime.choices]):
         is_free = "@" in group or group.partition("/")[0] in _FREE
         is_free = is_free or (is_npz and group == "dataset")

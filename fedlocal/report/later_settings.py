@@ -31,8 +31,10 @@ def _defaults(group: str, option: str) -> dict[str, Any]:
     if not (group.isidentifier() and option.isidentifier() and file.is_file()):
         return {}
     written: Any = OmegaConf.to_container(OmegaConf.create(file.read_text(encoding="utf-8")))
+    # An option that also sets top-level keys has its own keys under the name of its group.
+    own = written if "_target_" in written else written.get(group, {})
     return {
         key: value
-        for key, value in (written if "_target_" in written else {}).items()
+        for key, value in (own if "_target_" in own else {}).items()
         if key not in (*BROUGHT, "defaults") and value != "???" and "${" not in str(value)
     }

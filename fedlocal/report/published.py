@@ -114,7 +114,10 @@ def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTab
         for row, one in zip(settings, comparisons, strict=True)
     ]
     texts = pd.DataFrame(rows)
-    return PaperTable(texts, texts.map(lambda _: False), _notes(comparisons), results=4)
+    shared = {key: rows[0][key] for key in ("statistic", "source") if texts[key].nunique() == 1}
+    notes = [f"Statistic: {shared['statistic']}."] if "statistic" in shared else []
+    texts = texts.drop(columns=[*shared])
+    return PaperTable(texts, texts.map(lambda _: False), notes + _notes(comparisons), results=4)
 
 
 def write_published(comparisons: Sequence[Comparison], names: Names, into: Path) -> None:
@@ -183,7 +186,7 @@ def _difference(one: Comparison) -> str:
 def _notes(comparisons: Sequence[Comparison]) -> list[str]:
     sizes = (one.record.get("npz_test_examples") for one in comparisons)
     notes = [
-        *(f"{one.result.source}: {one.result.url}" for one in comparisons if one.result.url),
+        *(f"Source: {one.result.source} {one.result.url}".strip() for one in comparisons),
         *(f"Deviation: {text}" for one in comparisons for text in one.record["deviations"]),
         *(
             f"The images are from an .npz file with {size:,} test images."

@@ -83,6 +83,15 @@ def test_a_typed_key_overrides_the_recipe(recipe, typed, lr, mu):
     assert again.cfg == composed.cfg and again.overrides == composed.overrides
 
 
+def test_the_settings_of_a_recipe_belong_to_their_method(cli, here, recipe):
+    outcome = cli("-m", *recipe.split(), *SMALL, "strategy=fedavg,fedprox", "hydra.sweep.dir=s")
+    assert outcome.code == 0 and "are not compared" not in outcome.err
+    assert [run["config"]["lr"] for run in summaries(here / "s")] == [0.2, 0.05]
+    groups = report_on(read_runs([here / "s"]), ReportOptions()).groups
+    assert contest_of([group.settings for group in groups]) == (["strategy"], [])
+    assert "(finished before)" in cli("resume=s/1").out
+
+
 def test_a_recipe_chooses_a_group_for_one_method(recipe):
     assert compose(f"{recipe} strategy=fedavg").cfg.rate.factor == 0.5
     other = compose(f"{recipe} strategy=scaffold").cfg

@@ -1,0 +1,47 @@
+# @package _global_
+# The FedAvg paper's perceptron on MNIST: rounds to 97 % test accuracy with 100 clients.
+#   fedlocal -m experiment=mcmahan_mnist dataset.root=DIR
+# McMahan et al. 2017, Table 1. https://arxiv.org/abs/1602.05629
+defaults:
+  - override /dataset: mnist
+  - override /model: mlp
+  - override /partition: iid
+  - override /strategy: fedavg
+  - override /period: epochs
+
+K: 100
+participation: 0.1
+batch_size: 10
+rounds: 4000
+lr: 0.1
+period: {epochs: 1}
+dataset: {normalize: unit}
+model: {hidden: [200, 200]}
+evaluate: {every: 1, train_examples: 500}
+goal: {target: 0.97}
+
+published:
+  recipe: mcmahan_mnist
+  images: [60000, 1, 28, 28]
+  deviations:
+    - The paper's learning rates are not published, so we use 0.1 for every result.
+    - We could not open the paper. Its numbers are as FedLab quotes them, and one local epoch is from
+      memory; FedLab's own runs use five.
+  sources:
+    - source: McMahan et al.
+      url: https://github.com/SMILELab-FL/FedLab#performance--insights
+      statistic: rounds_to_target
+      target: 0.97
+      results:
+        partition=iid participation=0.01: 316
+        partition=iid participation=0.1: 87
+        partition=iid participation=1: 70
+        partition=shards participation=0.01: 3275
+        partition=shards participation=0.1: 664
+        partition=shards participation=1: 380
+
+hydra:
+  sweeper:
+    params:
+      partition: iid,shards
+      participation: 0.01,0.1,1
