@@ -8,7 +8,8 @@ docs/differences.md quotes the results.
 import numpy as np
 from numpy.typing import NDArray
 
-from partitions import dirichlet, dirichlet_prior
+from partitions.dirichlet import dirichlet
+from partitions.dirichlet_prior import dirichlet_prior
 from partitions.statistics import label_histogram
 
 Counts = NDArray[np.int64]

@@ -279,7 +279,7 @@ def _checked_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
             f"augment.fill must be a number or a list with one for each channel, got {fill!r}; in"
             " normalized images, black is -mean / std"
         )
-    return values if len(values) > 1 else values[0]
+    return values[0] if len(values) == 1 else values
 
 
 def _nearest(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
