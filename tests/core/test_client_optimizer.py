@@ -2,6 +2,7 @@
 
 from copy import deepcopy
 from functools import partial
+from typing import Any
 
 import pytest
 import torch
@@ -54,7 +55,8 @@ def plain_loop(optimizer_of, resets):
                 optimizer.zero_grad()
                 cross_entropy(copy(x), y).backward()
                 optimizer.step()
-        mean = sum(parameters_to_vector(copy.parameters()).detach() for copy in copies) / 2
+        first, second = (parameters_to_vector(copy.parameters()).detach() for copy in copies)
+        mean = (first + second) / 2
     return mean
 
 
@@ -104,7 +106,8 @@ def test_a_method_takes_adam_or_says_why_not(name):
         with pytest.raises(ValueError, match=f"inner=adam does not work with .*{REFUSED[name]}"):
             strategy_of(name, "inner=adam")
         return
-    own, chosen = (unwrapped(strategy_of(name, *more).inner) for more in ([], ["inner=adam"]))
+    own: Any = unwrapped(strategy_of(name).inner)
+    chosen = unwrapped(strategy_of(name, "inner=adam").inner)
     assert type(chosen) is Adam and chosen.lr == 0.001
     # The clients of PowerSGD have no optimizer state: its momentum is the server's.
     assert chosen.buffers == ("reset" if name == "power_sgd" else own.buffers)
@@ -123,14 +126,15 @@ def test_the_optimizer_that_a_method_has_changes_nothing(line):
 
 
 def test_wrappers_and_the_server_get_the_optimizer():
-    averaged = strategy_of("local_sgd", "inner=adam", "strategy.average_shift=2").inner
+    averaged: Any = strategy_of("local_sgd", "inner=adam", "strategy.average_shift=2").inner
     assert (averaged.inner, averaged.shift) == (Adam(0.001), 2)
-    assert strategy_of("adamw", "inner=sgd").mixing.optimiser == SGD(1.0, weight_decay=0.1)
+    server: Any = strategy_of("adamw", "inner=sgd").mixing
+    assert server.optimiser == SGD(1.0, weight_decay=0.1)
 
 
 @pytest.mark.parametrize(("name", "decay"), [("ditto", DECAY), ("apfl", 0.0)])
 def test_personalized_models_get_the_optimizer_and_their_weight_decay_once(name, decay):
-    own = strategy_of(name, "inner=adam", DECAYED).companion
+    own: Any = strategy_of(name, "inner=adam", DECAYED).companion
     cfg = composed("inner=adam", f"companion={name}")
     assert own.inner == Adam(1.0, "reset", weight_decay=decay)
     assert companion_of(cfg, strategy_of("fedavg", "inner=adam", DECAYED)) == own
@@ -138,7 +142,7 @@ def test_personalized_models_get_the_optimizer_and_their_weight_decay_once(name,
 
 def test_a_companion_keeps_the_weight_decay_that_it_is_given():
     cfg = composed("inner=adamw", "companion=ditto", "companion.weight_decay=0.3")
-    found = companion_of(cfg, strategy_of("fedavg", "inner=adamw", DECAYED))
+    found: Any = companion_of(cfg, strategy_of("fedavg", "inner=adamw", DECAYED))
     assert found.inner == AdamW(1.0, "reset", weight_decay=0.3)
 
 

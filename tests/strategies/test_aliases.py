@@ -10,6 +10,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.report.printing import Names
+from strategies.fedopt import fedopt
 from tests.runs import final
 from tests.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of
 
@@ -27,7 +28,7 @@ def test_a_name_is_fedopt_with_its_server_optimizer(name, optimiser):
     changed = {key: CHANGED[key] for key in CHANGED if key not in UNUSED.get(name, ())}
     assert [*signature(function).parameters] == [*options_of(name)] == [*changed]
     for given in ({}, {"period": 3}, changed):
-        assert function(**given) == strategies.fedopt(optimiser=optimiser, **given)
+        assert function(**given) == fedopt(optimiser=optimiser, **given)
     assert strategy_of(name) == strategy_of("fedopt", f"strategy.optimiser={optimiser}")
 
 
