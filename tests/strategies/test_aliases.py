@@ -1,6 +1,7 @@
 """Further names of methods: FedAdam, FedYogi, FedAdagrad, FedAvgM and RI-SGD."""
 
 from inspect import signature
+from typing import Any
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ from strategies.fedopt import fedopt
 from tests.runs import final
 from tests.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of
 
-CHANGED = {
+CHANGED: dict[str, Any] = {
     "lr": 0.02, "period": 3, "server_lr": 0.4, "beta1": 0.5, "beta2": 0.6, "tau": 0.07,
     "initial_accumulator": 0.8, "epochs": 2, "weights": "uniform", "momentum": 0.3,
     "nesterov": True, "weight_decay": 0.01,
@@ -27,7 +28,7 @@ def test_a_name_is_fedopt_with_its_server_optimizer(name, optimiser):
     function = getattr(strategies, name)
     changed = {key: CHANGED[key] for key in CHANGED if key not in UNUSED.get(name, ())}
     assert [*signature(function).parameters] == [*options_of(name)] == [*changed]
-    for given in ({}, {"period": 3}, changed):
+    for given in ({}, {"period": CHANGED["period"]}, changed):
         assert function(**given) == fedopt(optimiser=optimiser, **given)
     assert strategy_of(name) == strategy_of("fedopt", f"strategy.optimiser={optimiser}")
 
