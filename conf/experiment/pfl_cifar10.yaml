@@ -1,11 +1,12 @@
 # @package _global_
-# The setting of pfl-research's CIFAR-10 benchmark: 1000 clients with 50 images each, and 50 clients
-# sampled per round.
+# pfl-research's CIFAR-10 benchmark: 1000 IID clients with 50 images each, and 50 clients per round.
 #   fedlocal experiment=pfl_cifar10 dataset.root=DIR
-# https://arxiv.org/abs/2404.06430
+# The source samples clients with replacement. Its repository states no accuracy, so this recipe has
+# no published result; see the paper, https://arxiv.org/abs/2404.06430.
+# https://github.com/apple/pfl-research/tree/main/benchmarks/image_classification
 defaults:
   - override /dataset: cifar10
-  - override /model: cnn
+  - override /model: dropout_cnn
   - override /partition: iid
   - override /strategy: fedavg
   - override /period: epochs
@@ -15,5 +16,11 @@ participation: 0.05
 batch_size: 10
 rounds: 1500
 lr: 0.1
+dataset: {normalize: standard}
+model: {variant: pfl}
 strategy: {weights: uniform}
-evaluate: {every: 10}
+evaluate: {every: 10, train_examples: 1000}
+
+published:
+  recipe: pfl_cifar10
+  sources: []

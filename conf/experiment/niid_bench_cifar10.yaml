@@ -1,0 +1,59 @@
+# @package _global_
+# NIID-Bench's label skew on CIFAR-10: 10 clients, Dirichlet(0.5), LeNet, 50 rounds of 10 epochs.
+#   fedlocal -m experiment=niid_bench_cifar10 dataset.root=DIR
+# https://arxiv.org/abs/2102.02079
+defaults:
+  - override /dataset: cifar10
+  - override /model: lenet5
+  - override /partition: dirichlet
+  - override /strategy: fedavg
+  - override /period: epochs
+  - override /augment: crop_flip
+
+K: 10
+rounds: 50
+batch_size: 64
+lr: 0.01
+dataset: {normalize: unit}
+partition: {alpha: 0.5, self_balancing: true}
+period: {epochs: 10}
+augment: {padding_mode: reflect}
+strategy: {momentum: 0.9, weight_decay: 1.0e-5}
+evaluate: {every: 1, train_examples: 1000}
+per_strategy:
+  fedprox: {strategy.mu: 0.001}
+  scaffold: {strategy.weights: examples}
+
+published:
+  recipe: niid_bench_cifar10
+  images: [50000, 3, 32, 32]
+  deviations:
+    - NIID-Bench's table does not name its round; we take the best round, as Flower does.
+    - Each seed draws another split than the same seed in the sources.
+    - All our batches are full; the sources end each epoch with a smaller batch.
+    - SCAFFOLD's correction passes through the momentum buffer; the sources add it after the step.
+    - SCAFFOLD weights its control variates by examples, as Flower does; NIID-Bench uniformly.
+    - Flower's FedProx is tuned over four values of mu; ours has NIID-Bench's 0.001.
+  sources:
+    - source: NIID-Bench
+      url: https://github.com/Xtra-Computing/NIID-Bench#distribution-based-label-imbalance
+      statistic: best
+      results:
+        strategy=fedavg: 68.2
+        strategy=fedprox: 67.9
+        strategy=scaffold: 69.8
+        strategy=fednova: 66.8
+    - source: Flower
+      url: https://github.com/adap/flower/tree/main/baselines/niid_bench
+      statistic: best
+      results:
+        strategy=fedavg: [62.47, 0.43]
+        strategy=fedprox: [65.63, 0.08]
+        strategy=scaffold: [68.08, 0.96]
+        strategy=fednova: [63.89, 1.40]
+
+hydra:
+  sweeper:
+    params:
+      strategy: fedavg,fedprox,scaffold,fednova
+      seed: 0,1,2
