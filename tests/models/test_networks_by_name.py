@@ -10,7 +10,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from fedlocal import models
-from fedlocal.data.pixels import Pixels
+from fedlocal.data.pixels import IMAGENET, Pixels
+from fedlocal.models.image_input import ImageInput
 
 CIFAR = (3, 32, 32)
 MEAN, STD = (
@@ -98,6 +99,15 @@ def test_pretrained_weights_of_torchvision(tmp_path, monkeypatch, name, head):
 def test_group_norm_without_batch_norm_gets_a_warning(caplog):
     models.torchvision(CIFAR, 2, "squeezenet1_1", norm="group")
     assert caplog.messages == ["model.norm=group has no effect: squeezenet1_1 has no BatchNorm"]
+
+
+@pytest.mark.parametrize("side", [4, 12])
+def test_images_of_many_clients_are_converted_at_once(side):
+    convert = ImageInput((side, side), Pixels((0.1,), (0.3,)), IMAGENET)
+    pixels = torch.rand(3, 2, 1, 8, 9, dtype=torch.float64)
+    found = torch.vmap(lambda x: convert(nn.Identity(), (x,)))((pixels - 0.1) / 0.3)
+    expected = (resized(pixels.flatten(0, 1), side) - MEAN) / STD
+    assert (found.flatten(0, 1) - expected).abs().max() < 1e-12
 
 
 def test_other_channels_are_refused():
