@@ -9,7 +9,7 @@ import pandas as pd
 
 from fedlocal.report.comparison_keys import Contest, Settings, contest_of, served_notes, values_of
 from fedlocal.report.finals import Finals, direction
-from fedlocal.report.printing import PLAIN, Names, column
+from fedlocal.report.printing import PLAIN, VARIANT, Names, column
 from fedlocal.report.series import repeats_of
 from fedlocal.report.tables import to_latex, to_markdown
 from fedlocal.report.target import MetricTarget
@@ -159,7 +159,11 @@ def sweep_table(
 
 
 def setting_columns(rows: Sequence[Settings], keys: Sequence[str], names: Names) -> list[Column]:
-    """Return a column for each of some settings."""
+    """Return a column for each of some settings; a variant's name replaces its setting."""
+    named = [names.by_variant({key: row[key] for key in keys}) for row in rows]
+    rows = [variant or row for variant, row in zip(named, rows, strict=True)]
+    if any(named) and not any(row[VARIANT] for row in rows):
+        keys = [key for key in keys if key != VARIANT]
     return [
         Column(heading, [names.value(key, row[key]) for row in rows], [False] * len(rows))
         for key, heading in names.keys(keys).items()

@@ -92,7 +92,7 @@ class Names:
         >>> Names().title({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
         'alpha = 1'
         """
-        if (named := self._by_variant({key: row[key] for key in keys})) is not None:
+        if (named := self.by_variant({key: row[key] for key in keys})) is not None:
             row, keys = named, [key for key in keys if key != VARIANT]
         heads = self._heads(keys)
         return ", ".join(
@@ -101,13 +101,13 @@ class Names:
 
     def labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
         """Return a label for each row; see `fedlocal.report.overrides.labels`."""
-        rows = [self._by_variant(row) or row for row in rows]
+        rows = [self.by_variant(row) or row for row in rows]
         keys = sorted(rows[0], key=lambda key: key != "strategy")
         spelled = [{key: self.value(key, row[key]) for key in keys} for row in rows]
         varied = [key for key in keys if len({row[key] for row in rows}) > 1]
         return [one.replace("  ", ", ") for one in labels(spelled, self._heads(varied))]
 
-    def _by_variant(self, row: Mapping[str, str]) -> dict[str, str] | None:
+    def by_variant(self, row: Mapping[str, str]) -> dict[str, str] | None:
         """Return settings with the name of the method's variant; None if they name no variant."""
         given = row.get("strategy", ""), row.get(VARIANT, "")
         if given not in VARIANTS or self.chosen.keys() & {*given}:

@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.paper_table import paper_table
-from fedlocal.report.printing import spellings
+from fedlocal.report.paper_table import paper_table, setting_columns
+from fedlocal.report.printing import PLAIN, spellings
 from tests.report.folders import amended, cells, method_folder, run_folder
 from tests.strategies_in_conf import FILES
 
@@ -166,3 +166,11 @@ def test_a_run_that_the_guard_ended_has_no_result_and_no_best_cost(tmp_path):
         with (tmp_path / f"{name}.csv").open(newline="") as file:
             found = [f"{float(row[column]):.3g}" for row in csv.DictReader(file)]
         assert found == values, name
+
+
+def test_a_variant_of_fedopt_has_its_own_name():
+    rows = [
+        {"strategy": s, "strategy.optimiser": o} for s, o in (("fedavg", ""), ("fedopt", "yogi"))
+    ]
+    (column,) = setting_columns(rows, [*rows[0]], PLAIN)
+    assert column.texts == ["FedAvg", "FedYogi"]
