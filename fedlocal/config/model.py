@@ -4,7 +4,7 @@ import inspect
 import logging
 from collections.abc import Callable
 from copy import deepcopy
-from dataclasses import fields
+from dataclasses import asdict, fields
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -45,7 +45,8 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
     """
     make = model_maker(cfg)
     if cfg.model._target_ in _RESCALING and "scaling" not in cfg.model:
-        make = partial(make, scaling=scaling_of(dataset))
+        pixels = scaling_of(dataset)
+        make = partial(make, scaling=None if pixels is None else asdict(pixels))
     # For two classes, binary cross-entropy needs a single logit.
     one = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     given: list[Any] = [dataset.input_shape, 1 if one else dataset.num_outputs]
@@ -81,7 +82,7 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
 
 def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module) -> None:
     """Warn if a pretrained network gets images of unknown scale, or shrunk and enlarged again."""
-    conversion = model.image_input
+    conversion = vars(model)["image_input"]
     assert isinstance(conversion, ImageInput) and conversion.size and conversion.expected
     if conversion.given is None:
         log.warning(

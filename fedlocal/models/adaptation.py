@@ -1,7 +1,7 @@
 """Fit a network of torchvision or timm to a dataset's images, and replace its BatchNorm."""
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -28,7 +28,7 @@ class Adaptation:
     norm: str
     groups: int
     image_size: int | None
-    scaling: Pixels | None
+    scaling: Mapping[str, Sequence[float]] | None
 
     def __post_init__(self) -> None:
         """Raise ValueError for invalid settings, before anything is downloaded."""
@@ -41,6 +41,11 @@ class Adaptation:
         check_choice(self.name, "norm", self.norm, ("batch", "group"))
         size = {} if self.image_size is None else {"image_size": self.image_size}
         check_sizes(self.name, {"groups": self.groups} | size)
+        if self.scaling is not None and not _is_scaling(self.scaling, channels):
+            raise ValueError(
+                f"model {self.name}: scaling must have the lists mean and std, with a number for"
+                f" each of {channels} channels and std above 0, got {self.scaling!r}"
+            )
 
     def apply(
         self, network: nn.Module, size: tuple[int, int] | None, expected: Pixels | None
@@ -60,7 +65,9 @@ class Adaptation:
         if self.image_size is not None:
             size = (self.image_size, self.image_size)
         if size is not None or tuple(self.input_shape[:-2]) != (3,):
-            ImageInput(size, self.scaling, expected).attach(network)
+            known = self.scaling
+            given = None if known is None else Pixels(tuple(known["mean"]), tuple(known["std"]))
+            ImageInput(size, given, expected).attach(network)
         self._check_size(network, size or self.input_shape[-2:])
         return network
 
@@ -94,6 +101,12 @@ class Adaptation:
                 f" ({_reason(error)}); {advice}"
             ) from error
         network.train()
+
+
+def _is_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
+    lists = [scaling.get(key) for key in ("mean", "std")]
+    fits = all(isinstance(one, Sequence) and len(one) in (1, channels) for one in lists)
+    return fits and len(scaling["mean"]) == len(scaling["std"]) and min(scaling["std"]) > 0
 
 
 def _group_norm_with_activation(layer: nn.BatchNorm2d, groups: int) -> nn.Module:

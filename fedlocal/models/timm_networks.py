@@ -1,6 +1,6 @@
 """The image classifiers of timm, by name."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any
 
@@ -23,7 +23,7 @@ def timm(
     norm: str = "batch",
     groups: int = 2,
     image_size: int | None = None,
-    scaling: Pixels | None = None,
+    scaling: Mapping[str, Sequence[float]] | None = None,
 ) -> nn.Module:
     """Return an image classifier of timm, with a new head for `num_outputs` classes.
 
@@ -40,8 +40,9 @@ def timm(
         groups: Desired number of groups per GroupNorm.
         image_size: Height and width to which images are resized. None takes the size that
             pretrained weights or the layers of a transformer expect, and else keeps the images'.
-        scaling: Mean and std by which the input images have been scaled; a run passes those of its
-            dataset. None means that the images are already scaled as the pretrained weights expect.
+        scaling: `{"mean": [...], "std": [...]}`, with a number per channel, by which images of
+            values from 0 to 1 have been scaled; a run passes those of its dataset. None means that
+            the images are already scaled as the pretrained weights expect.
 
     Raises:
         ImportError: timm is missing.

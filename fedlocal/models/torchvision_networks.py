@@ -1,6 +1,6 @@
 """The image classifiers of torchvision, by name."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ def torchvision(
     norm: str = "batch",
     groups: int = 2,
     image_size: int | None = None,
-    scaling: Pixels | None = None,
+    scaling: Mapping[str, Sequence[float]] | None = None,
 ) -> nn.Module:
     """Return an image classifier of torchvision, with a new head for `num_outputs` classes.
 
@@ -41,8 +41,9 @@ def torchvision(
         groups: Desired number of groups per GroupNorm.
         image_size: Height and width to which images are resized. None takes the size that
             pretrained weights or the layers of a transformer expect, and else keeps the images'.
-        scaling: Mean and std by which the input images have been scaled; a run passes those of its
-            dataset. None means that the images are already scaled as the pretrained weights expect.
+        scaling: `{"mean": [...], "std": [...]}`, with a number per channel, by which images of
+            values from 0 to 1 have been scaled; a run passes those of its dataset. None means that
+            the images are already scaled as the pretrained weights expect.
 
     Raises:
         ValueError: An unknown name, an invalid setting, images that the network cannot process, or

@@ -86,7 +86,9 @@ def test_pretrained_weights_of_torchvision(tmp_path, monkeypatch, name, head):
     plain = torchvision.models.get_model(name).eval()
     url = torchvision.models.get_model_weights(name).DEFAULT.url
     torch.save(plain.state_dict(), cache / Path(url).name)
-    ours = models.torchvision((1, 28, 28), 4, name, True, scaling=Pixels((0.1,), (0.3,))).eval()
+    ours = models.torchvision(
+        (1, 28, 28), 4, name, True, scaling={"mean": [0.1], "std": [0.3]}
+    ).eval()
     plain.set_submodule(head, ours.get_submodule(head))
     torch.testing.assert_close(ours.state_dict(), plain.state_dict(), rtol=0, atol=0)
     seen = []
@@ -108,6 +110,12 @@ def test_images_of_many_clients_are_converted_at_once(side):
     found = torch.vmap(lambda x: convert(nn.Identity(), (x,)))((pixels - 0.1) / 0.3)
     expected = (resized(pixels.flatten(0, 1), side) - MEAN) / STD
     assert (found.flatten(0, 1) - expected).abs().max() < 1e-12
+
+
+@pytest.mark.parametrize("scaling", [{"mean": [0.5]}, {"mean": [0.5], "std": [0]}])
+def test_an_invalid_scaling_is_refused(scaling):
+    with pytest.raises(ValueError, match="scaling must have the lists mean and std"):
+        models.torchvision(CIFAR, 2, "resnet18", scaling=scaling)
 
 
 def test_other_channels_are_refused():
