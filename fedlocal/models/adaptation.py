@@ -80,10 +80,6 @@ class Adaptation:
                 " %s rely on; to keep them fixed, use model.norm=batch model.buffers=frozen",
                 self.name,
             )
-        for path, layer in [*network.named_modules()]:
-            # timm fuses the activation into its subclass of BatchNorm2d.
-            if isinstance(layer, nn.BatchNorm2d) and hasattr(layer, "act"):
-                network.set_submodule(path, _group_norm_with_activation(layer, self.groups))
         batch_norm_to_group_norm(network, self.groups)
 
     @torch.no_grad()
@@ -107,17 +103,6 @@ def _is_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
     lists = [scaling.get(key) for key in ("mean", "std")]
     fits = all(isinstance(one, Sequence) and len(one) in (1, channels) for one in lists)
     return fits and len(scaling["mean"]) == len(scaling["std"]) and min(scaling["std"]) > 0
-
-
-def _group_norm_with_activation(layer: nn.BatchNorm2d, groups: int) -> nn.Module:
-    from timm.layers.norm_act import GroupNormAct
-
-    plain = batch_norm_to_group_norm(layer, groups)
-    assert isinstance(plain, nn.GroupNorm)
-    fused = GroupNormAct(plain.num_channels, plain.num_groups, plain.eps, plain.affine)
-    for part in ("weight", "bias", "drop", "act"):
-        setattr(fused, part, getattr(layer, part))
-    return fused
 
 
 def unknown_name(library: str, name: str, names: Sequence[str], listing: str) -> ValueError:

@@ -16,7 +16,8 @@ Module = TypeVar("Module", bound=nn.Module)
 def batch_norm_to_group_norm(module: Module, groups: int = 2) -> Module | nn.GroupNorm:
     """Replace every BatchNorm1d and BatchNorm2d, at any depth, by a GroupNorm.
 
-    Scale and shift keep their values. A layer gets gcd(groups, channels) groups.
+    Scale and shift keep their values, and so do the activations that timm fuses into its BatchNorm
+    layers. A layer gets gcd(groups, channels) groups.
 
     Sources: Wu and He. Group Normalization. 2018. https://arxiv.org/abs/1803.08494. For federated
     learning: Hsieh et al. 2020. https://arxiv.org/abs/1910.00189
@@ -46,7 +47,16 @@ def batch_norm_to_group_norm(module: Module, groups: int = 2) -> Module | nn.Gro
 
 def _group_norm_like(norm: nn.BatchNorm1d | nn.BatchNorm2d, groups: int) -> nn.GroupNorm:
     channels = norm.num_features
-    new = nn.GroupNorm(math.gcd(groups, channels), channels, norm.eps, norm.affine)
+    groups = math.gcd(groups, channels)
+    if any(kind.__name__ == "BatchNormAct2d" for kind in type(norm).__mro__):
+        # timm fuses dropout and the activation into its subclass of BatchNorm2d.
+        from timm.layers.norm_act import GroupNormAct
+
+        new = GroupNormAct(channels, groups, norm.eps, norm.affine)
+        for part in ("drop", "act"):
+            setattr(new, part, getattr(norm, part))
+    else:
+        new = nn.GroupNorm(groups, channels, norm.eps, norm.affine)
     if norm.affine:
         # The same parameters and not copies, which keeps device, dtype and requires_grad.
         new.weight, new.bias = norm.weight, norm.bias
