@@ -24,7 +24,7 @@ published:
   recipe: mcmahan_mnist
   images: [60000, 1, 28, 28]
   deviations:
-    - The paper's learning rates are not published, so we use 0.1 for every result.
+    - We found no source for the paper's learning rates, and use 0.1 for every result.
     - We could not open the paper. Its numbers are as FedLab quotes them, and one local epoch is from
       memory; FedLab's own runs use five.
   sources:

@@ -21,6 +21,7 @@ model: {variant: pfl}
 strategy: {weights: uniform}
 evaluate: {every: 10, train_examples: 1000}
 
+# The empty block makes this file a recipe, whose keys are dropped for options that lack them.
 published:
   recipe: pfl_cifar10
   sources: []

@@ -2,7 +2,7 @@
 # Character recognition on federated EMNIST as in Reddi et al.: each writer is a client, 10 per
 # round. DIR holds LEAF's FEMNIST. Only FedAvg has a published value here.
 #   fedlocal -m experiment=reddi_emnist dataset.path=DIR
-# https://github.com/google-research/federated/blob/master/optimization/docs/hyperparameters.md
+# Hyperparameters: https://github.com/google-research/federated/tree/master/optimization
 defaults:
   - override /dataset: leaf
   - override /model: dropout_cnn

@@ -20,6 +20,7 @@ from fedlocal.config.named_clients import mark_open_settings
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.own_clients import overrides_of, with_own_clients
 from fedlocal.config.protocol import record_published
+from fedlocal.config.replaced_options import drop_foreign_settings
 from fedlocal.config.users_names import CONF, OWN, UsersFirst, led_apart, users_variables
 from fedlocal.utils.formats import LATER_DEFAULTS
 
@@ -59,6 +60,7 @@ class Loader(ConfigLoaderImpl):
         if run_mode != RunMode.RUN:
             return with_method_settings(load, overrides, None)
         cfg = with_method_settings(load, overrides, strategies)
+        drop_foreign_settings(cfg, protocol)
         record_published(cfg, protocol)
         return cfg
 

@@ -236,3 +236,14 @@ def test_clients_split_the_merged_examples(tmp_path):
     job = build(compose(f"{line} evaluate.clients=true evaluate.client_fraction=0.25").cfg)
     assert [*map(len, job.partition)] == [20] * 4
     assert job.simulation.clients.sizes.tolist() == [15] * 4
+
+
+def test_standard_accepts_the_inputs_that_released_recipes_accepted(tmp_path, caplog):
+    x, y = RNG.normal(5, 3, (6, 3, 4, 4)), np.arange(6) % 2
+    np.savez(tmp_path / "images.npz", x_train=x, y_train=y)
+    found = loaders.npz(tmp_path / "images.npz", normalize="standard")
+    mean, std = (f(x, axis=(0, 2, 3), keepdims=True) for f in (np.mean, np.std))
+    assert np.allclose(found.x_train, (x - mean) / std) and scaling_of(found) is None
+    np.savez(tmp_path / "flat.npz", x_train=x.reshape(6, -1), y_train=y)
+    flat = loaders.npz(tmp_path / "flat.npz", normalize="standard")
+    assert np.array_equal(flat.x_train, x.reshape(6, -1)) and "are not images" in caplog.text

@@ -1,5 +1,6 @@
 """Scale the images of a dataset as `dataset.normalize` asks, and remember how."""
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import isfinite
@@ -12,6 +13,8 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
 from fedlocal.data.pixels import IMAGENET, Pixels, standardise_in_place
 from fedlocal.utils.checks import did_you_mean
+
+log = logging.getLogger(__name__)
 
 Normalize = str | Mapping[str, Sequence[float] | float] | None
 
@@ -57,6 +60,8 @@ def normalized(data: Dataset, normalize: Normalize) -> Dataset:
     if problem := _why_no_images(data, parts):
         if normalize is None:
             return data
+        if normalize == "standard":
+            return _standardized(data, parts)
         raise ValueError(f"dataset.normalize is for images, but the inputs of {problem}")
     parts = [x if x.dim() == 4 else x[:, None] for x in parts]
     pixels = constants_of("unit" if normalize is None else normalize, parts[0].shape[1])
@@ -67,6 +72,21 @@ def normalized(data: Dataset, normalize: Normalize) -> Dataset:
     for x in parts:
         standardise_in_place(x, pixels.mean, pixels.std)
     return ScaledImages(**vars(data), scaling=pixels)
+
+
+def _standardized(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
+    """Standardize images of an unknown scale; leave other inputs unchanged, with a warning.
+
+    Two released recipes now set "standard", and they must still accept any inputs.
+    """
+    if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
+        log.warning("dataset.normalize has no effect: the inputs of %s are not images", data.name)
+        return data
+    parts = [x if x.dim() == 4 else x[:, None] for x in parts]
+    measured = _measured(parts[0])
+    for x in parts:
+        standardise_in_place(x, measured.mean, measured.std)
+    return replace(data, learnt=(*data.learnt, LEARNT))
 
 
 def constants_of(normalize: Normalize, channels: int) -> Pixels | None:
