@@ -72,7 +72,9 @@ nav:
   - Getting started:
       - quickstart.md
       - coming-from.md
+      - reproduce.md
       - data.md
+      - models.md
       - your-own.md
       - paper.md
       - study.md

@@ -1,6 +1,7 @@
 """The commands of the manual, shortened to two rounds, with the files that its pages show.
 
-Those of paper.md and study.md run in full in test_paper_pages.py.
+Those of paper.md and study.md run in full in test_paper_pages.py, and those of reproduce.md in
+tests/recipes.
 """
 
 import re
@@ -15,7 +16,7 @@ from fedlocal.report import command, listing
 from tests.cli.conftest import cli, here  # noqa: F401
 
 DOCS = Path(__file__).parents[2] / "docs"
-ELSEWHERE = {"paper.md", "study.md"}
+ELSEWHERE = {"paper.md", "study.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
 PAGES = [
     page

@@ -2,10 +2,12 @@
 
 import csv
 import json
+import re
 from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
@@ -46,3 +48,15 @@ def test_mcmahan_mnist_has_the_papers_split_and_network(cli, here):  # noqa: F81
     assert "changed: rounds=2" in cli(*given.split(), "rounds=2", "hydra.run.dir=run").out
     summary = json.loads((here / "run/summary.json").read_text())
     assert summary["local_steps"] == 120 and summary["published"]["results"][0]["value"] == 664
+
+
+def test_the_manual_has_every_published_result():
+    root = Path(__file__).parents[2]
+    page = (root / "docs/reproduce.md").read_text()
+    for path in (root / "conf/experiment").glob("*.yaml"):
+        if (block := yaml.safe_load(path.read_text()).get("published")) is None:
+            continue
+        (row,) = re.findall(rf"^\| `{path.stem}` .*", page, re.M)
+        stated = {*map(float, re.findall(r"\d+\.?\d*", page if "table above" in row else row))}
+        values = (one for source in block["sources"] for one in source["results"].values())
+        assert {np.ravel(one)[0] for one in values} <= stated, path.stem
