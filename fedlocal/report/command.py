@@ -65,7 +65,7 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.report import ReportOptions, report_on
     from fedlocal.report.show import show, show_published, show_table
     from fedlocal.report.unfinished import read_all_runs
-    from fedlocal.report.write import write_report
+    from fedlocal.report.write import outdated_notes, write_report
 
     try:
         clock = {
@@ -100,6 +100,7 @@ def main(arguments: list[str] | None = None) -> None:
         table = options.table and _inside(options.out, options.table)
         write_report(report, into, options.html)
         paper.write(into, table)
+        _tell(outdated_notes(report, into))
         if options.figure is not None:
             design = report.design._replace(panels=options.panel, width=_inches(options.width))
             figure = _inside(options.out, options.figure)

@@ -45,13 +45,13 @@ class SweepReport(Callback):
         from fedlocal.report.report import ReportOptions, report_on
         from fedlocal.report.runs import read_runs
         from fedlocal.report.show import show
-        from fedlocal.report.write import write_report
+        from fedlocal.report.write import outdated_notes, write_report
         from fedlocal.utils.escaping import visible
 
         folder = Path(config.hydra.sweep.dir)
         if any(folder.rglob("summary.json")):
             report = report_on(read_runs([folder]), ReportOptions())
-            for note in report.notes:
+            for note in [*report.notes, *outdated_notes(report, folder)]:
                 print(visible(f"fedlocal: {note}"), file=sys.stderr)
             # First the table: the figures take a few seconds.
             show(report, folder)

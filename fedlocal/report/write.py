@@ -65,3 +65,18 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         write_page(report, into / "report.html")
     # The folder of a run has checksums, also of the curves that the run drew.
     renew_checksums(into, FILES)
+
+
+def outdated_notes(report: Report, into: Path) -> list[str]:
+    """Warn if the folder has the files of an earlier `--compare` that predate one of the runs."""
+    comparison, summaries = (
+        into / "comparison.csv",
+        (x.folder / "summary.json" for x in report.runs),
+    )
+    newest = max((path.stat().st_mtime_ns for path in summaries if path.exists()), default=0)
+    if not comparison.exists() or comparison.stat().st_mtime_ns >= newest:
+        return []
+    return [
+        f"{into / 'comparison'}.* are older than some of the runs; write them again with"
+        " fedlocal-report --compare"
+    ]
