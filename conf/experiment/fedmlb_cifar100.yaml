@@ -31,7 +31,7 @@ evaluate: {every: 1, train_examples: 1000}
 
 published:
   recipe: fedmlb_cifar100
-  images: [50000, 3, 32, 32]
+  examples: [50000, 3, 32, 32]
   deviations:
     - The sources share one stored split; ours is another draw with the same class priors.
     - We follow the authors' code; Flower's differs in normalization, padding and weight decay.

@@ -26,7 +26,7 @@ evaluate: {every: 1, train_examples: 1000}
 
 published:
   recipe: fednova_cifar10
-  images: [50000, 3, 32, 32]
+  examples: [50000, 3, 32, 32]
   deviations:
     - The source's runs share one split; ours share another draw.
     - Our learning rate is constant; the source lowers it for round 50 and round 75 only.

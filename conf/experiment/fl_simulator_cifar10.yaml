@@ -35,7 +35,7 @@ per_strategy:
 
 published:
   recipe: fl_simulator_cifar10
-  images: [50000, 3, 32, 32]
+  examples: [50000, 3, 32, 32]
   deviations:
     - The source's Dir-0.6, Dir-0.3 and Dir-0.1 are partition.alpha=6, 3 and 1.
     - The source reuses the images of a class that runs out; our last clients get other classes.

@@ -23,6 +23,7 @@ per_strategy:
 
 published:
   recipe: flamby_heart
+  examples: [486, 13]
   deviations:
     - FLamby continues a pass over the data in the next round and keeps its short last batch. We
       shuffle in every round and drop that batch.

@@ -22,7 +22,7 @@ goal: {target: 0.97}
 
 published:
   recipe: mcmahan_mnist
-  images: [60000, 1, 28, 28]
+  examples: [60000, 1, 28, 28]
   deviations:
     - We found no source for the paper's learning rates, and use 0.1 for every result.
     - We could not open the paper. Its numbers are as FedLab quotes them, and one local epoch is from

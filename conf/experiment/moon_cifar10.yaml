@@ -27,7 +27,7 @@ per_strategy:
 
 published:
   recipe: moon_cifar10
-  images: [50000, 3, 32, 32]
+  examples: [50000, 3, 32, 32]
   deviations:
     - The published values are single runs, on another random split.
     - MOON's mu is 5, as in the source's configuration for CIFAR-10; its README lists 1.

@@ -26,7 +26,7 @@ per_strategy:
 
 published:
   recipe: niid_bench_cifar10
-  images: [50000, 3, 32, 32]
+  examples: [50000, 3, 32, 32]
   deviations:
     - NIID-Bench's table does not name its round; we take the best round, as Flower does.
     - Each seed draws another split than the same seed in the sources.

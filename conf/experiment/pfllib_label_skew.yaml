@@ -24,7 +24,7 @@ per_strategy:
 
 published:
   recipe: pfllib_label_skew
-  images: [70000, 1, 28, 28]
+  examples: [70000, 1, 28, 28]
   deviations:
     - The source's three runs share one split; ours share another draw.
     - The source states no learning rate or method settings; we take its program's defaults.

@@ -10,7 +10,7 @@ import numpy as np
 from fedlocal.cli.provenance import Origin, code_sha256
 from fedlocal.config.build import Job
 from fedlocal.config.partitions_used import digest, save_npz
-from fedlocal.config.protocol import with_images
+from fedlocal.config.protocol import with_examples
 from fedlocal.data.folds import Fold, Site
 from fedlocal.data.loaders.text.stored_vocabulary import VOCABULARY
 from fedlocal.data.tables.overview import TABLE_1
@@ -79,7 +79,7 @@ def write_outcome(
     summary = finite(_summary(job, result, origin)) | about
     if PUBLISHED in about:
         tests = 0 if sim.test is None else len(sim.test.y)
-        summary[PUBLISHED] = with_images(about[PUBLISHED], sim.clients.x.shape, tests)
+        summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)
     if alone:
         run = FinishedRun(folder, summary["name"], result.history, summary)
         write_atomically(folder / "curves.png", partial(draw, [Group(run.label, {}, (run,))]))

@@ -58,7 +58,7 @@ class Loader(ConfigLoaderImpl):
             return self._protocols[given]
 
         if run_mode != RunMode.RUN:
-            return with_method_settings(load, overrides, None)
+            return with_method_settings(load, overrides, strategies, is_sweep=True)
         cfg = with_method_settings(load, overrides, strategies)
         drop_foreign_settings(cfg, protocol)
         record_published(cfg, protocol)

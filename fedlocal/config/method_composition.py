@@ -25,15 +25,19 @@ Load = Callable[[list[str]], DictConfig]
 
 
 def with_method_settings(
-    load: Load, overrides: Sequence[str], strategies: Callable[[], Collection[str]] | None
+    load: Load,
+    overrides: Sequence[str],
+    strategies: Callable[[], Collection[str]],
+    is_sweep: bool = False,
 ) -> DictConfig:
     """Compose a configuration with the `per_strategy` settings of its strategy.
 
     Args:
         load: Composes ordinary overrides.
         overrides: The overrides as given.
-        strategies: Returns the options of the group `strategy`. None composes the configuration of
-            a whole sweep, which only passes the settings on to its jobs.
+        strategies: Returns the options of the group `strategy`.
+        is_sweep: Whether this is the configuration of a whole sweep, which only checks the settings
+            and passes them on to its jobs.
     """
     plain = ordinary(overrides)
     cfg = load(plain)
@@ -42,13 +46,13 @@ def with_method_settings(
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     if is_users_variable(written, *overrides):
         return load([*overrides])
-    if strategies is None:
+    settings = method_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
+    if is_sweep:
         return _with_overrides(cfg, overrides)
     strategy = cfg.hydra.runtime.choices.get("strategy")
     for setting in filter(None, map(method_setting, overrides)):
-        if setting.strategy != strategy and setting.strategy in strategies():
+        if setting.strategy != strategy:
             _warn_once(no_effect(setting))
-    settings = method_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
     own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
     given, typed = for_strategy(overrides, strategy), [*map(method_setting, overrides)]
     if own:

@@ -29,7 +29,8 @@ _FREE = (
 )  # fmt: skip
 # Keys by which `dataset=npz` differs from the loader of the same images.
 _OF_NPZ = ("dataset._target_", "dataset.reading", "dataset.num_classes", "dataset.task")
-_KEYS = ("recipe", "sources", "deviations", "images")
+_IMAGE_AXES = 4
+_KEYS = ("recipe", "sources", "deviations", "examples")
 
 
 def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]) -> None:
@@ -59,11 +60,15 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         cell = max((cell for cell, _ in found), key=len)
         protocol = compose((f"experiment={block['recipe']}", *cell))
         is_npz = _choice(cfg, "dataset") == "npz" != _choice(protocol, "dataset")
-        images = {"images": block["images"]} if is_npz and "images" in block else {}
-        record |= images | {
+        # The shape is that of the recipe's own dataset.
+        shape = None if any(one.startswith("dataset") for one in cell) else block.get("examples")
+        is_npz = is_npz and len(shape or ()) == _IMAGE_AXES
+        record |= {
+            "examples": shape,
+            "is_npz": is_npz,
             "results": [asdict(one) for its, one in found if {*its} == {*cell}],
             "deviations": [*map(str, block.get("deviations", ()))],
-            "changed": [*_changes(cfg, protocol, bool(images))],
+            "changed": [*_changes(cfg, protocol, is_npz)],
         }
     with open_dict(cfg):
         cfg[RECORD] = record
@@ -76,8 +81,8 @@ def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
         cfg[RECORD].changed = [*cfg[RECORD].changed, *added]
 
 
-def with_images(record: Mapping[str, Any], shape: Sequence[int], tests: int) -> dict[str, Any]:
-    """Complete the record of a run that reads the protocol's images from an .npz file.
+def with_examples(record: Mapping[str, Any], shape: Sequence[int], tests: int) -> dict[str, Any]:
+    """Complete a run's record once its data are known: other training examples are a change.
 
     Args:
         record: The record that composition made.
@@ -85,12 +90,13 @@ def with_images(record: Mapping[str, Any], shape: Sequence[int], tests: int) -> 
         tests: Number of its test examples.
     """
     complete = dict(record)
-    if (expected := complete.pop("images", None)) is None:
+    expected, is_npz = complete.pop("examples", None), complete.pop("is_npz", False)
+    if expected is None or any(one.startswith("dataset") for one in record["changed"]):
         return complete
-    if [*shape] == expected:
-        return complete | {"npz_test_examples": tests}
-    other = f"dataset=npz (training images {[*shape]}, not {expected})"
-    return complete | {"changed": [other, *record["changed"]]}
+    if [*shape] != expected:
+        other = f"the training examples ({[*shape]} in place of {expected})"
+        return complete | {"changed": [other, *record["changed"]]}
+    return complete | ({"npz_test_examples": tests} if is_npz else {})
 
 
 def _check_keys(block: Mapping[str, Any]) -> None:

@@ -112,6 +112,11 @@ def test_mistakes_are_refused(typed, message):
         compose(typed)
 
 
+def test_a_sweep_refuses_a_misspelled_method(cli):
+    outcome = cli("-m", "strategy=fedavg,fedprox", "+per_strategy.fedporx.strategy.mu=0.01")
+    assert "there is no strategy=fedporx (did you mean fedprox" in outcome.refused
+
+
 def test_a_setting_of_a_method_that_does_not_run_is_named(cli):
     line = "+per_strategy.mime.lr=0.25 has no effect, because no run has strategy=mime"
     assert line in cli("-m", *SMALL, "strategy=fedavg,fedprox", line.split()[0]).out

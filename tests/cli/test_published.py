@@ -26,7 +26,6 @@ per_strategy:
   fedprox: {lr: 0.05}
 published:
   recipe: paper
-  images: [30, 1, 8, 8]
   deviations: [Batches are <b>shuffled</b> differently.]
   sources:
     - source: Paper
@@ -56,6 +55,11 @@ def record(recipe, typed=""):
     return about(compose(f"{' '.join(recipe)} {typed}"))["published"]
 
 
+def state_shape(here, shape):
+    stated = RECIPE.replace("  deviations:", f"  examples: {shape}\n  deviations:")
+    (here / "mine/experiment/paper.yaml").write_text(stated)
+
+
 def table(folder):
     with (folder / "published.csv").open() as file:
         return [*csv.DictReader(file)]
@@ -80,6 +84,13 @@ def test_a_sweep_ends_with_the_published_values_and_the_differences(cli, here, r
         assert "68.5 ± 2.8" in text and f"{best[2:].mean() - 70.25:+.2f}" in text
         assert "https://example.org/paper" in text and "shuffled" in text
     assert "<b>shuffled" not in (here / "s/report.html").read_text()
+
+
+def test_a_comparison_that_predates_new_runs_is_named(cli, recipe, capsys):
+    assert "older" not in cli("-m", *recipe, "rounds=1", "hydra.sweep.dir=s").err
+    report(["s", "--compare", "strategy"])
+    assert "older" not in capsys.readouterr().err
+    assert "comparison.* are older than some of the runs" in cli("resume=s", "rounds=2").err
 
 
 def test_a_changed_setting_replaces_the_difference(cli, here, recipe):
@@ -112,6 +123,15 @@ def test_what_counts_as_a_change(recipe, typed, changed):
     assert record(recipe, typed)["changed"] == changed
 
 
+@pytest.mark.parametrize("count", [1438, 1500])
+def test_files_with_other_examples_are_a_change(summary, here, recipe, count):
+    state_shape(here, [count, 64])
+    run = summary(*recipe)
+    held = round(sum(run["client_weights"]))
+    other = f"the training examples ([{held}, 64] in place of [{count}, 64])"
+    assert run["published"]["changed"] == [other] * (count != held)
+
+
 def test_the_settings_select_the_result(recipe):
     def values(typed):
         return [one["value"] for one in record(recipe, typed)["results"]]
@@ -128,9 +148,10 @@ def test_an_experiment_that_extends_a_recipe_is_compared_with_the_recipe(here, r
 
 @pytest.mark.parametrize(
     ("count", "text"),
-    [(30, "with 7 test images"), (31, "changed: dataset=npz (training images [31, 1, 8, 8], not")],
+    [(30, "with 7 test images"), (31, "changed: the training examples ([31, 1, 8, 8] in place")],
 )
 def test_images_from_an_npz_file(cli, here, recipe, count, text):
+    state_shape(here, [30, 1, 8, 8])
     x, y = np.random.default_rng(0).random((count + 7, 1, 8, 8)), np.arange(count + 7) % 3
     np.savez("a.npz", x_train=x[:count], y_train=y[:count], x_test=x[count:], y_test=y[count:])
     outcome = cli(*recipe, "dataset=npz", "dataset.path=a.npz")
