@@ -5,7 +5,11 @@ K: null
 
 dataset:
   _target_: fedlocal.data.huggingface
-  path: ???             # folder written by save_to_disk of Hugging Face's datasets package
+  path: null            # folder of Parquet files or of save_to_disk; give either path or repo
+  repo: null            # ORG/NAME of a dataset on the Hugging Face Hub
+  subset: null          # configuration of the repo; null is its default one
+  revision: null        # branch, tag or commit of the repo; null is the latest version
+  download: false       # true allows a download of the repo; false reads the Hugging Face cache
   target: null          # column to predict; null infers it from the column types
   client: null          # column that names the client of each row; selects partition=natural
   drop: []              # columns to exclude from the inputs

@@ -16,6 +16,7 @@ from fedlocal.utils.escaping import is_number
 # Settings that are names or places, whatever the option of their group.
 TEXTS = re.compile(
     r"name|\+{0,2}(spill|model\.initial_weights|dataset\.(path|preparation|root|test)"
+    r"|dataset\.(repo|revision|subset)"
     r"|clock\.law\.path"
     r"|tracking\.(\w+\.)?(entity|experiment|name|project|uri)"
     r"|hydra\.job\.name|hydra\.run\.dir|hydra\.sweep\.(sub)?dir)"

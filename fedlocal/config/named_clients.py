@@ -25,8 +25,8 @@ OPEN = "_from_data_"
 NATURAL = "partitions.natural"
 # Datasets of fedlocal whose files may name clients. Those of users may do so, too.
 _MAY_NAME = (
-    "csv", "heart_disease", "huggingface", "imagefolder", "instructions", "leaf", "npz", "text",
-    "tiny_shakespeare", "tokens",
+    "csv", "femnist", "heart_disease", "huggingface", "imagefolder", "instructions", "leaf", "npz",
+    "shakespeare", "text", "tiny_shakespeare", "tokens",
 )  # fmt: skip
 
 

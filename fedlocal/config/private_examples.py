@@ -17,7 +17,7 @@ from fedlocal.utils.reading import read_json
 
 OURS = "fedlocal.data."
 # Keys that name the files of our datasets.
-FILES = ("_target_", "path", "root")
+FILES = ("_target_", "path", "root", "repo")
 
 
 def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:

@@ -23,9 +23,11 @@ from fedlocal.data.loaders.quadratic import quadratic
 from fedlocal.data.loaders.synthetic import synthetic
 from fedlocal.data.loaders.text.characters import text, tiny_shakespeare
 from fedlocal.data.loaders.text.instructions import instructions
+from fedlocal.data.loaders.text.shakespeare import shakespeare
 from fedlocal.data.loaders.text.text_csv import text_csv
 from fedlocal.data.loaders.text.tokens import tokens
 from fedlocal.data.loaders.vision.features import extract_features
+from fedlocal.data.loaders.vision.femnist import femnist
 from fedlocal.data.loaders.vision.imagefolder import imagefolder
 from fedlocal.data.loaders.vision.imagenet import imagenet, tiny_imagenet
 from fedlocal.data.loaders.vision.torchvision_sets import (
@@ -49,6 +51,7 @@ __all__ = [
     "emnist",
     "extract_features",
     "fashion_mnist",
+    "femnist",
     "flamby_heart",
     "flwr_partition",
     "heart_disease",
@@ -64,6 +67,7 @@ __all__ = [
     "on_nodes",
     "quadratic",
     "read_table",
+    "shakespeare",
     "svhn",
     "synthetic",
     "text",

@@ -137,7 +137,8 @@ def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
         job = build(deepcopy(cfg), reading)
     saved = _checkpoint(folder)
     if saved.identity.data not in ("", identity_of(job.simulation, saved.identity).data):
-        raise ConfigError(f"{path} has changed, or is read differently now; restore it")
+        source = cfg.dataset.get("path") or cfg.dataset.get("repo") or "the dataset"
+        raise ConfigError(f"{source} has changed, or is read differently now; restore it")
     return job, saved
 
 

@@ -1,4 +1,4 @@
-"""Load a local Hugging Face dataset: the output of `save_to_disk`, or Parquet files."""
+"""Load a Hugging Face dataset: a repository of the Hub, or a local folder."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,9 @@ from torch import Tensor
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.hf_columns import Columns, column_of, columns_of, inputs_of
-from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen, files_of_splits
+from fedlocal.data.loaders.huggingface_folders import folder_splits, require_datasets
+from fedlocal.data.loaders.huggingface_repos import hub_splits
+from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen
 from fedlocal.data.loaders.names import numbered_names, unified_names
 from fedlocal.data.loaders.text.public_vocabulary import public_words
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
@@ -31,7 +33,7 @@ _HOW = "set dataset.target=NAME, and dataset.drop=[...] to the columns that are 
 
 
 def huggingface(
-    path: str | Path,
+    path: str | Path | None = None,
     target: str | None = None,
     client: str | None = None,
     drop: Sequence[str] = (),
@@ -47,8 +49,12 @@ def huggingface(
     test_split: str | None = None,
     validation_split: str | None = None,
     normalize: Normalize = None,
+    repo: str | None = None,
+    subset: str | None = None,
+    revision: str | None = None,
+    download: bool = False,
 ) -> Dataset:
-    """Read a dataset that `save_to_disk` has written, or one downloaded from the Hub as Parquet.
+    """Read a dataset from the Hub, or from a folder of Parquet files or of `save_to_disk`.
 
     A dataset with the splits train and test (or validation, if test is missing or has no labels) is
     used as it is. Otherwise a fraction of the examples becomes the test set. If several splits
@@ -57,7 +63,7 @@ def huggingface(
     columns and splits are logged.
 
     Args:
-        path: The folder. Parquet files form splits as in `datasets.load_dataset`.
+        path: The folder; None with `repo`. Parquet files form splits as in `datasets.load_dataset`.
         target: Column to predict: classes, or numbers with a decimal point.
         client: Column that names the client of each example, for partition=natural.
         drop: Columns to exclude from the inputs.
@@ -77,16 +83,21 @@ def huggingface(
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
             "unit" for images.
+        repo: ORG/NAME of a dataset on the Hugging Face Hub, in place of `path`.
+        subset: Name of one of its configurations; None for the default one.
+        revision: One of its branches, tags or commits; None for the latest version.
+        download: Whether `repo` may be downloaded. False reads the cache of `datasets`.
 
     Raises:
-        FileNotFoundError: No folder at `path`.
+        FileNotFoundError: No folder at `path`, or `repo` is not cached and `download` is False.
+        ConnectionError: The Hub cannot be reached.
         ValueError: No such dataset, columns or splits whose purpose is ambiguous, or
             values that cannot be used.
     """
-    path, unify = Path(path).expanduser(), reading > 3
+    unify = reading > 3
     # Readings 3 and 4 differ in names alone.
     reading = min(max(reading, 2), 3)
-    splits = _load(path, reading)
+    path, splits = _load(path, reading, repo, subset, revision, download)
     wishes = zip(USES, (train_split, test_split, validation_split), strict=True)
     given = {use: str(name) for use, name in wishes if name is not None}
     first = next(
@@ -137,31 +148,30 @@ def huggingface(
     return normalized(data, normalize)
 
 
-def _load(path: Path, reading: int) -> dict[str, Any]:
-    """Return the splits by name, each a `datasets.Dataset`; a single one is `all`."""
-    try:
-        from datasets import load_from_disk
-    except ImportError as error:
+def _load(
+    path: str | Path | None,
+    reading: int,
+    repo: str | None,
+    subset: str | None,
+    revision: str | None,
+    download: bool,
+) -> tuple[Path, dict[str, Any]]:
+    """Return the folder or repository, for messages, and its splits by name."""
+    require_datasets("huggingface")
+    if path is None and repo is not None:
+        return Path(repo), hub_splits(repo, subset, revision, download)
+    if path is None or repo is not None:
         raise ValueError(
-            "dataset=huggingface needs the package: uv pip install datasets"
-        ) from error
-    if not path.is_dir():
-        raise FileNotFoundError(f"dataset huggingface: no folder {path}; save_to_disk writes one")
-    files = sorted(path.rglob("*.parquet"))
-    parts = files_of_splits(path, files, reading) if files else {}
-    with parsing(path, "a dataset", "write it with .save_to_disk(...) of datasets"):
-        saved = _read_parquet(parts) if files else load_from_disk(str(path))
-    if not isinstance(saved, Mapping):
-        return {"all": saved}
-    return {str(name): part for name, part in saved.items()}
-
-
-def _read_parquet(splits: Mapping[str, list[Path]]) -> dict[str, Any]:
-    from datasets import Dataset
-    from datasets.table import InMemoryTable
-    from pyarrow.parquet import read_table
-
-    return {name: Dataset(InMemoryTable(read_table(each))) for name, each in splits.items()}
+            "dataset=huggingface needs either dataset.path=FOLDER or dataset.repo=ORG/NAME"
+            + ", not both" * (repo is not None)
+        )
+    if (subset, revision) != (None, None):
+        raise ValueError(
+            "dataset.subset and dataset.revision select a part of dataset.repo; with dataset.path,"
+            " give the folder of the subset"
+        )
+    folder = Path(path).expanduser()
+    return folder, folder_splits("huggingface", folder, reading)
 
 
 def _columns(

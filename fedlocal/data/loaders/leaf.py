@@ -32,7 +32,7 @@ from fedlocal.utils.reading import parsing, read_json
 log = logging.getLogger(__name__)
 
 # The 80 characters of LEAF's Shakespeare, by code point: a part of its users has as many classes.
-_CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
+CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
 # CelebA's image folder within the dataset's folder `data`, and the image size that LEAF trains on.
 _IMAGES, _SIZE = "raw/img_align_celeba", 84
 # Place of the text among the fields of a tweet, and the number of words that LEAF takes.
@@ -191,7 +191,7 @@ def _alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
     """Return LEAF's alphabet, or else the characters of the public text or of the examples."""
     found = set[int]().union(*(np.unique(part).tolist() for user in users for part in user[1:]))
     characters = {*map(chr, found)}
-    known = _CHARACTERS if preparation is None else public_characters(preparation, "leaf")
+    known = CHARACTERS if preparation is None else public_characters(preparation, "leaf")
     if unknown := sorted(characters - {*known}):
         if preparation is None:
             return "".join(sorted(characters))
@@ -204,7 +204,7 @@ def _alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
 
 def _learnt(kind: str, alphabet: str | None) -> tuple[str, ...]:
     """Return the statistics taken from the examples; `kind` is the inputs' `dtype.kind`."""
-    if alphabet not in (None, _CHARACTERS):
+    if alphabet not in (None, CHARACTERS):
         return ("the characters of the texts",)
     return LEARNT if kind == "O" else ()
 

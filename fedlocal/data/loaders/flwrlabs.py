@@ -1,0 +1,91 @@
+"""Read the datasets that Flower Labs publishes with a single split, as Arrow tables."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.loaders.huggingface_folders import folder_splits, require_datasets
+from fedlocal.data.loaders.huggingface_repos import hub_splits
+from fedlocal.data.loaders.names import numbered_names
+from fedlocal.utils.reading import parsing
+
+
+class SingleSplit(NamedTuple):
+    """All examples of a dataset.
+
+    Attributes:
+        source: Their repository or path, for messages.
+        table: A `pyarrow.Table` without missing values.
+    """
+
+    source: str
+    table: Any
+
+    def owners(self, column: str) -> tuple[list[str], NDArray[np.int64]]:
+        """Return the sorted names in a column, and the index of each row's name, [n]."""
+        # An array of all rows' names would take more memory than the examples.
+        encoded = self.table[column].dictionary_encode().combine_chunks()
+        distinct = np.array(encoded.dictionary.to_pylist())
+        names, places = numbered_names(distinct, f"{self.source}: {column}")
+        return names, places[encoded.indices.to_numpy()]
+
+
+def single_split(
+    name: str,
+    columns: Sequence[str],
+    path: str | Path | None,
+    revision: str | None,
+    download: bool,
+) -> SingleSplit:
+    """Return some columns of the repository flwrlabs/NAME, or of its local copy at `path`.
+
+    Raises:
+        OSError: The data are not there.
+        ValueError: Several splits, missing columns or values, or a revision of a local copy.
+    """
+    require_datasets(name)
+    if path is None:
+        source = f"flwrlabs/{name}"
+        table = _only_split(source, hub_splits(source, None, revision, download))
+    elif revision is None:
+        source, table = str(path), _local(name, Path(path).expanduser(), columns)
+    else:
+        raise ValueError("dataset.revision selects a version on the Hub; leave out dataset.path")
+    if missing := [column for column in columns if column not in table.column_names]:
+        raise ValueError(
+            f"{source}: there is no column {missing[0]}; a copy of flwrlabs/{name} has"
+            f" {', '.join(columns)}, and dataset=huggingface reads other columns"
+        )
+    if not len(table):
+        raise ValueError(f"{source}: there are no examples")
+    for column in columns:
+        if count := table[column].null_count:
+            raise ValueError(f"{source}: {column} has {count} missing values; copy the data again")
+    return SingleSplit(source, table.select([*columns]))
+
+
+def _local(name: str, path: Path, columns: Sequence[str]) -> Any:
+    """Return the table of a folder, or of the CSV file that a repository has."""
+    from pyarrow import csv
+
+    file = path if path.is_file() else path / f"{name}.csv"
+    if not file.is_file():
+        return _only_split(str(path), folder_splits(name, path))
+    with parsing(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
+        return csv.read_csv(
+            file,
+            parse_options=csv.ParseOptions(newlines_in_values=True),
+            convert_options=csv.ConvertOptions(column_types=dict.fromkeys(columns, "string")),
+        )
+
+
+def _only_split(source: str, splits: dict[str, Any]) -> Any:
+    if len(splits) != 1:
+        raise ValueError(
+            f"{source}: the splits are {', '.join(splits)}, but the published dataset has only"
+            " train; give an unchanged copy"
+        )
+    return next(iter(splits.values())).with_format("arrow")[:]

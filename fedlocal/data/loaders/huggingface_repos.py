@@ -1,0 +1,127 @@
+"""Load the splits of a repository on the Hugging Face Hub, or of its cached copy."""
+
+import logging
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+log = logging.getLogger(__name__)
+
+_REPO = re.compile(r"\w[\w.-]*/\w[\w.-]*")
+# The Hub's client raises these for a failed connection, in whichever HTTP library it uses.
+_UNREACHABLE = re.compile(r"LocalEntryNotFound|OfflineMode|Connect\w*Error|Timeout|ProxyError")
+_LOCAL = "give a local copy as dataset.path"
+
+
+def hub_splits(
+    repo: str, subset: str | None, revision: str | None, download: bool
+) -> dict[str, Any]:
+    """Return the splits by name, each a `datasets.Dataset`, and log which version they are.
+
+    Args:
+        repo: ORG/NAME.
+        subset: Name of a configuration; None for the default one.
+        revision: A branch, tag or commit; None for the latest version.
+        download: False reads only the cache of `datasets`, and opens no connection.
+
+    Raises:
+        OSError: The data are not cached, and they may not or cannot be downloaded.
+        ValueError: No such repository, subset or revision, or files that cannot be read.
+    """
+    from datasets import load_dataset
+
+    _check_name(repo)
+    try:
+        with _quiet(), _offline(not download):
+            loaded: Any = load_dataset(repo, name=subset, revision=revision)
+    except Exception as error:
+        raise _explained(error, repo, download) from error
+    splits = {str(name): part for name, part in loaded.items()}
+    first = next(iter(splits.values()))
+    # The cache has a folder for each commit.
+    commit = Path(first.cache_files[0]["filename"]).parent.name if first.cache_files else None
+    if revision is not None and commit is not None:
+        _check_revision(repo, revision, commit, download)
+    log.warning("%s: subset %s, commit %s", repo, first.config_name, commit or "unknown")
+    return splits
+
+
+def _check_name(repo: str) -> None:
+    """Refuse names for which `load_dataset` would read local files."""
+    if Path(repo).expanduser().exists():
+        raise ValueError(
+            f"{repo} is a local path, which hides the repository of that name; set"
+            f" dataset.path={repo} to read it, or run the command in another folder"
+        )
+    if not _REPO.fullmatch(repo):
+        raise ValueError(f"dataset.repo must be ORG/NAME, such as ylecun/mnist, got {repo!r}")
+
+
+def _check_revision(repo: str, revision: str, commit: str, download: bool) -> None:
+    """Refuse another version: without the Hub, `datasets` takes the newest cached one."""
+    from huggingface_hub import try_to_load_from_cache
+
+    card = try_to_load_from_cache(repo, "README.md", revision=revision, repo_type="dataset")
+    if isinstance(card, str):
+        is_same = Path(card).parent.name == commit
+    else:
+        is_same = len(revision) >= 7 and commit.startswith(revision)
+    if not is_same:
+        fix = "check the name and the network" if download else "add dataset.download=true"
+        raise ValueError(
+            f"{repo}: the cached copy is commit {commit}, which is not known to be"
+            f" dataset.revision={revision}; {fix}, or give that commit as the revision"
+        )
+
+
+def _explained(error: Exception, repo: str, download: bool) -> Exception:
+    """Return a one-line error for whatever `load_dataset` raised."""
+    from datasets.exceptions import DatasetNotFoundError
+
+    reason = " ".join(str(error).split())[:300] or type(error).__name__
+    if isinstance(error, DatasetNotFoundError):
+        return ValueError(
+            f"{reason.rstrip('.')}; check dataset.repo and dataset.revision, and set HF_TOKEN for"
+            " private or gated data"
+        )
+    # `datasets` wraps some failed connections in a FileNotFoundError that names them.
+    if _UNREACHABLE.search(f"{type(error).__name__} {error}"):
+        if download:
+            return ConnectionError(
+                f"{repo} cannot be downloaded, because the Hugging Face Hub cannot be reached;"
+                f" check the network and HF_HUB_OFFLINE, or {_LOCAL}"
+            )
+        return FileNotFoundError(
+            f"{repo} is not in the Hugging Face cache; add dataset.download=true, or {_LOCAL}"
+        )
+    fixes = ["set dataset.subset=NAME"] * ("config" in reason.lower())
+    fixes += ["add dataset.download=true"] * (not download)
+    return ValueError(f"cannot load {repo} ({reason}); {', or '.join(fixes) or _LOCAL}")
+
+
+@contextmanager
+def _offline(is_offline: bool) -> Iterator[None]:
+    """Set the switch that `datasets` reads from HF_HUB_OFFLINE when it is imported."""
+    from datasets import config
+
+    before = config.HF_HUB_OFFLINE
+    config.HF_HUB_OFFLINE = before or is_offline
+    try:
+        yield
+    finally:
+        config.HF_HUB_OFFLINE = before
+
+
+@contextmanager
+def _quiet() -> Iterator[None]:
+    """Hide the libraries' lines about retries and about their cache."""
+    levels = {one: one.level for one in map(logging.getLogger, ("datasets", "huggingface_hub"))}
+    for logger in levels:
+        logger.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        for logger, level in levels.items():
+            logger.setLevel(level)

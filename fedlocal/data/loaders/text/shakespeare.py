@@ -1,0 +1,148 @@
+"""LEAF's Shakespeare as Flower Datasets publishes it, with each role as a natural client.
+
+The repository flwrlabs/shakespeare has one split, with the columns character_id (a role in a play),
+x (80 characters) and y (the next one). Each window of a role starts one character after the last.
+
+    Caldas et al. LEAF: A Benchmark for Federated Settings. 2018. https://arxiv.org/abs/1812.01097
+"""
+
+from pathlib import Path
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.flwrlabs import SingleSplit, single_split
+from fedlocal.data.loaders.leaf import CHARACTERS
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.stratified_split import check_test_fraction
+from fedlocal.data.windows.lazy_windows import lazy_examples, subset_of
+from fedlocal.data.windows.token_stream import TokenStream
+from fedlocal.data.windows.window_source import Span, WindowSource
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.reading import parsing
+
+_LENGTH = 80
+# Number of windows that a pass handles at a time.
+_BLOCK = 1 << 14
+# Share of the windows that need not continue the one before, as where a passage is left out.
+_BREAKS = 0.1
+
+
+def shakespeare(
+    path: str | Path | None = None,
+    download: bool = False,
+    revision: str | None = None,
+    test_fraction: float = 0.2,
+) -> Dataset:
+    """Load flwrlabs/shakespeare: 4.2 million windows of text, each with the next character.
+
+    The end of each role is held out. Its first 80 windows are dropped, so that no character of a
+    test window or its target is part of a training example. A role that is too short to leave a
+    test window is used for training only.
+
+    Args:
+        path: A local copy: shakespeare.csv or its folder, Parquet files, or the output of
+            `save_to_disk`. None reads the cache of the package `datasets`.
+        download: Whether the data may be downloaded from the Hugging Face Hub into that cache.
+        revision: A branch, tag or commit of the repository; None for the latest version.
+        test_fraction: Fraction of each role's windows to hold out, rounded up; 0 for none.
+
+    Returns:
+        int64 inputs [n, 80], which take one byte per character until a batch is read. Tokens and
+        classes are numbered as by `leaf`. Client ids follow the sorted names of the roles.
+
+    Raises:
+        OSError: There is no copy, and the data may not or cannot be downloaded.
+        ValueError: A copy with other columns or shuffled rows, or a setting out of range.
+    """
+    check_test_fraction(test_fraction)
+    split = single_split("shakespeare", ("character_id", "x", "y"), path, revision, download)
+    names, owners = split.owners("character_id")
+    with parsing(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
+        # A source of windows ends with one more token, which no input contains.
+        text, targets = _ascii(split, "x", _LENGTH, spare=1), _ascii(split, "y", 1)
+    order = np.argsort(owners, kind="stable")
+    _check_order(split.source, text[:-1].reshape(-1, _LENGTH), targets, owners, order)
+    train, test = _split(owners, order, test_fraction)
+    alphabet = _to_tokens(text[:-1], targets)
+    span = Span(split.source, TokenStream(text), 0, len(text))
+    x, y = lazy_examples(WindowSource((span,), _LENGTH))[0], torch.from_numpy(targets).long()
+    return DatasetWithVocabulary(
+        "shakespeare",
+        subset_of(x, train),
+        y[train],
+        subset_of(x, test),
+        y[test],
+        len(alphabet),
+        client_ids=owners[train],
+        num_tokens=len(alphabet),
+        test_client_ids=owners[test],
+        client_names=names,
+        learnt=() if alphabet == CHARACTERS else ("the characters of the texts",),
+        set_aside=("test",),
+        vocabulary=Vocabulary(characters=alphabet),
+    )
+
+
+def _ascii(split: SingleSplit, column: str, length: int, spare: int = 0) -> NDArray[np.uint8]:
+    """Return a column's texts of one length, joined, and some zeros: [n * length + spare]."""
+    texts = split.table[column]
+    joined = np.zeros(len(texts) * length + spare, np.uint8)
+    for first in range(0, len(texts), _BLOCK):
+        block = texts.slice(first, _BLOCK).cast("large_string").combine_chunks()
+        _, offsets, data = block.buffers()
+        ends = np.frombuffer(offsets, np.int64)[block.offset :][: len(block) + 1]
+        codes = np.frombuffer(data, np.uint8)[ends[0] : ends[-1]]
+        wrong = np.flatnonzero(np.diff(ends) != length)
+        if not len(wrong):
+            wrong = np.flatnonzero(codes > 127) // length
+        if len(wrong):
+            row = first + int(wrong[0])
+            raise ValueError(
+                f"{column} in row {row} is {texts[row].as_py()!r}, not ASCII of length {length}"
+            )
+        joined[first * length :][: len(codes)] = codes
+    return joined
+
+
+def _check_order(
+    source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], owners: IntArray, order: IntArray
+) -> None:
+    """Refuse shuffled windows, whose last rows are not the end of a role."""
+    same = owners[order[:-1]] == owners[order[1:]]
+    before, after, breaks = order[:-1][same], order[1:][same], 0
+    for first in range(0, len(before), _BLOCK):
+        one, other = before[first : first + _BLOCK], after[first : first + _BLOCK]
+        breaks += int((np.column_stack([x[one, 1:], y[one]]) != x[other]).any(1).sum())
+    if breaks > _BREAKS * len(before):
+        raise ValueError(
+            f"{source}: {breaks} of {len(x)} windows do not continue the previous window of their"
+            " role, so the end of a role cannot be held out; give a copy that is neither shuffled"
+            " nor subsampled, and use dataset.limit for fewer examples"
+        )
+
+
+def _split(owners: IntArray, order: IntArray, test_fraction: float) -> tuple[IntArray, IntArray]:
+    """Return the training and test rows, by role; `order` sorts the rows by role, stably."""
+    sizes = np.bincount(owners)
+    cuts = np.maximum(sizes - np.ceil(test_fraction * sizes).astype(np.int64), 1)
+    cuts = np.repeat(np.where(cuts + _LENGTH < sizes, cuts, sizes), sizes)
+    places = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    # The window i and its target are the characters i..i + 80.
+    return order[places < cuts], order[places >= cuts + _LENGTH]
+
+
+def _to_tokens(*texts: NDArray[np.uint8]) -> str:
+    """Replace ASCII codes by tokens in place; return LEAF's alphabet, or else that of the texts."""
+    step = _BLOCK * _LENGTH
+    blocks = [text[first : first + step] for text in texts for first in range(0, len(text), step)]
+    counts = np.sum([np.bincount(block, minlength=128) for block in blocks], axis=0)
+    found = "".join(map(chr, np.flatnonzero(counts)))
+    alphabet = CHARACTERS if {*found} <= {*CHARACTERS} else found
+    tokens = np.zeros(128, np.uint8)
+    tokens[[*map(ord, alphabet)]] = np.arange(len(alphabet))
+    for block in blocks:
+        block[:] = tokens.take(block)
+    return alphabet

@@ -1,0 +1,108 @@
+"""FEMNIST as Flower Datasets publishes it, with each writer as a natural client.
+
+The repository flwrlabs/femnist has one split, with the columns image, writer_id, hsf_id (not used)
+and character.
+
+    Caldas et al. LEAF: A Benchmark for Federated Settings. 2018. https://arxiv.org/abs/1812.01097
+"""
+
+import string
+from io import BytesIO
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.flwrlabs import SingleSplit, single_split
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.vision.image_cache import is_deep
+from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, constants_of, normalized
+from fedlocal.data.stratified_split import check_test_fraction, split_by_place
+from fedlocal.utils.reading import parsing
+
+_CLASSES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
+_SIZE = 28
+# Number of encoded images that are Python objects at a time.
+_BLOCK = 4096
+
+
+def femnist(
+    path: str | Path | None = None,
+    download: bool = False,
+    revision: str | None = None,
+    test_fraction: float = 0.2,
+    seed: int = 0,
+    normalize: Normalize = None,
+) -> Dataset:
+    """Load flwrlabs/femnist: 814,277 handwritten digits and letters of 3,597 writers.
+
+    Args:
+        path: A local copy: the repository's folder, or the output of `save_to_disk`. None reads
+            the cache of the package `datasets`.
+        download: Whether the data may be downloaded from the Hugging Face Hub into that cache.
+        revision: A branch, tag or commit of the repository; None for the latest version.
+        test_fraction: Fraction of each writer's images, drawn at random, to test on.
+        seed: Seed of that split.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
+            training images' mean and std), or `{"mean": [...], "std": [...]}`. None is "unit".
+
+    Returns:
+        uint8 images [n, 1, 28, 28] with their `pixels`, and 62 classes: 0-9, A-Z and a-z. Client
+        ids follow the sorted names of the writers.
+
+    Raises:
+        OSError: There is no copy, and the data may not or cannot be downloaded.
+        ValueError: A copy with other columns or images, or a setting out of range.
+    """
+    # Before the images are downloaded and decoded.
+    check_test_fraction(test_fraction)
+    constants_of(normalize, channels=1)
+    split = single_split("femnist", ("image", "writer_id", "character"), path, revision, download)
+    names, owners = split.owners("writer_id")
+    train, test = split_by_place(owners, len(owners), test_fraction, seed)
+    with parsing(Path(split.source), "FEMNIST", "give an unchanged copy of flwrlabs/femnist"):
+        y = torch.tensor(split.table["character"].cast("int64").to_numpy())
+        x = torch.from_numpy(_images(split))
+    data = DatasetWithVocabulary(
+        "femnist",
+        x[train],
+        y[train],
+        x[test],
+        y[test],
+        len(_CLASSES),
+        client_ids=owners[train],
+        pixels=UNIT,
+        test_client_ids=owners[test],
+        client_names=names,
+        set_aside=("test",),
+        vocabulary=Vocabulary(classes=_CLASSES),
+    )
+    return normalized(data, normalize)
+
+
+def _images(split: SingleSplit) -> NDArray[np.uint8]:
+    """Decode the image files of the table into one array, [n, 1, 28, 28]."""
+    files = split.table.select(["image"]).flatten()["image.bytes"]
+    images = np.empty((len(files), 1, _SIZE, _SIZE), np.uint8)
+    for first in range(0, len(files), _BLOCK):
+        for row, file in enumerate(files.slice(first, _BLOCK).to_pylist(), first):
+            try:
+                images[row, 0] = _decoded(file)
+            except (OSError, ValueError) as error:
+                raise ValueError(f"the image in row {row}: {error}") from error
+    return images
+
+
+def _decoded(file: bytes) -> NDArray[Any]:
+    from PIL import Image
+
+    with Image.open(BytesIO(file), formats=("PNG", "JPEG")) as image:
+        if image.size != (_SIZE, _SIZE) or is_deep(image):
+            raise ValueError(
+                f"it has {image.width} x {image.height} pixels of mode {image.mode}, not"
+                f" {_SIZE} x {_SIZE} of 8 bits"
+            )
+        return np.asarray(image if image.mode == "L" else image.convert("L"))
