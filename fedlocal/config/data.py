@@ -113,10 +113,22 @@ def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
         # Version 0.4 did not read validation files, so it ran with this setting.
         log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
         dataset = replace(dataset, x_val=None, y_val=None)
+    if fraction or isinstance(part, Fold):
+        _warn_of_overlap(dataset, "dataset.validation_fraction" if fraction else "dataset.folds")
     public = _is_public(dataset)
     dataset = dataset if limit is None else limited(dataset, limit, public)
     dataset = dataset if fraction == 0 else split_validation(dataset, fraction, public)
     return dataset if train_limit is None else limited(dataset, train_limit, public, True)
+
+
+def _warn_of_overlap(dataset: Dataset, key: str) -> None:
+    """Warn if a setting holds out random examples of a dataset whose examples overlap."""
+    if dataset.name == "shakespeare":
+        log.warning(
+            "%s holds out random windows, which overlap the training windows, so their scores are"
+            " too high; the dataset's own test set with partition=natural has no overlap",
+            key,
+        )
 
 
 def _made(group: DictConfig) -> Dataset:
@@ -157,6 +169,8 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     clients.
     """
     tested = cfg.evaluate.clients and client_test_of(cfg, dataset, partition) is None
+    if tested:
+        _warn_of_overlap(dataset, "evaluate.clients")
     rows = (dataset.unprepared or dataset) if tested else dataset
     if not isinstance(rows, Unprepared):
         return dataset

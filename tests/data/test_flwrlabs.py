@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
 from fedlocal.data import femnist, shakespeare
 from fedlocal.data.loaders.vision.scaling import scaling_of
 from tests.cli.conftest import cli, here, summary  # noqa: F401 - fixtures
@@ -171,3 +173,17 @@ def test_a_run_on_shakespeare_equals_one_on_leaf_files(summary, here, plays):  #
     assert ours["config"]["K"] == 4
     for key in ("train_loss", "test_loss", "test_accuracy"):
         assert ours[key] == leaf[key]
+
+
+@pytest.mark.parametrize(
+    ("given", "key"),
+    [
+        ("evaluate.clients=true", None),
+        ("dataset.validation_fraction=0.1", "dataset.validation_fraction"),
+        ("partition=iid K=2 evaluate.clients=true", "evaluate.clients"),
+    ],
+)
+def test_random_windows_of_shakespeare_get_a_warning(plays, caplog, given, key):
+    build(compose(f"dataset=shakespeare dataset.path={plays} model.hidden=4 {given}").cfg)
+    warned = [line.split()[0] for line in caplog.messages if "overlap the training" in line]
+    assert warned == [key] * bool(key)
