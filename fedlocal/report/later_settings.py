@@ -19,7 +19,7 @@ def with_later_settings(config: dict[str, Any], summary: Mapping[str, Any]) -> d
     is_earlier = summary.get("format", 0) < FORMAT
     for group, option in summary.get("choices", {}).items() if is_earlier else ():
         stored, defaults = config.get(group), _defaults(str(group), str(option))
-        if defaults and isinstance(stored, dict) and stored.get("_target_") == defaults["_target_"]:
+        if isinstance(stored, dict) and stored.get("_target_", "") == defaults.get("_target_"):
             added[group] = stored | {key: x for key, x in defaults.items() if key not in stored}
     return config | added
 

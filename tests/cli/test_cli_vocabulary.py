@@ -26,7 +26,7 @@ def test_weights_keep_their_perplexity_with_the_stored_characters(cli, here):
     second = *TOKENS, "dataset.path=two.txt", "model.initial_weights=one/model.safetensors"
     done = cli(*second)
     assert "other characters" in done.out + done.err
-    assert "dataset.tokenizer=one/vocabulary.json keeps" in done.out + done.err
+    assert "dataset.tokenizer=one/vocabulary.json reuses" in done.out + done.err
     done = cli(*second, "dataset.tokenizer=one/vocabulary.json", "lr=1e-30", "hydra.run.dir=two")
     assert done.code == 0 and "other characters" not in done.out + done.err
     assert perplexity("two") == perplexity("one")

@@ -23,7 +23,7 @@ def test_mean_and_band_of_a_loss_on_a_logarithmic_axis(tmp_path, monkeypatch):
     charts = {chart.name: chart for chart in curve_charts(groups_of(read_runs([tmp_path])))}
     chart = charts["train loss against megabytes, both ways"]
     band, line = chart.data
-    assert chart.layout["yaxis"]["type"] == "log" and chart.caption.startswith("3 evenly")
+    assert chart.layout["yaxis"]["type"] == "log" and "to 3 evenly" in chart.caption
     assert numbers(line, "x") == pytest.approx([0.008, 0.024, 0.04])
     assert numbers(line, "y") == pytest.approx([0.9, 0.5, 0.15])
     # 0.15 - 0.198 has no place on the axis.
