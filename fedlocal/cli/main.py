@@ -180,9 +180,7 @@ def _run(
     from fedlocal.cli.run import line_name, run_job
     from fedlocal.config.first_line import print_first_lines
     from fedlocal.data.folds import Site
-    from fedlocal.report.published import comparisons_of
-    from fedlocal.report.runs import Group, read_run
-    from fedlocal.report.show import show_published, show_rounds, time_spent
+    from fedlocal.report.show import show_published_run, show_rounds, time_spent
     from fedlocal.rounds.callbacks.progress_bar import rate, status
     from fedlocal.rounds.goal import larger_is_better
     from fedlocal.rounds.results.result_files import SUMMARY, last, read_divergence
@@ -212,7 +210,7 @@ def _run(
         if how := job.simulation.cohort.about:
             print(how)
         if PUBLISHED in description:
-            show_published(comparisons_of([Group("", {}, (read_run(folder, ""),))]))
+            show_published_run(folder)
     name, before = description["name"], ""
     if finished == _written(folder / SUMMARY):
         # It may have been asked for another length.

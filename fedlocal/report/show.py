@@ -93,6 +93,14 @@ def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) ->
         show_table(published_table(comparisons, names))
 
 
+def show_published_run(folder: Path) -> None:
+    """Print the result of the run in `folder` next to the published ones."""
+    from fedlocal.report.published import comparisons_of
+    from fedlocal.report.runs import Group, read_run
+
+    show_published(comparisons_of([Group("", {}, (read_run(folder, ""),))]))
+
+
 def show_table(table: "PaperTable") -> None:
     """Print a table for a paper with its notes; an asterisk replaces bold type."""
     texts = table.texts.map(visible)
