@@ -44,7 +44,7 @@ def write_page(report: Report, path: Path) -> None:
     settings = report.groups[0].settings
     alike = [key for key in settings if len({one.settings[key] for one in report.groups}) == 1]
     curves = curve_charts(report.shown, report.design)
-    published = report.published and published_table(report.published, report.design.names)
+    published = published_table(report.published, report.design.names) if report.published else None
     page = parts.get_template("page.html").render(
         plotly=get_plotlyjs,
         runs=len(report.runs),

@@ -114,7 +114,8 @@ def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTab
         for row, one in zip(settings, comparisons, strict=True)
     ]
     texts = pd.DataFrame(rows)
-    shared = {key: rows[0][key] for key in ("statistic", "source") if texts[key].nunique() == 1}
+    same = [key for key in ("statistic", "source") if len({row[key] for row in rows}) == 1]
+    shared = {key: rows[0][key] for key in same}
     notes = [f"Statistic: {shared['statistic']}."] if "statistic" in shared else []
     texts = texts.drop(columns=[*shared])
     return PaperTable(texts, texts.map(lambda _: False), notes + _notes(comparisons), results=4)
