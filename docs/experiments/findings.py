@@ -527,8 +527,10 @@ EXPERIMENTS = {
                 _at("local_sgd", K=32, H=16), _at("local_sgd", K=32, H=1), 1 / 1.01,
             ),
             Finding(
-                "With 32 clients and H=16, slow momentum is more accurate than Local SGD.",
-                "test_accuracy", _at("local_sgd", K=32, H=16), _at("slowmo", K=32, H=16),
+                "With 32 clients and H=16, slow momentum is more accurate than Local SGD, by a"
+                " factor of more than 1.01.",
+                "test_accuracy",
+                _at("local_sgd", K=32, H=16), _at("slowmo", K=32, H=16), 1 / 1.01,
             ),
         ),
         panel="K",
