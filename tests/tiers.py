@@ -13,8 +13,13 @@ FIRST_TIER = (
     # Examples in docstrings and in the manual.
     "fedlocal/", "partitions/", "strategies/", "tests/docs/",
     # Oracles and laws of methods and their components.
-    "tests/strategies/", "tests/oracles/", "tests/laws/", "tests/core/", "tests/compress/",
-    "tests/mixing/", "tests/selection/", "tests/partitions/", "tests/privacy/test_accounting.py",
+    "tests/strategies/", "tests/oracles/", "tests/laws/", "tests/compress/", "tests/mixing/",
+    "tests/selection/", "tests/partitions/", "tests/privacy/test_accounting.py",
+    # Oracles and laws of optimizers, schedules, metrics, the clock and messages.
+    *(f"tests/core/test_{name}.py" for name in (
+        "accuracy", "average", "client_optimizer", "clients", "clock", "deadline", "diagnostics",
+        "inner", "lars", "ledger", "muon", "rates", "rng", "trees", "wire",
+    )),
     # Golden runs, contracts, the architecture, and the API of earlier releases.
     "tests/test_", "tests/released/test_surface.py", "tests/released/test_programs.py",
 )  # fmt: skip
