@@ -30,7 +30,8 @@ published:
   deviations:
     - The source's runs share one split; ours share another draw.
     - Our learning rate is constant; the source lowers it for round 50 and round 75 only.
-    - Our FedNova takes the paper's server step; the source's is smaller, as its weights sum to 1.
+    - strategy=fednova:
+        Our FedNova takes the paper's server step; the source's is smaller, as its weights sum to 1.
     - The source leaves diverged runs out of its means.
     - All our batches are full; the source ends each epoch with a smaller batch.
   sources:

@@ -30,7 +30,8 @@ published:
   examples: [50000, 3, 32, 32]
   deviations:
     - The published values are single runs, on another random split.
-    - MOON's mu is 5, as in the source's configuration for CIFAR-10; its README lists 1.
+    - strategy=moon:
+        MOON's mu is 5, as in the source's configuration for CIFAR-10; its README lists 1.
     - The source rounds each epoch down to whole batches, and weights clients by their batches.
   sources:
     - source: Flower

@@ -31,9 +31,12 @@ published:
     - NIID-Bench's table does not name its round; we take the best round, as Flower does.
     - Each seed draws another split than the same seed in the sources.
     - All our batches are full; the sources end each epoch with a smaller batch.
-    - SCAFFOLD's correction passes through the momentum buffer; the sources add it after the step.
-    - SCAFFOLD weights its control variates by examples, as Flower does; NIID-Bench uniformly.
-    - Flower's FedProx is tuned over four values of mu; ours has NIID-Bench's 0.001.
+    - strategy=scaffold:
+        SCAFFOLD's correction passes through the momentum buffer; the sources add it after the step.
+    - strategy=scaffold:
+        SCAFFOLD weights its control variates by examples, as Flower does; NIID-Bench uniformly.
+    - strategy=fedprox:
+        Flower's FedProx is tuned over four values of mu; ours has NIID-Bench's 0.001.
   sources:
     - source: NIID-Bench
       url: https://github.com/Xtra-Computing/NIID-Bench#distribution-based-label-imbalance

@@ -28,10 +28,14 @@ published:
   deviations:
     - The source's three runs share one split; ours share another draw.
     - The source states no learning rate or method settings; we take its program's defaults.
-    - Ditto's pull is 1, because the program's default of 0 would be local training.
-    - FedRep takes 250 steps on the head and 250 on the body; the source takes an epoch of each.
-    - FedALA's weights take one full-batch step per round; the source takes mini-batch steps.
-    - FedProto predicts with each client's last layer; the source takes the nearest prototype.
+    - strategy=ditto:
+        Ditto's pull is 1, because the program's default of 0 would be local training.
+    - strategy=fedrep:
+        FedRep takes 250 steps on the head and 250 on the body; the source takes an epoch of each.
+    - strategy=fedala:
+        FedALA's weights take one full-batch step per round; the source takes mini-batch steps.
+    - strategy=fedproto:
+        FedProto predicts with each client's last layer; the source takes the nearest prototype.
   sources:
     - source: PFLlib
       url: https://github.com/TsingZ0/PFLlib/blob/master/docs/benchmark.html

@@ -200,7 +200,7 @@ def _run(
     if job.engine is not None:
         if sweep is None:
             # Output of the job's own process is not shown.
-            print_first_lines(job, description["choices"])
+            print_first_lines(job, description)
         history = job.engine.run_job(job, folder, description, sweep)
     else:
         with defer_signals() if held is None else nullcontext(held) as signals:

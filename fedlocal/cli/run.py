@@ -126,7 +126,7 @@ def _run(
         return read_rows(folder)
     job = replace(job, simulation=as_resumed(job.simulation, progress))
     if sweep is None:
-        print_first_lines(job, about["choices"])
+        print_first_lines(job, about)
         if progress.history:
             print(f"resuming after round {len(progress.history)}")
     else:

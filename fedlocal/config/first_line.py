@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from math import ceil
+from typing import Any
 
 from fedlocal.config.build import Job
 from fedlocal.data.clients import held_mask
@@ -12,7 +13,7 @@ from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.results.devices import describe_devices
 from fedlocal.rounds.retained import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.slots import Period
-from fedlocal.slots.period import ConstantPeriod, SwitchPeriod
+from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.period.around import Around, Grace
 from fedlocal.slots.period.divided import Divided
 from fedlocal.utils.escaping import visible
@@ -27,8 +28,12 @@ PERSONAL = (
 )
 
 
-def print_first_lines(job: Job, choices: Mapping[str, str]) -> None:
-    """Print the preprocessing of tabular data, and what the run trains; see `headline`."""
+def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
+    """Print the preprocessing of tabular data, and what the run trains; see `headline`.
+
+    `about` is the run's description, from `fedlocal.config.compose.about`.
+    """
+    choices = about["choices"] | {"model": _network(about["choices"], about["config"]["model"])}
     notes = *_evaluations(job, choices), *_memory(job, choices)
     for line in (*_prepared(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
@@ -39,6 +44,14 @@ def print_sweep_lines(job: Job) -> None:
     lines = *_prepared(job, alone=False), describe_devices(job.simulation)
     for line in filter(NOTICES.is_new, lines):
         print(visible(line), flush=True)
+
+
+def _network(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
+    """Return the model's option, with the name and the weights of a library's network."""
+    name = choices["model"]
+    if name in ("timm", "torchvision"):
+        name = f"{name} {model.get('name')}"
+    return f"pretrained {name}" if model.get("pretrained") is True else name
 
 
 def _prepared(job: Job, alone: bool = True) -> tuple[str, ...]:
@@ -103,6 +116,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     """
     sim = job.simulation
     split, method = choices["partition"], choices["strategy"]
+    method += f" with {inner}" if (inner := choices.get("inner")) else ""
     loss = f", loss {choices['loss']}" if choices.get("loss", "auto") != "auto" else ""
     held_out = [] if sim.client_test is None else sim.client_test.rows
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
@@ -129,6 +143,9 @@ def _steps(period: Period) -> str:
     """Return the number of local steps between two synchronizations, as text."""
     if isinstance(period, ConstantPeriod):
         return f"H={period.period}"
+    if isinstance(period, Epochs):
+        most = "" if period.max_epochs is None else f" to {period.max_epochs}"
+        return f"{period.epochs:g}{most} local epoch{'s' * (period.epochs != 1 or bool(most))}"
     if isinstance(period, Around):
         return f"{'' if isinstance(period, Grace) else 'up to '}{_steps(period.within)}"
     if isinstance(period, Divided):

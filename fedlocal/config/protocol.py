@@ -51,6 +51,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         del cfg[PUBLISHED]
     try:
         _check_keys(block)
+        deviations = [*_deviations(block.get("deviations", ()), cfg)]
         found = [(cell, one) for cell, one in _results(block["sources"]) if _selects(cell, cfg)]
     except (TypeError, ValueError) as error:
         raise ValueError(f"the block {PUBLISHED} of the experiment: {error}") from error
@@ -67,7 +68,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
             "examples": shape,
             "is_npz": is_npz,
             "results": [asdict(one) for its, one in found if {*its} == {*cell}],
-            "deviations": [*map(str, block.get("deviations", ()))],
+            "deviations": deviations,
             "changed": [*_changes(cfg, protocol, is_npz)],
         }
     with open_dict(cfg):
@@ -121,6 +122,20 @@ def _results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResul
                 raise ValueError(f"a result is a number or [mean, deviation], got {value}")
             named = dict(zip(("value", "std"), numbers, strict=False))
             yield shlex.split(str(cell)), PublishedResult(**named, **about)
+
+
+def _deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
+    """Yield the deviations of a run; an entry {overrides: text} applies to the runs it selects."""
+    for entry in entries:
+        if not isinstance(entry, dict):
+            yield str(entry)
+            continue
+        for cell, text in entry.items():
+            if "=" not in str(cell):
+                # A sentence with a colon.
+                yield f"{cell}: {text}"
+            elif _selects(shlex.split(str(cell)), cfg):
+                yield str(text)
 
 
 def _selects(cell: Sequence[str], cfg: DictConfig) -> bool:

@@ -115,7 +115,9 @@ def tell_unread(cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str,
         else:
             group = "rate" if key.endswith("lr") else "period"
             group = group if group in choices else "strategy"
-            log.warning("%s=%s has no effect with %s=%s", key, value, group, choices.get(group))
+            option = choices.get(group)
+            advice = "; add period=constant" if (key, option) == ("H", "epochs") else ""
+            log.warning("%s=%s has no effect with %s=%s%s", key, value, group, option, advice)
     for key in sorted(given):
         _tell_alone(cfg, key)
     if OmegaConf.select(cfg, "inner._target_") == SGD and "betas" in cfg.strategy:

@@ -131,6 +131,7 @@ def write_published(comparisons: Sequence[Comparison], names: Names, into: Path)
         | {"n": one.group.size, "ours": one.mean, "ours_std": one.std}
         | {"published": one.result.value, "published_std": one.result.std}
         | {"difference": one.difference, "changed": " ".join(one.record["changed"])}
+        | {"npz_test_examples": one.record.get("npz_test_examples")}
         for row, one in zip(_settings(comparisons), comparisons, strict=True)
     ]
     defined = [{k: None if x is not None and x != x else x for k, x in r.items()} for r in rows]

@@ -98,7 +98,10 @@ def show_published_run(folder: Path) -> None:
     from fedlocal.report.published import comparisons_of
     from fedlocal.report.runs import Group, read_run
 
-    show_published(comparisons_of([Group("", {}, (read_run(folder, ""),))]))
+    comparisons = comparisons_of([Group("", {}, (read_run(folder, ""),))])
+    show_published(comparisons)
+    if not comparisons:
+        print("the recipe has no published result for this method and these settings")
 
 
 def show_table(table: "PaperTable") -> None:

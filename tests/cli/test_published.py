@@ -198,3 +198,18 @@ def test_other_runs_have_no_published_results(cli, here):
     summary = json.loads((here / "s/0/summary.json").read_text())
     assert summary["config"]["published"] is True and "published" not in summary
     assert not (here / "s/published.csv").exists() and "difference" not in outcome.out
+
+
+def test_a_deviation_may_belong_to_one_method(here, recipe):
+    entries = "[{strategy=fedprox: Another mu.}, {Of all: full batches.}, "
+    text = RECIPE.replace("deviations: [", f"deviations: {entries}")
+    (here / "mine/experiment/paper.yaml").write_text(text)
+    shared = ["Of all: full batches.", "Batches are <b>shuffled</b> differently."]
+    assert record(recipe)["deviations"] == shared
+    assert record(recipe, "strategy=fedprox")["deviations"] == ["Another mu.", *shared]
+
+
+def test_a_run_without_a_published_result_says_so_and_names_its_optimizer(cli, recipe):
+    outcome = cli(*recipe, "strategy=fedadam", "inner=adam", "period=epochs", "rounds=1")
+    assert "fedadam with adam, 1 local epoch, 1 round" in outcome.out
+    assert "the recipe has no published result for this method" in outcome.out

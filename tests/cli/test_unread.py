@@ -66,7 +66,7 @@ LINES = {
     "rate=stich rate.shift=99 rate.strong_convexity=1 lr=3": "lr=3 has no effect with rate=stich",
     "strategy=minibatch_sgd H=5": "H=5 has no effect with strategy=minibatch_sgd",
     "strategy=fedavg strategy.epochs=1 rounds=5 H=5": "strategy.epochs=1 takes precedence over H=5",
-    "period=epochs rounds=5 H=5": "H=5 has no effect with period=epochs",
+    "period=epochs rounds=5 H=5": "H=5 has no effect with period=epochs; add period=constant",
     "rounds=5 steps=50": "rounds=5 takes precedence over steps=50",
     "strategy=fedavg strategy.epochs=1 strategy.period=5": (
         "strategy.epochs=1 takes precedence over strategy.period=5"
