@@ -22,9 +22,8 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
-from fedlocal.flower.app_bundle import write_app
+from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.deploy.processes import find_marked
-from fedlocal.flower.runtime import CLIENT_APP, SERVER_APP
 from fedlocal.report.runs import read_rows
 from fedlocal.tracking.stdout import ROUND
 from tests.deploy.loopback import LocalDeployment

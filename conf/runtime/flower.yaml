@@ -5,8 +5,10 @@ cpus: 1                 # CPU cores per SuperNode
 gpus: null
 # Time limit of a SuperNode in a round; after it, the SuperNode's clients count as absent.
 timeout_seconds: 600
-# Maximum wait for SuperNodes to connect, or to reconnect if the run needs all of them.
+# Maximum wait for SuperNodes that the run needs; then the run fails and can be resumed.
 patience_seconds: 600
+# SuperNodes needed to start and to count a round; null starts with all and continues with one.
+min_nodes: null
 inner:
   _target_: fedlocal.runtime.Vmapped
   executor: auto

@@ -33,6 +33,10 @@ FREE = (
 )  # fmt: skip
 # Keys among them that decide which examples are trained on, or which columns there are.
 BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_steps")
+# Keys in other groups that may differ: how long a Flower run waits, and for how many nodes.
+WAITING = ("runtime.timeout_seconds", "runtime.patience_seconds", "runtime.min_nodes")
+# Keys of `dataset=on_nodes` that the server sets from the sites' answers.
+OF_SITES = ("dataset.sizes", "dataset.tested", "dataset.learnt")
 OURS = ("fedlocal", "strategies", "partitions")
 # Number of differences that an error lists.
 SHOWN = 8
@@ -177,7 +181,7 @@ def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
 
 def is_bound(key: str) -> bool:
     """Return whether a resumed run must keep a setting."""
-    return key.partition(".")[0] not in FREE or key in BOUND
+    return key in BOUND or not (key.partition(".")[0] in FREE or key in WAITING)
 
 
 def given(origin: Origin) -> list[str]:
@@ -213,7 +217,9 @@ def other_code(before: Origin, now: Origin) -> list[str]:
 
 def _bound(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by their dotted keys."""
-    return {key: value for key, value in flatten(config).items() if is_bound(key)}
+    settings = flatten(config)
+    reported = OF_SITES if "dataset.own_client" in settings else ()
+    return {key: value for key, value in settings.items() if is_bound(key) and key not in reported}
 
 
 def _changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[str, Any, Any]]:

@@ -122,7 +122,7 @@ def _run(
     if isinstance(job.simulation.runtime, Distributed):
         progress = _of_first_rank(job.simulation.runtime, progress, job.simulation.start.device)
     if progress is None:
-        _remove_checkpoint(job, folder)
+        remove_checkpoint(job, folder)
         return read_rows(folder)
     job = replace(job, simulation=as_resumed(job.simulation, progress))
     if sweep is None:
@@ -162,7 +162,7 @@ def _run(
         progress = run(job.simulation, callbacks.progress, callbacks.after_round, release)
         result = result_of(job.simulation, progress)
         tracking.summary = write_outcome(job, result, origin, about, folder, sweep is None)
-    _remove_checkpoint(job, folder)
+    remove_checkpoint(job, folder)
     if held and sweep is not None:
         # The signal arrived after the last round; the sweep must still end.
         raise Interrupted("after its last round", folder, held[0])
@@ -275,7 +275,7 @@ def _check_data(folder: Path, job: Job) -> None:
         )
 
 
-def _remove_checkpoint(job: Job, folder: Path) -> None:
+def remove_checkpoint(job: Job, folder: Path) -> None:
     """Remove the checkpoint of a finished run, unless it is kept.
 
     By default a small checkpoint is kept, unless the run is private or cannot be resumed.

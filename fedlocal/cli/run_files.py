@@ -25,6 +25,7 @@ from fedlocal.rounds.results.predictions_file import PREDICTIONS
 from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.results.result_files import as_csv, finite, write_summary
 from fedlocal.rounds.results.retimed import clock_decided
+from fedlocal.rounds.results.sites import sites_summary
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
@@ -105,6 +106,7 @@ def _summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         **({} if job.digest is None else {DATA: job.digest()}),
         **({"held_out": str(job.tested.client)} if isinstance(job.tested, Site) else {}),
         **({"cross_validation": _fold(job.tested, sim)} if isinstance(job.tested, Fold) else {}),
+        **sites_summary(sim, result.ledger),
     }
 
 

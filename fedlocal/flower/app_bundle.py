@@ -17,6 +17,9 @@ import tomli_w
 # Values of a run's configuration in Flower, which must be flat.
 Value = str | int | float | bool
 
+SERVER_APP = "fedlocal.flower.server_app:app"
+CLIENT_APP = "fedlocal.flower.client_app:app"
+
 # Environment variable; if set, the end of the ServerApp is printed after its value.
 MARK = "FEDLOCAL_RUN"
 

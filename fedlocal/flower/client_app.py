@@ -3,7 +3,7 @@
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedlocal.flower.node_request import node_request, worker_folder
+from fedlocal.flower.node_request import node_request, own_site, worker_folder
 from fedlocal.flower.worker import call, log_shown
 
 app = ClientApp()
@@ -26,15 +26,15 @@ def train(message: Message, context: Context) -> Message:
 
 @app.evaluate()
 def evaluate(message: Message, context: Context) -> Message:
-    """Return the models of this node's members."""
+    """Return the models or scores of this node's members, or keep the trained model."""
     return _reply("evaluate", message, context)
 
 
 def _reply(kind: str, message: Message, context: Context) -> Message:
     asked = node_request(kind, message, context)
     folder = worker_folder(context)
-    # A run begins with a query, at which the worker says what it makes of the node's data.
-    with log_shown(folder if kind == "query" else None):
-        content, kept = call(folder, ANSWER, asked)
+    # The worker reports on the node's data and on the models that it has written.
+    with log_shown(folder):
+        content, kept = call(folder, ANSWER, asked, own_site(context))
     context.state = RecordDict(dict(kept))
     return Message(content, reply_to=message)

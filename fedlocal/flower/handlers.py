@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
-from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
+from flwr.app import RecordDict
 from omegaconf import open_dict
 from torch import Tensor
 
@@ -14,13 +14,17 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.nodes.on_nodes import OwnTableError
 from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.flower.handshake import read_token, with_sender, write_greeting
 from fedlocal.flower.node import LostError, Node, NodeState, StaleError, clients_of
+from fedlocal.flower.node_data import DATA, data_version, expected_data
 from fedlocal.flower.node_file import load_records, save_records
-from fedlocal.flower.node_request import NodeRequest
+from fedlocal.flower.node_models import CLOSING, keep_models
+from fedlocal.flower.node_request import NodeRequest, OwnSite
 from fedlocal.flower.records import (
     BROKEN,
     DIFFERENT,
     LOST,
+    OTHER_DATA,
     STALE,
     TrainRequest,
     read_restart_seed,
@@ -32,7 +36,8 @@ from fedlocal.flower.records import (
     write_score,
     write_state,
 )
-from fedlocal.rounds.checkpoints.fingerprint import shared_digest
+from fedlocal.flower.transport import Machine
+from fedlocal.rounds.checkpoints.fingerprint import examples_digest, shared_digest
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
@@ -44,8 +49,9 @@ from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.trees import leaves, take
 
 
-def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
-    """Return the content of the reply, and the records to keep. A refusal changes nothing."""
+def answer(node_request: NodeRequest, site: OwnSite) -> tuple[RecordDict, RecordDict]:
+    """Return the content of the reply, and the records to keep."""
+    site = site._replace(name=site.name or str(node_request.partition))
     if node_request.kind == "query" and node_request.data:
         # A run begins with the data as they are, whatever an earlier one has read.
         _job.cache_clear()
@@ -64,14 +70,14 @@ def answer(node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
     except (KeyError, ValueError, ConfigError) as error:
         reason = _for_the_server(error, node_request.data)
         refusal = write_refusal(DIFFERENT, f"this machine cannot build the run: {reason}")
-        return refusal, node_request.kept
+        return with_sender(refusal, site.name), node_request.kept
     if node_request.kind == "query" and node_request.data:
         files = node_request.data, node_request.classes, node_request.columns
         overview = _job(overrides, node_request.partition, *files).overview
         for line in () if overview is None else overview.lines():
             print(visible(line), flush=True)
     with cudnn_mode(deterministic):
-        return answer_as(node, digest, node_request)
+        return answer_as(node, digest, node_request, site)
 
 
 def _for_the_server(error: Exception, data: str) -> str:
@@ -85,44 +91,67 @@ def _for_the_server(error: Exception, data: str) -> str:
     return f"{data}{cause.where} cannot be used; this machine's own log gives the reason"
 
 
-def answer_as(node: Node, digest: str, node_request: NodeRequest) -> tuple[RecordDict, RecordDict]:
+def answer_as(
+    node: Node, digest: str, node_request: NodeRequest, site: OwnSite
+) -> tuple[RecordDict, RecordDict]:
     """Return the reply of a given node; see `answer`."""
-    kept = node_request.kept
+    kept = RecordDict(dict(node_request.kept))
     try:
-        refusal = _mismatch(digest, read_run_spec(node_request.content).digest)
-    except (KeyError, ValueError) as error:
-        refusal = write_refusal(BROKEN, f"the message cannot be read: {error}")
-    if refusal is not None:
-        return refusal, kept
-    if node_request.kind == "query":
-        return _introduction(node, node_request), kept
-    try:
-        train_request = read_train_request(node_request.content)
-        if (seed := read_restart_seed(node_request.content)) is not None:
-            node = _restarted(node, seed)
-        file = Path(node_request.state) / f"{train_request.run}.npz" if node_request.state else None
-        state = _stored_state(node, load_records(file) if file else kept, train_request.run)
-        if train_request.delivery.plan.scores:
-            scores = node.scores(state, train_request.delivery)
-            return write_answer([write_score(score) for score in scores]), kept
-        if node_request.kind == "evaluate":
-            return _vectors(node, train_request, node.models(state, train_request.delivery)), kept
-        if train_request.delivery.plan.gradients_only:
-            return _vectors(
-                node, train_request, node.gradients(state, train_request.delivery)
-            ), kept
-        reply, after = _trained(node, state, train_request)
+        reply = _mismatch(digest, read_run_spec(node_request.content).digest)
+        if reply is None:
+            reply = _reply(node, node_request._replace(kept=kept), site)
     except StaleError as error:
-        return write_refusal(STALE, str(error)), kept
+        reply = write_refusal(STALE, str(error))
     except (LostError, FileRefused) as error:
-        return write_refusal(LOST, str(error)), kept
+        reply = write_refusal(LOST, str(error))
     except (KeyError, ValueError) as error:
-        return write_refusal(BROKEN, f"the message cannot be read: {error}"), kept
-    records = write_state(train_request.run, after)
+        reply = write_refusal(BROKEN, f"the message cannot be read: {error}")
+    return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
+
+
+def _reply(node: Node, node_request: NodeRequest, site: OwnSite) -> RecordDict:
+    """Do what a message asks for; `node_request.kept` is updated in place."""
+    content, kept = node_request.content, node_request.kept
+    rows, version = _own_data(node, node_request)
+    if node_request.kind == "query":
+        machine = Machine(
+            0, node_request.partition, node_request.num_partitions, rows, node.outline
+        )
+        device = describe_device(node.sim.start.device)
+        return write_greeting(machine, device, version, keeps_models=bool(site.folder))
+    is_closing = CLOSING in content
+    if rows and not is_closing and content.config_records[DATA] != expected_data(rows, version):
+        return write_refusal(OTHER_DATA, f"its data have changed, and now have {rows} rows")
+    request = read_train_request(content)
+    if (seed := read_restart_seed(content)) is not None:
+        node = _restarted(node, seed)
+    file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
+    state = _stored_state(node, load_records(file) if file else kept, request.run)
+    delivery = request.delivery
+    if is_closing and site.folder:
+        keep_models(node, state, request, content, site.name, Path(site.folder))
+        return write_answer([b"\1"] * len(delivery.plan.members))
+    if delivery.plan.scores:
+        return write_answer([write_score(score) for score in node.scores(state, delivery)])
+    if node_request.kind == "evaluate":
+        return _vectors(node, request, node.models(state, delivery))
+    if delivery.plan.gradients_only:
+        return _vectors(node, request, node.gradients(state, delivery))
+    reply, after = _trained(node, state, request)
+    records = write_state(request.run, after)
     if file is None:
-        return reply, records
-    save_records(records, file)
-    return reply, kept
+        kept.update(records)
+    else:
+        save_records(records, file)
+    return reply
+
+
+def _own_data(node: Node, node_request: NodeRequest) -> tuple[int, int]:
+    """Return the number of rows and the version of the node's local data; zeros without any."""
+    if not node.data_digest:
+        return 0, 0
+    run, rows = read_token(node_request.content), _held(node.sim, node_request.partition)
+    return rows, data_version(run, node.data_digest, rows, node_request.state, node_request.kept)
 
 
 @lru_cache(maxsize=4)
@@ -166,7 +195,11 @@ def _node(
     clients = clients_of(len(sim.clients), partition, num_partitions)
     held_out = sim.client_test if data and sim.clients.ties is not None else None
     tested = None if held_out is None else len(held_out.rows[partition])
-    node = Node(sim, clients, outline(job.preparation, tested) if data else "")
+    node = Node(sim, clients, preparation=job.preparation)
+    if data:
+        tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
+        digest = examples_digest(sim.clients.x, sim.clients.y, *tests)
+        node = replace(node, outline=outline(job.preparation, tested), data_digest=digest)
     return node, shared_digest(sim), job.deterministic
 
 
@@ -184,17 +217,6 @@ def _mismatch(own: str, other: str) -> RecordDict | None:
         f"this machine's run has the digest {own[:12]}, the server's {other[:12]}; both need the"
         " same fedlocal, the same overrides, the same torch and the same data",
     )
-
-
-def _introduction(node: Node, node_request: NodeRequest) -> RecordDict:
-    machine: dict[str, ConfigRecordValues] = {
-        "partition-id": node_request.partition,
-        "num-partitions": node_request.num_partitions,
-        "examples": _held(node.sim, node_request.partition) if node_request.data else 0,
-        "outline": node.outline,
-        "device": describe_device(node.sim.start.device),
-    }
-    return RecordDict({"machine": ConfigRecord(machine)})
 
 
 def _held(sim: Simulation, client: int) -> int:

@@ -29,6 +29,21 @@ class NodeRequest(NamedTuple):
     state: str = ""
 
 
+class OwnSite(NamedTuple):
+    """The site of a node.
+
+    name: Its name; "" for the partition id. folder: Folder for its trained models; "" for none.
+    """
+
+    name: str = ""
+    folder: str = ""
+
+
+def own_site(context: Context) -> OwnSite:
+    """Return the site of this node."""
+    return OwnSite(*(str(context.node_config.get(key, "")) for key in ("site-name", "site-folder")))
+
+
 def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     """Return the request of a message to this node."""
     own = context.node_config

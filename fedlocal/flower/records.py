@@ -34,6 +34,9 @@ MAX_SCORE_BYTES = 1 << 20
 
 # Causes of refusals.
 STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
+OTHER_DATA = "other data"
+# Causes after which a new handshake tells what has changed at the site.
+CHANGES = (DIFFERENT, OTHER_DATA)
 
 
 class RunSpec(NamedTuple):
@@ -122,13 +125,22 @@ def read_train_request(content: RecordDict) -> TrainRequest:
         steps=ints["steps"],
     )
     payloads = tuple(_split(content.array_records["broadcast"], head["sizes"]))
-    run = str(head["run"])
-    # It names a file on the node.
-    if not re.fullmatch(r"\w{1,64}", run):
-        raise ValueError(f"{run[:80]!r} is not a valid run token")
+    run = run_token(head)
     counted, rows = (np.array(head[key], dtype=np.int64) for key in ("counted", "rows"))
     delivery = Delivery(plan, counted, rows, bool(head["whole"]), payloads)
     return TrainRequest(run, read_run_spec(content), delivery)
+
+
+def run_token(head: Mapping[str, Any]) -> str:
+    """Return the run's token in a message, after checking that it can name a file on the node.
+
+    Raises:
+        KeyError, ValueError: There is no valid token.
+    """
+    run = str(head["run"])
+    if not re.fullmatch(r"\w{1,64}", run):
+        raise ValueError(f"{run[:80]!r} is not a valid run token")
+    return run
 
 
 def read_restart_seed(content: RecordDict) -> int | None:

@@ -1,83 +1,73 @@
 """Clients on Flower's nodes, as seen by the server."""
 
-import logging
 from dataclasses import dataclass
-from time import monotonic, sleep
 from typing import Any
-from uuid import uuid4
 
 import numpy as np
 import torch
 from flwr.app import RecordDict
-from flwr.serverapp import Grid
 from torch import Tensor
 
+from fedlocal.flower.attendance import site_entries
 from fedlocal.flower.node import FRESH
-from fedlocal.flower.node_overrides import with_preparation
-from fedlocal.flower.records import RunSpec, read_score
+from fedlocal.flower.quorum import gather
+from fedlocal.flower.records import read_score
+from fedlocal.flower.roll_call import RollCall
 from fedlocal.flower.round_requests import (
     Read,
     RemoteClients,
-    check_hope,
+    Request,
     model_reader,
     request_contents,
     round_requests,
-    settle,
     upload_reader,
 )
-from fedlocal.flower.transport import Meeting, exchange, introduce, meet
+from fedlocal.flower.site_data import DataChanged, unadopted
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.checkpoints.fingerprint import shared_digest
 from fedlocal.rounds.client_columns import client_metrics
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
 from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import link_noise
-from fedlocal.rounds.messages.payload import check_messages
-from fedlocal.rounds.metrics import check_measured, empty_columns
+from fedlocal.rounds.results.sites import OnSites
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import expand, stack
 
-log = logging.getLogger(__name__)
-
-
-# Longest pause in seconds between two requests to a node that is needed and does not answer.
-LONGEST_WAIT = 16.0
-
 
 @dataclass(frozen=True, eq=False)
-class FlowerNodes:
-    """Clients spread over W machines, in blocks of nearly equal size.
+class FlowerNodes(OnSites):
+    """Clients spread over W sites, in blocks of nearly equal size.
 
     Attributes:
-        grid: Flower's access to its nodes.
-        pact: The specification from which the server and the nodes build the run.
-        start: The state of the clients before the first round.
-        timeout_seconds: A machine that has not answered by then has dropped out of the round.
-        patience_seconds: Methods that need every client wait this long for a node that has dropped
-            out.
-        node_devices: The device that each node reported before the first round, [W].
+        roll_call: The sites and their nodes.
+        min_nodes: A round counts only with usable answers from so many sites, or from all that it
+            asks. A method that needs every client always waits for all.
     """
 
-    grid: Grid
-    run_spec: RunSpec
-    start: RemoteClients
-    timeout_seconds: float = 600.0
-    patience_seconds: float = 3600.0
-    node_devices: tuple[str, ...] = ()
+    roll_call: RollCall
+    min_nodes: int = 1
+
+    @property
+    def node_devices(self) -> tuple[str, ...]:
+        """The device that each site has reported, [W]."""
+        return tuple(site.device for site in self.roll_call.sites)
 
     def init(self, sim: Simulation) -> RemoteClients:
         """See `Population.init`."""
-        return self.start
+        roll_call = self.roll_call
+        return RemoteClients(
+            roll_call.token, roll_call.machines(), np.full(len(sim.clients), FRESH)
+        )
 
     def train(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
         """See `Population.train`."""
-        read, everyone = upload_reader(sim, plan), sim.strategy.needs_everyone
-        remote, uploads, reached = self._gather("train", sim, state, plan, read, everyone)
+        uploads, reached = self._train(sim, state, plan, upload_reader(sim, plan))
+        remote = state.clients._replace(machines=self.roll_call.machines())
         return count_uploads(sim, remote, plan, uploads, reached)
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
@@ -94,8 +84,7 @@ class FlowerNodes:
         A client that does not answer is not asked to train either.
         """
         plan = plan._replace(gradients_only=True)
-        read, everyone = model_reader(sim, plan), sim.strategy.needs_everyone
-        _, found, _ = self._gather("train", sim, state, plan, read, everyone)
+        found, _ = self._train(sim, state, plan, model_reader(sim, plan))
         members = plan.members[np.isin(plan.members, list(found))]
         none = sim.start.new_zeros(0, len(sim.start))
         return members, torch.stack([found[int(c)] for c in members]) if found else none
@@ -113,7 +102,7 @@ class FlowerNodes:
             return broadcast_rows(state.server.anchor, ids)
         plan = evaluation_plan(state, everyone)
         read = model_reader(sim, plan)
-        _, models, _ = self._gather("evaluate", sim, state, plan, read, everyone=True)
+        models, _ = self._gather("evaluate", sim, state, plan, read, least=None)
         return torch.stack([models[int(c)] for c in everyone])
 
     def own(self, sim: Simulation, state: RunState) -> LocalParts | None:
@@ -131,8 +120,29 @@ class FlowerNodes:
             return read_score(data, names)
 
         plan = evaluation_plan(state, ids, scores=True)
-        _, scores, _ = self._gather("evaluate", sim, state, plan, read, everyone=False)
+        scores, _ = self._gather("evaluate", sim, state, plan, read, self.min_nodes)
         return {int(client): scores[client] for client in ids if client in scores}
+
+    def _summary(self, sim: Simulation, ledger: Ledger) -> dict[str, Any]:
+        sites = self.roll_call.sites
+        entries: dict[str, Any] = {"sites": site_entries(sites, ledger.records, len(sim.clients))}
+        if sim.clients.here is not None and not all(site.examples for site in sites):
+            weights = zip(sites, sim.clients.counts.tolist(), strict=True)
+            entries["client_weights"] = [
+                count if site.examples else None for site, count in weights
+            ]
+        if any(site.data_changes for site in sites):
+            entries["clock_decided"] = "the data of a site changed during the run"
+        return entries
+
+    def _train(
+        self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read
+    ) -> tuple[dict[int, Any], IntArray]:
+        self.roll_call.check_stop()
+        least = None if sim.strategy.needs_everyone else self.min_nodes
+        found = self._gather("train", sim, state, plan, read, least)
+        self.roll_call.save()
+        return found
 
     def _gather(
         self,
@@ -141,67 +151,22 @@ class FlowerNodes:
         state: RunState,
         plan: RoundPlan,
         read: Read,
-        everyone: bool,
-    ) -> tuple[RemoteClients, dict[int, Any], IntArray]:
-        """Ask the nodes until each has answered or is given up.
+        least: int | None,
+    ) -> tuple[dict[int, Any], IntArray]:
+        """See `fedlocal.flower.quorum.gather`.
 
-        Returns:
-            The nodes as they are now, the values read by client, and the clients reached.
+        Raises:
+            DataChanged: A site has joined with data of its own, or its data have changed.
         """
-        remote: RemoteClients = state.clients
-        pending = round_requests(sim, remote, plan)
-        found: dict[int, Any] = {}
-        reached = plan.invited[:0]
-        deadline, pause = monotonic() + self.patience_seconds, 1.0
-        while pending:
-            remote = self._roll_call(remote)
-            contents = request_contents(sim, state, remote, self.run_spec, pending)
-            replies = self._ask(kind, plan, remote, contents)
-            settled = settle(sim, pending, replies, read, everyone)
-            found |= settled.values
-            reached = np.union1d(reached, settled.reached)
-            pending = settled.again
-            check_hope(pending, late=monotonic() > deadline)
-            if pending:
-                # A disconnected node needs a while to come back, and each attempt warns of it.
-                sleep(pause)
-                pause = min(2 * pause, LONGEST_WAIT)
-        return remote, found, reached
+        roll_call = self.roll_call
 
-    def _roll_call(self, remote: RemoteClients) -> RemoteClients:
-        """Recognize nodes that came back under another node id.
+        def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
+            if unadopted(roll_call):
+                raise DataChanged
+            return request_contents(sim, state, roll_call.run_spec, requests, roll_call.sites)
 
-        A connected node is never replaced, because it holds the clients' state and its local data.
-        """
-        online = set(self.grid.get_node_ids())
-        machines = list(remote.machines)
-        gone = {p for p, machine in enumerate(machines) if machine.node not in online}
-        unknown = sorted(online - {machine.node for machine in machines})
-        if not gone or not unknown:
-            return remote
-        for machine in introduce(self.grid, unknown, self.run_spec, self.timeout_seconds):
-            known = machine.partition in gone and machine.num_partitions == len(machines)
-            # Checkpoints of earlier versions have none.
-            before = machines[machine.partition].outline if known else ""
-            if before and machine.outline != before:
-                log.warning(
-                    "node %d is left out: it reads the data of partition %d with other columns or"
-                    " classes than before",
-                    *(machine.node, machine.partition),
-                )
-            elif known:
-                log.warning("partition %d is now on node %d", machine.partition, machine.node)
-                machines[machine.partition] = machine
-        return remote._replace(machines=tuple(machines))
-
-    def _ask(
-        self, kind: str, plan: RoundPlan, remote: RemoteClients, contents: dict[int, RecordDict]
-    ) -> dict[int, RecordDict]:
-        """Return the replies that arrived, by partition."""
-        nodes = {remote.machines[p].node: p for p in contents}
-        by_node = {node: contents[p] for node, p in nodes.items()}
-        replies = exchange(self.grid, kind, by_node, str(plan.round_index), self.timeout_seconds)
-        return {nodes[node]: content for node, content in replies.items()}
+        requests = round_requests(sim, state.clients, plan)
+        return gather(sim, roll_call, kind, requests, write, read, least)
 
 
 def count_uploads(
@@ -221,34 +186,3 @@ def count_uploads(
         sim.strategy.uplink, Purpose.UPLINK, members, plan.round_index, sim.seed, sim.start
     )
     return remote._replace(counted=rounds), Answers(members, reached, stacked, noise)
-
-
-def population(
-    sim: Simulation,
-    overrides: str,
-    grid: Grid,
-    patience_seconds: float = 600.0,
-    timeout_seconds: float = 600.0,
-    met: Meeting | None = None,
-) -> FlowerNodes:
-    """Return the clients of a run, built from these overrides, on the nodes of a grid.
-
-    Waits for the nodes, unless an earlier run of the same grid has found them.
-
-    Raises:
-        TimeoutError: A partition has no node, or one that refuses the run.
-        ValueError: The run reads a column that is empty in every row, or needs messages that do not
-            exist on Flower.
-    """
-    check_messages(sim)
-    check_measured(sim, away=True)
-    if sim.has_personal:
-        log.warning(
-            "the columns %s stay empty: personalized parts of the model never leave their machines",
-            ", ".join(empty_columns(sim, away=True)),
-        )
-    run_spec = RunSpec(with_preparation(overrides), shared_digest(sim))
-    expected = None if sim.clients.here is None else len(sim.clients)
-    machines, devices = met or meet(grid, run_spec, patience_seconds, expected)
-    start = RemoteClients(uuid4().hex, machines, np.full(len(sim.clients), FRESH))
-    return FlowerNodes(grid, run_spec, start, timeout_seconds, patience_seconds, devices)

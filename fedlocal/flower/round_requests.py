@@ -1,7 +1,7 @@
 """Send one round's requests to the nodes, collect the replies, and decide on retries."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -10,7 +10,9 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.node import FRESH, Delivery, clients_of
+from fedlocal.flower.node_data import DATA, expected_data
 from fedlocal.flower.records import (
+    CHANGES,
     LOST,
     STALE,
     RunSpec,
@@ -19,6 +21,7 @@ from fedlocal.flower.records import (
     read_refusal,
     write_train_request,
 )
+from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
@@ -27,10 +30,6 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 
 log = logging.getLogger(__name__)
-
-# Attempts for a node that answers with something that cannot be used.
-ATTEMPTS = 3
-
 
 # Reader of one client's payload; raises ValueError if it cannot be used.
 Read = Callable[[int, bytes], Any]
@@ -85,9 +84,9 @@ def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> d
 def request_contents(
     sim: Simulation,
     state: RunState,
-    remote: RemoteClients,
     run_spec: RunSpec,
     pending: dict[int, Request],
+    sites: Sequence[Site],
 ) -> dict[int, RecordDict]:
     """Return the contents of the messages that carry the requests."""
 
@@ -98,6 +97,7 @@ def request_contents(
             return pack_broadcast(sim, state, row, whole)
         return pack_model(sim.messages.model, state.server.anchor[row], row, state.round_index)
 
+    remote: RemoteClients = state.clients
     contents = {}
     for partition, request in pending.items():
         plan = request.plan
@@ -112,6 +112,8 @@ def request_contents(
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
         contents[partition] = write_train_request(train_request, sim.restart_seed)
+        if (site := sites[partition]).examples:
+            contents[partition][DATA] = expected_data(site.examples, site.data_version)
     return contents
 
 
@@ -149,9 +151,9 @@ def settle(
     pending: dict[int, Request],
     replies: dict[int, RecordDict],
     read: Read,
-    everyone: bool,
+    sites: Sequence[Site],
 ) -> Settled:
-    """Read the replies by partition, and decide which nodes are asked again.
+    """Read the replies by partition, and make a new request for each site without a usable one.
 
     Raises:
         RuntimeError: A node has lost a state that the method needs.
@@ -159,7 +161,7 @@ def settle(
     values: dict[int, Any] = {}
     reached, again = np.array([], dtype=np.int64), {}
     for partition, request in pending.items():
-        outcome = _outcome(sim, request, replies.get(partition), read, everyone)
+        outcome = _outcome(sim, request, replies.get(partition), read, sites[partition].name)
         values |= outcome.values
         if outcome.reached:
             reached = np.union1d(reached, request.plan.invited)
@@ -177,40 +179,49 @@ class Outcome(NamedTuple):
 
 
 def _outcome(
-    sim: Simulation, request: Request, content: RecordDict | None, read: Read, everyone: bool
+    sim: Simulation, request: Request, content: RecordDict | None, read: Read, site: str
 ) -> Outcome:
     if content is None:
-        return Outcome({}, False, request if everyone else None)
-    again = request._replace(attempts=request.attempts + 1) if everyone else None
+        return Outcome({}, False, request)
+    again = request._replace(attempts=request.attempts + 1)
     if (refused := read_refusal(content)) is not None:
         cause, text = refused
-        log.warning("a node cannot run round %d: %s", request.plan.round_index, text)
+        if cause not in CHANGES:
+            log.warning("site %s cannot run %s: %s", site, _round(request.plan), text)
         if cause == STALE and not request.whole:
             again = request._replace(whole=True)
         elif cause == LOST and not request.afresh:
-            again = _afresh(sim, request, text)
+            again = _afresh(sim, request, text, site)
         return Outcome({}, False, again)
-    values = _read_all(request.plan, content, read)
+    values = _read_all(request.plan, content, read, site)
     complete = len(values) == len(request.plan.members)
     return Outcome(values, True, None if complete else again)
 
 
-def _read_all(plan: RoundPlan, content: RecordDict, read: Read) -> dict[int, Any]:
+def _read_all(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> dict[int, Any]:
     values, members = {}, plan.members.tolist()
     try:
         payloads = read_answer(content, len(members))
     except ValueError as error:
-        log.warning("clients %s in round %d are refused: %s", members, plan.round_index, error)
+        log.warning("the answer of site %s in %s is refused: %s", site, _round(plan), error)
         return {}
     for client, payload in zip(members, payloads, strict=True):
         try:
             values[client] = read(client, payload)
         except ValueError as error:
-            log.warning("client %d in round %d is refused: %s", client, plan.round_index, error)
+            log.warning(
+                "client %d of site %s is refused in %s: %s", client, site, _round(plan), error
+            )
     return values
 
 
-def _afresh(sim: Simulation, request: Request, text: str) -> Request:
+def _round(plan: RoundPlan) -> str:
+    """Name the round of a plan as the progress lines do; a plan without steps follows its round."""
+    is_evaluation = len(plan.steps) and not plan.steps.any()
+    return f"round {plan.round_index + (not is_evaluation)}"
+
+
+def _afresh(sim: Simulation, request: Request, text: str, site: str) -> Request:
     """Return the request to start from initial states, where the method allows it.
 
     A lost residual or momentum buffer costs some progress; a drift, a control variate or a model
@@ -219,21 +230,10 @@ def _afresh(sim: Simulation, request: Request, text: str) -> Request:
     kept = sim.fresh_client()
     if any(True for _ in leaves((kept.correction, kept.mixing, kept.own))):
         raise RuntimeError(
-            f"the run cannot continue: {text}, and the method needs that state. Start SuperNodes"
-            " with 'state=FOLDER' in --node-config, so that the state survives a restart"
+            f"the run cannot continue: at site {site}, {text}, and the method needs that state."
+            " Start SuperNodes with 'state=FOLDER' in --node-config, so that the state survives a"
+            " restart"
         )
-    log.warning(
-        "the node's clients %s restart from their initial state", request.plan.members.tolist()
-    )
+    members = request.plan.members.tolist()
+    log.warning("the clients %s of site %s restart from their initial state", members, site)
     return request._replace(afresh=True)
-
-
-def check_hope(again: dict[int, Request], late: bool) -> None:
-    """Raise RuntimeError if the nodes that must be asked again are not going to answer."""
-    tried = [partition for partition, request in again.items() if request.attempts >= ATTEMPTS]
-    if tried or (late and again):
-        raise RuntimeError(
-            f"the machines of partitions {tried or sorted(again)} sent no usable reply (the log"
-            " above says why), and every client is needed. Restart these machines, or use a"
-            " method that allows clients to be missing (local_sgd, fedavg, slowmo)"
-        )

@@ -13,7 +13,7 @@ from fedlocal.cli.run import CHECKPOINT
 from fedlocal.config.build import Job
 from fedlocal.config.compose import is_command
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.app_bundle import write_app
+from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_shares import placed
 from fedlocal.report.runs import read_rows
@@ -22,11 +22,9 @@ from fedlocal.rounds.results.devices import WITH_NODES, PlansDevices, describe_d
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runtime import Vmapped
 from fedlocal.tracking.stdout import ROUND
+from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import gpu_count
 from fedlocal.utils.outputs import NOTICES
-
-SERVER_APP = "fedlocal.flower.server_app:app"
-CLIENT_APP = "fedlocal.flower.client_app:app"
 
 
 @dataclass(frozen=True)
@@ -37,18 +35,24 @@ class FlowerEngine(Engine, PlansDevices):
 
     Attributes:
         timeout_seconds: A node that does not reply within this time drops out of the round.
-        patience_seconds: How long to wait for the nodes at the start of the run. A method that
-            needs every client also waits this long for a node that has dropped out.
+        patience_seconds: How long the run waits for nodes that it needs, at its start and in a
+            round. Then it fails, and can be resumed.
         inner: Runtime that trains the clients within each node.
+        min_nodes: Number of nodes with which a run starts or resumes, and whose answers a round
+            needs. None starts a new run with all nodes and continues with one, unless the method
+            needs every client.
     """
 
     timeout_seconds: float = 600.0
     patience_seconds: float = 600.0
     inner: Runtime = field(default_factory=Vmapped)
+    min_nodes: int | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is invalid, or if the command runs on Windows."""
         super().__post_init__()
+        if self.min_nodes is not None:
+            check_whole("min_nodes", self.min_nodes, 1)
         # Only the command starts the engine; a ServerApp and nodes just read these settings.
         if is_command():
             check_system()

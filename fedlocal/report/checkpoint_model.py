@@ -27,6 +27,8 @@ from fedlocal.report.hydra_records import read_record
 from fedlocal.report.unfinished import ORIGIN
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.results.client_names import CLIENT_NAMES
 from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import with_whole_stacks
@@ -82,6 +84,12 @@ def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
             ) from error
         saved = _checkpoint(folder)
     assert job.preparation is not None
+    is_here = isinstance(saved.progress.state.clients, ClientTable)
+    if not is_here and has_own_models(job.simulation):
+        raise ValueError(
+            f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
+            " after `fedlocal-deploy stop`, predict with models/ at a site"
+        )
     result = result_of(job.simulation, with_whole_stacks(saved.progress._replace(best=None)))
     result.save_files(into)
     (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")

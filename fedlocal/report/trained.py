@@ -25,6 +25,7 @@ from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.checkpoint_model import export_checkpoint
 from fedlocal.report.runs import read_runs
 from fedlocal.rounds.results.client_names import read_client_names
+from fedlocal.rounds.results.site_folder import read_site_model
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.formats import with_present_targets
@@ -46,11 +47,12 @@ def predict(
     checkpoint is used.
 
     Args:
-        folder: The run folder.
+        folder: The run folder, or `models/RUN` in the folder of a site of a deployment.
         rows: A file or a DataFrame with the columns of the training table, in any order; the target
             column is not needed. One row as `{column: value}`, or a list of such rows, also works.
         client: The client whose personalized model is used, as a number from 0 to K - 1 or as a
-            name. None uses the global model, if the run has one.
+            name. None uses the global model, if the run has one. A site's folder holds one model,
+            which is the site's personalized model if it has one.
 
     Returns:
         A DataFrame with the predicted target of each row, with classes given by name. For
@@ -63,6 +65,12 @@ def predict(
             missing or has a different unit, or the model's outputs are not finite.
     """
     folder = Path(folder).expanduser()
+    if (stored := read_site_model(folder)) is not None:
+        if client not in (None, stored.site, *stored.clients):
+            raise ValueError(
+                f"{folder} holds only the model of site {stored.site}; leave out client={client!r}"
+            )
+        return _predict(folder, folder, {"config": stored.config}, rows, None)
     if (folder / "summary.json").exists() or not (folder / "origin.json").exists():
         return _predict(folder, folder, read_runs([folder])[0].summary, rows, client)
     with TemporaryDirectory() as place:
@@ -204,7 +212,7 @@ def _take_own(
     if not personal.exists():
         raise ValueError(
             f"{folder}: the personalized models are on the clients' machines, and not in this"
-            " folder"
+            " folder; each site has its own in models/"
         )
     check_unchanged(personal)
     parts: dict[str, Any] = load_file(personal)

@@ -5,7 +5,8 @@ import time
 import pytest
 
 from fedlocal.cli import run_files
-from fedlocal.flower import remote_population, transport
+from fedlocal.flower import quorum, roll_call, transport
+from tests.flower.lab import Lab
 
 
 @pytest.fixture(autouse=True)
@@ -20,8 +21,9 @@ def pauses_cost_nothing(monkeypatch):
     def sleep(seconds: float) -> None:
         slept[0] += seconds
 
-    for module in (transport, remote_population):
+    for module in (transport, roll_call):
         monkeypatch.setattr(module, "sleep", sleep)
+    for module in (transport, roll_call, quorum):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
 
 
@@ -29,3 +31,8 @@ def pauses_cost_nothing(monkeypatch):
 def nothing_is_drawn(monkeypatch):
     """A run's curves take half a second, and nobody looks at them here."""
     monkeypatch.setattr(run_files, "draw", lambda groups, path, *_: path.write_bytes(b""))
+
+
+@pytest.fixture
+def lab(tmp_path):
+    return Lab(tmp_path)

@@ -3,17 +3,16 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
-import numpy as np
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedlocal.flower.handlers import answer_as
 from fedlocal.flower.inprocess import InProcessGrid, faultless
-from fedlocal.flower.node import FRESH, Node, clients_of
-from fedlocal.flower.node_request import NodeRequest
+from fedlocal.flower.node import Node, clients_of
+from fedlocal.flower.node_request import NodeRequest, OwnSite
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.remote_population import FlowerNodes, RemoteClients
-from fedlocal.flower.transport import meet
+from fedlocal.flower.remote_population import FlowerNodes
+from fedlocal.flower.roll_call import RollCall
 from fedlocal.rounds.checkpoints.fingerprint import run_digest
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_messages
@@ -58,7 +57,7 @@ class Rig:
                 kind, message.content, context.state, partition, self.num_nodes, state=folder
             )
             digest = self.digest(partition, run_digest(self.sim))
-            content, kept = answer_as(node, digest, node_request)
+            content, kept = answer_as(node, digest, node_request, OwnSite(str(partition)))
             context.state = RecordDict(dict(kept))
             return Message(self.tamper(partition, kind, content), reply_to=message)
 
@@ -69,16 +68,11 @@ class Rig:
 
     def over_nodes(self) -> Simulation:
         run_spec = RunSpec("", run_digest(self.sim))
-        machines, devices = meet(self.grid, run_spec, 5.0)
-        population = FlowerNodes(
-            self.grid,
-            run_spec,
-            RemoteClients("run", machines, np.full(len(self.sim.clients), FRESH)),
-            self.timeout_seconds,
-            self.patience_seconds,
-            devices,
+        roll_call = RollCall(
+            self.grid, run_spec, self.timeout_seconds, self.patience_seconds, "run"
         )
-        return replace(self.sim, population=population)
+        roll_call.meet(lambda count: count)
+        return replace(self.sim, population=FlowerNodes(roll_call))
 
     def run(self) -> tuple[Simulation, RunState, Ledger]:
         with self.grid.running():

@@ -9,9 +9,8 @@ from safetensors.torch import load_file
 from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
-from fedlocal.flower.app_bundle import write_app
+from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.deploy.processes import find_marked
-from fedlocal.flower.runtime import CLIENT_APP, SERVER_APP
 from fedlocal.report.runs import read_rows
 from tests.deploy.loopback import LocalDeployment
 
@@ -94,7 +93,7 @@ def test_a_node_that_never_comes_back_is_left_out(tmp_path):
     # An absent client's bytes are not counted.
     sent = [row["uplink_bytes"] for row in rows]
     assert sent[3] - sent[2] == sent[0] // 2
-    assert any("has not answered" in line for line in seen)
+    assert any("site 1 is absent" in line for line in seen)
 
 
 def folders(tmp_path):

@@ -99,7 +99,9 @@ def test_a_method_that_needs_everyone_gives_up_in_words():
     in_process(simulation(vrl_sgd(0.1, 3), rounds=1))
     rig = Rig(simulation(vrl_sgd(0.1, 3)), NODES, carry=lost_reply(4, 0, times=99))
     rig.timeout_seconds, rig.patience_seconds = 2, 3
-    with pytest.raises(RuntimeError, match=r"partitions \[4\] sent no usable reply"):
+    with pytest.raises(
+        TimeoutError, match=r"needs 5 sites, .* no usable answer from site 4 for 3 s"
+    ):
         rig.run()
 
 
@@ -131,7 +133,7 @@ def test_a_restarted_node_that_keeps_nothing(caplog):
     rig.carry = forgetful(rig, partition=3, after_round=2)
     over = rig.run()
     assert "has lost the state that clients [3] keep between rounds" in caplog.text
-    assert "the node's clients [3] restart from their initial state" in caplog.text
+    assert "the clients [3] of site 3 restart from their initial state" in caplog.text
     assert "since round 2, but this node's copy of the global model is from round -1" in caplog.text
     answered = [int((record.steps > 0).sum()) for record in over[2].records]
     assert answered == [NODES] * 6
@@ -228,7 +230,7 @@ def test_a_wrong_upload_is_refused_and_the_run_goes_on(wrong, caplog):
     over = Rig(simulation(strategy), NODES, tamper=spoiled(change, 1)).run()
     np.testing.assert_array_equal(params(over), without_client_3())
     line = next(r.getMessage() for r in caplog.records if "refused" in r.getMessage())
-    assert re.match(r"client(s \[3\] in round 1 are| 3 in round 1 is) refused: ", line)
+    assert re.match("(the answer of site 3 in round 2 is refused|client 3 .* in round 2): ", line)
     assert says in line
 
 
@@ -247,7 +249,7 @@ def test_a_wrong_upload_leaves_the_others_of_its_node(caplog):
     over = Rig(simulation(strategy), 2, tamper=tamper).run()
     here = in_process(simulation(strategy, faults=Silent(client=3, round_index=0)))
     np.testing.assert_array_equal(params(over), params(here))
-    assert "client 3 in round 0 is refused" in caplog.text
+    assert "client 3 of site 1 is refused in round 1" in caplog.text
 
 
 @pytest.mark.parametrize("sizes", [None, [], [1.5], [-1], [10**9], 7])
@@ -264,7 +266,7 @@ def test_lengths_that_are_wrong_are_a_reply_that_is_refused(sizes, caplog):
     over = Rig(simulation(strategy), NODES, tamper=tamper).run()
     here = in_process(simulation(strategy, faults=Silent(client=3, round_index=0)))
     np.testing.assert_array_equal(params(over), params(here))
-    assert "clients [3] in round 0 are refused" in caplog.text
+    assert "the answer of site 3 in round 1 is refused" in caplog.text
 
 
 def test_an_upload_that_is_not_finite_is_left_out_by_the_guard():
@@ -304,7 +306,7 @@ def test_a_machine_with_another_strategy_is_left_out(caplog):
         2,
         digest=lambda partition, digest: "0" * 64 if partition else digest,
     )
-    with pytest.raises(TimeoutError, match=r"^the run is refused by node \d+: .* digest 0{12}"):
+    with pytest.raises(TimeoutError, match=r"^the run is refused by site 1: .* digest 0{12}"):
         rig.run()
     # Each node was asked once, and has answered.
     assert len(rig.messages) == 4

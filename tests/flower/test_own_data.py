@@ -113,7 +113,7 @@ def test_a_flower_strategy_counts_the_examples_of_the_machines(machines):
 def test_every_machine_needs_data(tmp_path, machines, caplog):
     paths, _ = machines
     overrides = f"{COMMON} runtime=flower runtime.patience_seconds=6"
-    with pytest.raises(Exception, match="refused by node 10000000002"):
+    with pytest.raises(Exception, match="refused by site 2"):
         run(tmp_path, overrides, [*paths[:2], {}])
     assert "dataset=on_nodes needs data= on every SuperNode" in caplog.text
 
@@ -122,7 +122,7 @@ def test_a_label_out_of_range_is_said_by_the_machine(tmp_path, machines, caplog)
     paths, held = machines
     np.savez(tmp_path / "bad.npz", x=held[0][0].numpy(), y=np.full(9, 7))
     overrides = f"{COMMON} runtime=flower runtime.patience_seconds=6"
-    with pytest.raises(Exception, match="refused by node 10000000000"):
+    with pytest.raises(Exception, match="refused by site 0"):
         run(tmp_path, overrides, [{"data": str(tmp_path / "bad.npz")}, *paths[1:]])
     assert "7" in caplog.text and "this machine cannot build the run" in caplog.text
 
@@ -178,7 +178,7 @@ def test_tables_in_different_orders_are_refused_or_prepared_alike(tmp_path):
 
     configs = [{"data": str(tmp_path / f"hospital {i}/n.csv")} for i in range(2)]
     overrides = f"{common} dataset.input_shape=[2] dataset.num_classes=2"
-    with pytest.raises(ValueError, match="partition 0 has the columns age, dose, and partition 1"):
+    with pytest.raises(TimeoutError, match="site 0 has the columns age, dose, and site 1"):
         run(tmp_path, overrides, configs)
 
 
@@ -206,7 +206,7 @@ def test_a_cell_that_cannot_be_used_stays_on_its_machine(tmp_path, caplog, capsy
     (tmp_path / "p.json").write_text('{"columns": {"age": [0, 9]}, "target": {"ill": [0, 1]}}')
     (tmp_path / "t.csv").write_text("age,ill\n" + "1,0\n5,1\n" * 6 + "Meier,1\n")
     overrides = f"dataset=on_nodes dataset.preparation={tmp_path}/p.json K=1 rounds=1"
-    with pytest.raises(Exception, match="refused by node") as refusal:
+    with pytest.raises(Exception, match="refused by site 0") as refusal:
         run(
             tmp_path,
             f"{overrides} runtime=flower runtime.patience_seconds=1",
@@ -269,9 +269,9 @@ def test_a_run_begins_with_the_data_as_they_are(tmp_path, machines):
 def test_two_machines_with_one_partition(tmp_path, machines, caplog):
     configs = [*machines[0][:2], machines[0][2] | {"partition-id": 0}]
     overrides = f"{COMMON} runtime=flower runtime.patience_seconds=6"
-    with pytest.raises(Exception, match=r"partitions \[2\] of 3"):
+    with pytest.raises(Exception, match="no usable answer from site 2 "):
         run(tmp_path, overrides, configs)
-    assert "partition 0 is on node" in caplog.text
+    assert "partition 0 already belongs to site 0" in caplog.text
 
 
 OWN = f"{COMMON} model=own model._target_=tests.flower.own_model.Net"
@@ -339,14 +339,14 @@ def test_a_machine_with_too_few_examples_says_so(tmp_path, machines, caplog):
     paths, held = machines
     np.savez(tmp_path / "one.npz", x=held[2][0][:1].numpy(), y=held[2][1][:1].numpy())
     overrides = f"{OWN} runtime=flower runtime.patience_seconds=6"
-    with pytest.raises(Exception, match="refused by node 10000000002"):
+    with pytest.raises(Exception, match="refused by site 2"):
         run(tmp_path, overrides, [*paths[:2], {"data": str(tmp_path / "one.npz")}])
     assert "cannot build the run: the model fails on a batch of shape [1, 4]" in caplog.text
 
 
 def test_more_machines_than_clients(tmp_path, machines, caplog):
     overrides = f"{COMMON} runtime=flower runtime.patience_seconds=6".replace("K=3", "K=2")
-    with pytest.raises(Exception, match="refused by node 10000000002"):
+    with pytest.raises(Exception, match="refused by site 2"):
         run(tmp_path, overrides, machines[0])
     assert "the partition id 2, but K=2 has the clients 0 to 1; each machine is a" in caplog.text
 

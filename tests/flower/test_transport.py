@@ -7,10 +7,12 @@ import pytest
 from flwr.app import ConfigRecord, RecordDict
 from flwr.common import constant
 
-from fedlocal.flower import server_app, transport
+from fedlocal.flower import roll_call, server_app
 from fedlocal.flower.flower_internals import server_identity
+from fedlocal.flower.handshake import with_sender
 from fedlocal.flower.records import BROKEN, DIFFERENT, RunSpec, write_refusal
-from fedlocal.flower.transport import NodesMissing, exchange, meet
+from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.transport import NodesMissing, exchange
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
 
 
@@ -41,34 +43,55 @@ def test_numbers_are_those_of_flower():
     assert SUPERLINK_NODE_ID == constant.SUPERLINK_NODE_ID
 
 
-def test_a_run_says_once_that_it_waits(capsys):
+def test_a_run_says_once_for_whom_it_waits(capsys):
     empty = SimpleNamespace(get_node_ids=list, push_messages=list)
-    with pytest.raises(TimeoutError, match=r"\[0, 1, 2\] of 3"):
-        meet(empty, RunSpec("", ""), 0.6, expected=3)
-    assert capsys.readouterr().out == "waiting for 3 nodes, 0 are here\n"
+    call = RollCall(empty, RunSpec("", ""), patience_seconds=9, names=["north", "south"])
+    with pytest.raises(TimeoutError, match="no usable answer from sites north, south for 9 s"):
+        call.meet(lambda count: count)
+    assert capsys.readouterr().out == "waiting for sites north, south\n"
 
 
 def met(monkeypatch, replies, expected):
-    monkeypatch.setattr(transport, "exchange", lambda *_: replies)
-    return meet(SimpleNamespace(get_node_ids=replies.keys), RunSpec("", ""), 0, expected)
+    monkeypatch.setattr(roll_call, "exchange", lambda *_: replies)
+    call = RollCall(SimpleNamespace(get_node_ids=replies.keys), RunSpec("", ""), 1, 0)
+    call.meet(lambda count: count, expected)
+    return call
+
+
+def greeting(partition, count):
+    about = {"partition-id": partition, "num-partitions": count, "examples": 0}
+    return with_sender(RecordDict({"machine": ConfigRecord(about)}), str(partition))
 
 
 def test_refusals_end_the_wait_once_enough_nodes_have_answered(monkeypatch):
-    replies = {node: write_refusal(DIFFERENT, why) for node, why in enumerate("aba")}
+    replies = {
+        node: with_sender(write_refusal(DIFFERENT, why), str(node))
+        for node, why in enumerate("aba")
+    }
     for expected in (3, None):
-        with pytest.raises(NodesMissing, match=r"^the run .* node 0, 2: a; and by node 1: b$"):
+        with pytest.raises(NodesMissing, match=r"^the run .* 0, site 2: a; and by site 1: b$"):
             met(monkeypatch, replies, expected)
-    with pytest.raises(NodesMissing, match="no node has answered"):
+    with pytest.raises(NodesMissing, match=r"no usable answer .*; it is refused by site 0"):
         met(monkeypatch, replies, 4)
 
 
 def test_neither_a_crash_nor_a_spare_node_is_a_refusal_of_the_run(monkeypatch):
-    with pytest.raises(NodesMissing, match="no node has answered"):
+    with pytest.raises(NodesMissing, match="no usable answer"):
         met(monkeypatch, {1: write_refusal(BROKEN, "a")}, 1)
-    about = ConfigRecord({"partition-id": 0, "num-partitions": 1, "examples": 0})
-    assert met(
-        monkeypatch, {1: write_refusal(DIFFERENT, "a"), 2: RecordDict({"machine": about})}, 1
+    assert (
+        met(monkeypatch, {1: write_refusal(DIFFERENT, "a"), 2: greeting(0, 1)}, 1).node_of(0) == 2
     )
+
+
+def test_the_majority_decides_the_number_of_sites(monkeypatch):
+    replies = {1: greeting(0, 9), 2: greeting(1, 3), 3: greeting(2, 3)}
+    with pytest.raises(NodesMissing, match=r"site 0: .* num-partitions = 9, and the run has 3 "):
+        met(monkeypatch, replies, None)
+
+
+def test_a_node_of_an_earlier_release_is_told_apart(monkeypatch):
+    with pytest.raises(NodesMissing, match=r"node 7: it has fedlocal 0\.4 or earlier, and the"):
+        met(monkeypatch, {7: write_refusal(DIFFERENT, "another digest")}, 1)
 
 
 def test_missing_nodes_are_logged_without_a_traceback(caplog):

@@ -63,15 +63,21 @@ def _ledger(sim: Simulation, progress: Progress) -> Ledger:
     return Ledger(records, sim.widths, sim.batch_size or 0)
 
 
-def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
-    """Return the evaluated model as a module in eval mode."""
+def unfilled_model(sim: Simulation) -> nn.Module:
+    """Return a copy of the user's model in eval mode, with its initial values."""
     model = deepcopy(sim.objective.evaluated)
-    if sim.hooks.exchanges is None:
-        assign(model, consensus(sim, state), sim.objective.spec)
-    else:
+    if sim.hooks.exchanges is not None:
         model = without_class_means(model)
     for name in sim.objective.spec.held:
         model.get_parameter(name).requires_grad_(False)
+    return model
+
+
+def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
+    """Return the evaluated model as a module in eval mode."""
+    model = unfilled_model(sim)
+    if sim.hooks.exchanges is None:
+        assign(model, consensus(sim, state), sim.objective.spec)
     if sim.averaged_buffers != ():
         assign(model, state.server.buffers, sim.objective.layout.buffers)
     return model

@@ -1,0 +1,67 @@
+"""The rounds that each site took part in, for the summary and the closing message."""
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import Any
+
+import numpy as np
+
+from fedlocal.flower.sites import Site
+from fedlocal.rounds.ledger import RoundRecord
+
+# Ranges of rounds that the closing message lists for a site.
+SHOWN = 8
+
+
+def round_ranges(
+    records: Sequence[RoundRecord], num_clients: int, num_sites: int
+) -> list[list[list[int]]]:
+    """Return for each site the first and last round of every stretch that it took part in."""
+    sizes = [*map(len, np.array_split(np.arange(num_clients), num_sites))]
+    site_of = np.repeat(np.arange(num_sites), sizes)
+    rounds: list[list[int]] = [[] for _ in range(num_sites)]
+    for number, record in enumerate(records, start=1):
+        answered = record.clients[(record.steps > 0) | (record.uplink_bytes > 0)]
+        for site in np.unique(site_of[answered]).tolist():
+            rounds[site].append(number)
+    return [[*_stretches(own)] for own in rounds]
+
+
+def site_entries(
+    sites: Sequence[Site], records: Sequence[RoundRecord], num_clients: int
+) -> list[dict[str, Any]]:
+    """Return the entry `sites` of a run's summary."""
+    return [
+        {
+            "name": site.name,
+            "rounds": sum(last - first + 1 for first, last in ranges),
+            "round_ranges": ranges,
+            "version": site.version or None,
+            "rows": site.examples or None,
+            "data_changes": site.data_changes,
+        }
+        for site, ranges in zip(sites, round_ranges(records, num_clients, len(sites)), strict=True)
+    ]
+
+
+def attendance_lines(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator[str]:
+    """Yield the lines of the closing message for the `site_entries` of a run."""
+    if all(entry["rounds"] == rounds for entry in entries):
+        yield f"every site took part in {f'all {rounds} rounds' if rounds > 1 else 'the round'}"
+        return
+    for entry in entries:
+        ranges = [str(a) if a == b else f"{a}-{b}" for a, b in entry["round_ranges"]]
+        listed = ", ".join(ranges[:SHOWN] + ["..."] * (len(ranges) > SHOWN))
+        which = f" ({listed})" if 0 < entry["rounds"] < rounds else ""
+        yield f"site {entry['name']} took part in {entry['rounds']} of {rounds} rounds{which}"
+
+
+def _stretches(numbers: Sequence[int]) -> Iterator[list[int]]:
+    """Yield the first and last of consecutive numbers.
+
+    >>> [*_stretches([1, 2, 3, 7])]
+    [[1, 3], [7, 7]]
+    """
+    for _, group in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
+        stretch = [number for _, number in group]
+        yield [stretch[0], stretch[-1]]

@@ -1,0 +1,124 @@
+"""The handshake, in which a node tells the server its site, its version and its data."""
+
+import operator
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
+
+from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.flower.records import DIFFERENT, RunSpec, read_refusal, run_token, write_run_spec
+from fedlocal.flower.sites import UNKNOWN_DEVICE
+from fedlocal.flower.transport import Machine
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.version import __version__
+
+MOST_PARTITIONS = 100_000
+# Characters that are kept of a node's name, version and device.
+LONGEST_TEXT = 100
+
+
+class Greeting(NamedTuple):
+    """Reply of a node that can take part; the fields are those of `fedlocal.flower.sites.Site`."""
+
+    machine: Machine
+    name: str
+    version: str
+    device: str
+    data_version: int
+    keeps_models: bool
+
+
+class Objection(NamedTuple):
+    """Why a node cannot take part.
+
+    site: Name of its site; "" if it is unknown. version: Its version of fedlocal; "" if unknown.
+    is_lasting: Whether asking again is useless until somebody changes the node or the run.
+    """
+
+    reason: str
+    is_lasting: bool = False
+    site: str = ""
+    version: str = ""
+
+
+def write_handshake(run_spec: RunSpec, run: str) -> RecordDict:
+    """Return the content of the server's first message to a node; `run` is the run's token."""
+    return RecordDict({"pact": ConfigRecord({**write_run_spec(run_spec), "run": run})})
+
+
+def read_token(content: RecordDict) -> str:
+    """Return the run's token in any message to a node.
+
+    Raises:
+        KeyError, ValueError: The message has no valid token.
+    """
+    return run_token(content.config_records["pact"])
+
+
+def write_greeting(
+    machine: Machine, device: str, data_version: int, keeps_models: bool
+) -> RecordDict:
+    """Return the content of a node's reply; the node id of `machine` is not sent."""
+    about: dict[str, ConfigRecordValues] = {
+        "partition-id": machine.partition,
+        "num-partitions": machine.num_partitions,
+        "examples": machine.examples,
+        "outline": machine.outline,
+        "device": device,
+        "data-version": data_version,
+        "keeps-models": keeps_models,
+    }
+    return RecordDict({"machine": ConfigRecord(about)})
+
+
+def with_sender(content: RecordDict, site: str) -> RecordDict:
+    """Add the site's name and version to a greeting or a refusal; return the content."""
+    content["sender"] = ConfigRecord({"site": site, "version": __version__})
+    return content
+
+
+def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
+    """Read a node's reply to the handshake."""
+    sender = content.config_records.get("sender", {})
+    name, version = _line(sender, "site"), _line(sender, "version")
+    if (refused := read_refusal(content)) is not None:
+        cause, reason = refused
+        if cause == DIFFERENT and version != __version__:
+            reason = (
+                f"it has fedlocal {version or '0.4 or earlier'}, and the server has {__version__};"
+                " install the same version on all machines"
+            )
+        return Objection(visible(reason), cause == DIFFERENT, name, version)
+    try:
+        about = content.config_records["machine"]
+        machine = _machine(node, about)
+        data_version = operator.index(about.get("data-version", 0))  # type: ignore[arg-type]
+    except (KeyError, TypeError, ValueError) as error:
+        reason = f"its first reply (the handshake) cannot be read: {error}"
+        return Objection(visible(reason), False, name, version)
+    device, keeps_models = _line(about, "device") or UNKNOWN_DEVICE, bool(about.get("keeps-models"))
+    name = name or str(machine.partition)
+    return Greeting(machine, name, version, device, data_version, keeps_models)
+
+
+def _machine(node: int, about: Mapping[str, Any]) -> Machine:
+    """Read a node's share of the clients.
+
+    Raises:
+        KeyError: Something is missing.
+        TypeError, ValueError: A value is no whole number, or outside its range.
+    """
+    partition, count, examples = (
+        operator.index(about[key]) for key in ("partition-id", "num-partitions", "examples")
+    )
+    if not (0 <= partition < count <= MOST_PARTITIONS and examples >= 0):
+        raise ValueError(f"partition {partition} of {count} with {examples} examples is invalid")
+    outline = str(about.get("outline", ""))
+    read_outline(outline)
+    return Machine(node, partition, count, examples, outline)
+
+
+def _line(record: Mapping[str, Any], key: str) -> str:
+    """Return a text of a node as one printable line of limited length."""
+    return visible(" ".join(str(record.get(key, "")).split())[:LONGEST_TEXT])

@@ -1,0 +1,91 @@
+"""Send the closing message, on which each site writes its trained model."""
+
+import logging
+from pathlib import Path
+
+import numpy as np
+from flwr.app import RecordDict
+from safetensors.torch import load_file
+from torch import Tensor
+
+from fedlocal.flower.node import FRESH, clients_of
+from fedlocal.flower.node_models import closing_records
+from fedlocal.flower.quorum import gather
+from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.round_requests import Request, request_contents, round_requests
+from fedlocal.flower.sites import named
+from fedlocal.rounds.evaluations.evaluated_model import (
+    consensus,
+    evaluation_plan,
+    has_own_models,
+    have_own_rows,
+)
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+
+log = logging.getLogger(__name__)
+
+
+def deliver_models(
+    sim: Simulation,
+    roll_call: RollCall,
+    state: RunState,
+    folder: Path,
+    name: str,
+    is_finished: bool,
+) -> bool:
+    """Give the model to each connected site that lacks it; return whether all sites have it.
+
+    Args:
+        sim: The run.
+        roll_call: Its sites.
+        state: Its state after the last round.
+        folder: Its folder, with the model of that round.
+        name: Name of the model's folder at the sites.
+        is_finished: False if the run was stopped.
+    """
+    sites, done = roll_call.sites, state.round_index
+    clients = {
+        partition: clients_of(len(sim.clients), partition, len(sites))
+        for partition, site in enumerate(sites)
+        if site.keeps_models and site.model_round != done
+    }
+    clients = {partition: ids for partition, ids in clients.items() if len(ids)}
+    if not clients:
+        return True
+    params = None if _is_personalized(sim, state) else _global_model(sim, state, folder)
+    closing = closing_records(sim, name, done, is_finished, params)
+
+    def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
+        contents = request_contents(sim, state, roll_call.run_spec, requests, sites)
+        return {p: RecordDict({**content, **closing}) for p, content in contents.items()}
+
+    plan = evaluation_plan(state, np.concatenate([*clients.values()]))
+    requests = round_requests(sim, state.clients, plan)
+    written, _ = gather(sim, roll_call, "evaluate", requests, write, lambda *_: True, least=0)
+    served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
+    for partition in served:
+        sites[partition].model_round = done
+    roll_call.save()
+    if served:
+        print(f"the model is in models/ at {named(sites[p] for p in served)}", flush=True)
+    untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == FRESH).any()]
+    if params is None and untrained:
+        log.warning("the personal parts at %s were never trained", named(untrained))
+    if lacking := [sites[p] for p in clients if p not in served]:
+        log.warning("the model has not reached %s; repeat the command later", named(lacking))
+    return not lacking
+
+
+def _is_personalized(sim: Simulation, state: RunState) -> bool:
+    """Return whether each client is meant to use a model of its own."""
+    is_separate = have_own_rows(sim, state) and sim.hooks.suits_clients
+    return sim.has_personal or sim.strategy.companion is not None or is_separate
+
+
+def _global_model(sim: Simulation, state: RunState, folder: Path) -> Tensor:
+    """Return the global model [P]; a mean of the clients' models is not collected again."""
+    file = folder / "model.safetensors"
+    if has_own_models(sim) and file.exists():
+        return sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)
+    return consensus(sim, state)

@@ -1,0 +1,119 @@
+"""Write the trained model into a node's folder, when the server sends its closing message."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from torch import Tensor, nn
+
+from fedlocal.config.compose import about, compose
+from fedlocal.flower.node import Node, NodeState
+from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
+from fedlocal.rounds.messages.payload import pack_model, unpack_model
+from fedlocal.rounds.results.own_models import filled, own_models
+from fedlocal.rounds.results.pretrained import merged_changes
+from fedlocal.rounds.results.run_result import unfilled_model
+from fedlocal.rounds.results.site_folder import SiteModel, read_site_model, write_site_model
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.escaping import visible
+from fedlocal.vectors.trees import take
+
+MODELS = "models"
+# Records that make a request the closing message.
+CLOSING, GLOBAL_MODEL = "closing", "global-model"
+# Characters that are kept of a run's name.
+LONGEST_NAME = 60
+
+
+def closing_records(
+    sim: Simulation, name: str, round_index: int, is_finished: bool, params: Tensor | None
+) -> RecordDict:
+    """Return the records of the closing message.
+
+    Args:
+        sim: The run.
+        name: Its name, for the folder at the sites.
+        round_index: Number of completed rounds.
+        is_finished: False if the run was stopped.
+        params: The global model, [P]; None if each client has its own model.
+    """
+    records = RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished})})
+    if params is not None:
+        data = pack_model(sim.messages.model, params, 0, round_index)
+        records[GLOBAL_MODEL] = ArrayRecord({GLOBAL_MODEL: bytes_array(data)})
+    return records
+
+
+def keep_models(
+    node: Node, state: NodeState, request: TrainRequest, content: RecordDict, site: str, home: Path
+) -> None:
+    """Write `models/RUN/` in the node's folder `home`.
+
+    A node with several personalized models gives each client a subfolder.
+
+    Raises:
+        KeyError, ValueError: The message is broken.
+        LostError: The node has lost its clients' states.
+    """
+    sim, plan, closing = node.sim, request.delivery.plan, content.config_records[CLOSING]
+    params = _global_model(sim, content, plan.round_index)
+    folder = _folder(home / MODELS, str(closing["name"]), request.run)
+    config = _for_predictions(about(compose(request.run_spec.overrides))["config"])
+    members = plan.members.tolist()
+    is_shared = params is not None or len(members) == 1
+    for client, (model, shared) in zip(members, _models(node, state, request, params), strict=True):
+        about_model = SiteModel(
+            run=request.run,
+            site=site,
+            clients=members if is_shared else [client],
+            round=plan.round_index,
+            is_finished=bool(closing["finished"]),
+            is_personalized=params is None,
+            config=config,
+        )
+        merged = merged_changes(sim.objective.spec, sim.start, shared)
+        place = folder if is_shared else folder / str(client)
+        write_site_model(place, model, sim.objective.layout, merged, node.preparation, about_model)
+        if is_shared:
+            break
+    print(visible(f"the model after round {plan.round_index} is in {folder}"), flush=True)
+
+
+def _for_predictions(config: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that predictions need; the seed would reveal a private run's noise."""
+    reading = {key: config["dataset"].get(key) for key in ("header", "encoding", "decimal")}
+    return {"model": config["model"], "loss": config.get("loss"), "dataset": reading}
+
+
+def _global_model(sim: Simulation, content: RecordDict, round_index: int) -> Tensor | None:
+    if GLOBAL_MODEL not in content:
+        return None
+    array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
+    data = array_bytes(array, len(array.data))
+    return unpack_model(sim.messages.model, data, 0, round_index, sim.start)
+
+
+def _models(
+    node: Node, state: NodeState, request: TrainRequest, params: Tensor | None
+) -> Iterator[tuple[nn.Module, Tensor]]:
+    """Yield each member's model, and its shared parameters [P]."""
+    sim, plan = node.sim, request.delivery.plan
+    members = node.receivers(state, request.delivery)
+    rows = members.models() if params is None else params.expand(len(plan.members), -1)
+    parts = members.own
+    if (companion := sim.strategy.companion) is not None:
+        end = plan.round_index, plan.first_step
+        rows, parts = own_models(companion, sim, plan.members, members.states, rows, parts, end)
+    model = unfilled_model(sim)
+    for index, row in enumerate(rows):
+        yield filled(model, sim.objective.layout, row, take(parts, index)), row
+
+
+def _folder(models: Path, name: str, run: str) -> Path:
+    """Return the folder of a run's model; that of another run with the same name is kept."""
+    folder = models / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:LONGEST_NAME] or run)
+    stored = (read_site_model(place) for place in (folder, *folder.glob("*/")))
+    is_own = next((one.run == run for one in stored if one is not None), True)
+    return folder if is_own else folder.with_name(f"{folder.name}-{run[:8]}")

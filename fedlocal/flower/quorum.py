@@ -1,0 +1,150 @@
+"""Ask the sites for a part of a round until enough of them have given usable answers."""
+
+import logging
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+import numpy as np
+from flwr.app import RecordDict
+
+from fedlocal.flower.records import CHANGES, read_refusal
+from fedlocal.flower.roll_call import LONGEST_PAUSE, RollCall
+from fedlocal.flower.round_requests import Read, Request, settle
+from fedlocal.flower.sites import RESUMABLE, named
+from fedlocal.flower.transport import NodesMissing, exchange
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.plurals import count_of
+
+log = logging.getLogger(__name__)
+
+# Attempts for a site that answers with something that cannot be used.
+ATTEMPTS = 3
+
+# Returns the contents of the messages that carry requests, both by partition.
+Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
+
+
+def gather(
+    sim: Simulation,
+    roll_call: RollCall,
+    kind: str,
+    requests: dict[int, Request],
+    write: Write,
+    read: Read,
+    least: int | None,
+) -> tuple[dict[int, Any], IntArray]:
+    """Send the requests, and repeat those without a usable answer while too few sites have one.
+
+    Args:
+        sim: The run.
+        roll_call: The sites.
+        kind: Type of Flower's messages.
+        requests: The request to each site, by partition.
+        write: Writes the messages.
+        read: Reads a client's payload.
+        least: Number of sites whose clients must answer, if so many are asked. None needs an answer
+            to every request, also from sites that only receive the broadcast.
+
+    Returns:
+        The values by client, and the clients that have received the broadcast.
+
+    Raises:
+        NodesMissing: Too few sites answer within the patience.
+        Stopped: The operator has asked the run to stop while it waits.
+    """
+    counted = {p for p, one in requests.items() if least is None or len(one.plan.members)}
+    needed = len(counted) if least is None else min(least, len(counted))
+    values, reached = dict[int, Any](), np.array([], dtype=np.int64)
+    pending, answered, wait = requests, set[int](), _Wait(roll_call, needed)
+    while pending:
+        present = roll_call.present()
+        asked = {p: request for p, request in pending.items() if p in present}
+        replies = _ask(roll_call, kind, asked, write(asked))
+        settled = settle(sim, asked, replies, read, roll_call.sites)
+        values |= settled.values
+        reached = np.union1d(reached, settled.reached)
+        for partition in asked.keys() - settled.again.keys():
+            answered.add(partition)
+            roll_call.sites[partition].note_answer()
+        # These have said what they need, so they are asked again even if enough others answered.
+        mended = {
+            p for p, again in settled.again.items() if _is_mended(asked[p], again, replies.get(p))
+        }
+        pending = {p: one for p, one in (pending | settled.again).items() if p not in answered}
+        pending = {p: one for p, one in pending.items() if one.attempts < ATTEMPTS}
+        if len(answered & counted) >= needed:
+            pending = {p: one for p, one in pending.items() if p in mended}
+        elif len((answered | {*pending}) & counted) < needed:
+            failed = named(roll_call.sites[p] for p in sorted(counted - answered - {*pending}))
+            raise NodesMissing(
+                f"the run needs {count_of(needed, 'site')}, and {failed} gave no usable answer in"
+                f" {ATTEMPTS} attempts; the log above says why. {RESUMABLE}"
+            )
+        elif not mended:
+            wait.pause(counted & {*pending})
+    wait.end()
+    return values, reached
+
+
+class _Wait:
+    """The wait of one exchange for missing sites; the patience begins with the first pause."""
+
+    def __init__(self, roll_call: RollCall, needed: int) -> None:
+        self._roll_call, self._needed = roll_call, needed
+        self._since: float | None = None
+        self._seconds = 1.0
+        self._awaited = set[int]()
+
+    def pause(self, missing: set[int]) -> None:
+        """Say whom the run waits for, and pause; raise NodesMissing after the patience."""
+        roll_call = self._roll_call
+        sites = [roll_call.sites[p] for p in sorted(missing)]
+        self._since = monotonic() if self._since is None else self._since
+        if monotonic() - self._since >= roll_call.patience_seconds:
+            raise roll_call.missing_error(sites, self._needed)
+        if missing != self._awaited:
+            self._mark(missing)
+            roll_call.save()
+            needed = count_of(self._needed, "site")
+            log.warning("the round needs %s, and waits for %s", needed, named(sites))
+        roll_call.wait(self._seconds)
+        self._seconds = min(2 * self._seconds, LONGEST_PAUSE)
+
+    def end(self) -> None:
+        """Record that the run waits for nobody."""
+        self._mark(set())
+
+    def _mark(self, awaited: set[int]) -> None:
+        self._awaited = awaited
+        for partition, site in enumerate(self._roll_call.sites):
+            site.is_awaited = partition in awaited
+
+
+def _ask(
+    roll_call: RollCall, kind: str, asked: dict[int, Request], contents: dict[int, RecordDict]
+) -> dict[int, RecordDict]:
+    """Return the replies that arrived, by partition."""
+    if not asked:
+        return {}
+    partitions = {roll_call.node_of(p): p for p in asked}
+    by_node = {node: contents[p] for node, p in partitions.items()}
+    names = {node: f"site {roll_call.sites[p].name}" for node, p in partitions.items()}
+    group = str(next(iter(asked.values())).plan.round_index)
+    arrived = exchange(roll_call.grid, kind, by_node, group, roll_call.timeout_seconds, names)
+    replies = {partitions[node]: content for node, content in arrived.items()}
+    for partition, content in replies.items():
+        if _cause(content) in CHANGES:
+            roll_call.dismiss(partition)
+    return replies
+
+
+def _is_mended(before: Request, again: Request, reply: RecordDict | None) -> bool:
+    """Return whether the next request to a site can succeed where the last one failed."""
+    is_other = (before.whole, before.afresh) != (again.whole, again.afresh)
+    return is_other or (reply is not None and _cause(reply) in CHANGES)
+
+
+def _cause(content: RecordDict) -> str:
+    return (read_refusal(content) or ("",))[0]

@@ -1,0 +1,113 @@
+"""Start or resume a run on Flower's nodes: what its folder knows, and which sites it needs."""
+
+import logging
+from pathlib import Path
+
+import torch
+from flwr.serverapp import Grid
+
+from fedlocal.api.local_run import CHECKPOINT
+from fedlocal.config.build import Job
+from fedlocal.config.errors import ConfigError
+from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.flower.node_overrides import with_preparation
+from fedlocal.flower.records import RunSpec
+from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.round_requests import RemoteClients
+from fedlocal.flower.site_data import adopt_data, needs_all_counts
+from fedlocal.flower.sites import Site, load_sites, named
+from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
+from fedlocal.rounds.checkpoints.fingerprint import shared_digest
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.messages.payload import check_messages
+from fedlocal.rounds.metrics import check_measured, empty_columns
+from fedlocal.rounds.results.result_files import SUMMARY
+from fedlocal.rounds.simulation import Simulation
+
+log = logging.getLogger(__name__)
+
+
+def new_roll_call(
+    job: Job, overrides: str, grid: Grid, patience_seconds: float, timeout_seconds: float = 600.0
+) -> RollCall:
+    """Return the roll call of a job that was built from these overrides, before any node is asked.
+
+    Raises:
+        ValueError: The run reads a column that is empty in every row, or needs messages that do not
+            exist on Flower.
+    """
+    sim = job.simulation
+    check_messages(sim)
+    check_measured(sim, away=True)
+    if sim.has_personal:
+        log.warning(
+            "the columns %s stay empty: personalized parts of the model never leave their machines",
+            ", ".join(empty_columns(sim, away=True)),
+        )
+    run_spec = RunSpec(with_preparation(overrides), shared_digest(sim))
+    own = outline(job.preparation)
+    return RollCall(grid, run_spec, timeout_seconds, patience_seconds, outline=own)
+
+
+def restore_sites(roll_call: RollCall, folder: Path) -> int:
+    """Give a roll call the token and the sites of the run in a folder; return its rounds so far.
+
+    Raises:
+        FileRefused: A file is damaged.
+    """
+    saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
+    if saved is None or not isinstance(remote := saved.progress.state.clients, RemoteClients):
+        roll_call.sites = load_sites(folder) if (folder / SUMMARY).exists() else []
+        return 0
+    roll_call.token, roll_call.sites = remote.run, load_sites(folder)
+    if len(roll_call.sites) != len(remote.machines):
+        # Earlier versions and Flower's engine store the sites only in the checkpoint.
+        roll_call.sites = [Site(str(one.partition), outline=one.outline) for one in remote.machines]
+    for site, machine in zip(roll_call.sites, remote.machines, strict=True):
+        site.examples, site.is_awaited = machine.examples, False
+    return len(saved.progress.history)
+
+
+def meet_sites(
+    sim: Simulation, roll_call: RollCall, min_nodes: int | None, is_finished: bool = False
+) -> None:
+    """Wait for the sites that a run needs to start, or to resume if the roll call has its sites.
+
+    Raises:
+        ConfigError: `min_nodes` does not suit the number of sites or the method.
+        NodesMissing: Too few sites connect in time, or can run the job.
+    """
+    is_new = not roll_call.sites
+    reason = needs_all_counts(sim) if is_new else ""
+    if reason and min_nodes is not None:
+        log.warning("the run starts only with all sites, because %s", reason)
+
+    def needed(count: int) -> int:
+        _check_min_nodes(sim, min_nodes, count)
+        if is_new:
+            return count if reason or min_nodes is None else min_nodes
+        return 0 if is_finished else count if _needs_all(sim) else min_nodes or 1
+
+    roll_call.meet(needed, None if sim.clients.here is None else len(sim.clients))
+    if is_new:
+        adopt_data(roll_call, 0)
+    late = [site for site in roll_call.sites if not site.examples]
+    if sim.clients.here is not None and late and not is_finished:
+        log.warning("%s can join later; the next line counts one example for each", named(late))
+
+
+def _needs_all(sim: Simulation) -> bool:
+    """Return whether the rounds or their evaluations need every client."""
+    return sim.strategy.needs_everyone or has_own_models(sim)
+
+
+def _check_min_nodes(sim: Simulation, min_nodes: int | None, count: int) -> None:
+    if min_nodes is None or min_nodes == count:
+        return
+    if min_nodes > count:
+        raise ConfigError(f"runtime.min_nodes={min_nodes} is more than the run's {count} sites")
+    if _needs_all(sim):
+        raise ConfigError(
+            f"runtime.min_nodes={min_nodes} is less than the run's {count} sites, and the method"
+            " needs every client; leave min_nodes out, or use a method such as fedavg or scaffold"
+        )

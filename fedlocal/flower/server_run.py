@@ -1,0 +1,233 @@
+"""One run of the ServerApp: meet the sites, train, and give them the model."""
+
+import logging
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from flwr.serverapp import Grid
+from omegaconf import DictConfig
+
+from fedlocal.api.local_run import CHECKPOINT
+from fedlocal.cli.kept_settings import keep_settings
+from fedlocal.cli.provenance import FILE, check_same, load_origin, origin_of
+from fedlocal.cli.run import remove_checkpoint, run_job
+from fedlocal.config.build import Job, build
+from fedlocal.config.compose import Composed, about, compose
+from fedlocal.config.unused_settings import with_lengths
+from fedlocal.flower.attendance import attendance_lines, site_entries
+from fedlocal.flower.model_delivery import deliver_models
+from fedlocal.flower.remote_population import FlowerNodes
+from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.run_start import meet_sites, new_roll_call, restore_sites
+from fedlocal.flower.runtime import FlowerEngine
+from fedlocal.flower.site_data import DataChanged, adopt_data, build_with_counts, check_changes
+from fedlocal.flower.sites import SITES, STOP, Stopped
+from fedlocal.rounds.checkpoints.checkpoint import (
+    Checkpoint,
+    has_checkpoint,
+    load_checkpoint,
+    save_checkpoint,
+)
+from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.rounds.checkpoints.private_resume import as_resumed
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.ledger import RoundRecord, load_ledger
+from fedlocal.rounds.results.result_files import SUMMARY, read_divergence
+from fedlocal.rounds.results.run_result import result_of
+from fedlocal.rounds.run_loop import with_whole_stacks
+from fedlocal.tracking.stdout import Echo
+from fedlocal.utils.checksums import renew_checksums
+from fedlocal.utils.escaping import visible
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Place:
+    """Where a run takes place.
+
+    Attributes:
+        folder: Its folder.
+        name: Name of its model's folder at the sites.
+        sweep: Name of the sweep that it belongs to, if any.
+        site_names: Names of the deployment's sites, if they are known.
+        is_simulated: Whether the nodes are those of Flower's simulation engine.
+    """
+
+    folder: Path
+    name: str
+    sweep: str | None
+    site_names: Sequence[str]
+    is_simulated: bool
+
+
+def serve(grid: Grid, line: str, place: Place) -> bool:
+    """Run a line of overrides on the nodes of a grid; return False if the operator stopped it.
+
+    Raises:
+        ConfigError: The settings are invalid, the folder holds another run, or a site's data have
+            changed and the run cannot follow.
+        NodesMissing: Too few sites answer.
+    """
+    composed, folder = compose(line), place.folder
+    # Nodes have no folder of the run, so their line gives the settings that it keeps.
+    kept = keep_settings(composed.cfg, composed.overrides, folder)
+    line = " ".join([line, *(shlex.quote(f"++{one}") for one in kept)])
+    job = build(composed.cfg)
+    engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
+    _warn_of_limits(job)
+    roll_call = new_roll_call(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
+    roll_call.names, roll_call.folder = place.site_names, None if place.is_simulated else folder
+    run = _ServerRun(job, composed, roll_call, engine.min_nodes, place)
+    try:
+        run.train()
+    except Stopped:
+        (folder / STOP).unlink(missing_ok=True)
+        run.stop()
+        return False
+    (folder / STOP).unlink(missing_ok=True)
+    run.finish()
+    return True
+
+
+@dataclass(frozen=True, eq=False)
+class _ServerRun:
+    """A run whose `job` was built from `composed` before its sites were known."""
+
+    job: Job
+    composed: Composed
+    roll_call: RollCall
+    min_nodes: int | None
+    place: Place
+
+    def train(self) -> None:
+        """Run to the last round; raise Stopped at the operator's request."""
+        folder, sim, roll_call = self.place.folder, self.job.simulation, self.roll_call
+        self._check_folder()
+        done, is_finished = restore_sites(roll_call, folder), (folder / SUMMARY).exists()
+        meet_sites(sim, roll_call, self.min_nodes, is_finished)
+        if not is_finished:
+            # Before a private run is charged for a restart.
+            check_changes(sim, roll_call, done)
+        job, cfg = self._with_sites()
+        while True:
+            # The closing message needs the last checkpoint.
+            keep = any(site.keeps_models for site in roll_call.sites) or job.checkpoint.keep
+            kept = replace(job, checkpoint=replace(job.checkpoint, keep=keep))
+            try:
+                run_job(kept, folder, self._about(cfg), self.place.sweep)
+                return
+            except DataChanged:
+                job, cfg = self._follow_data()
+
+    def finish(self) -> None:
+        """Print the closing message, and give the model to the sites."""
+        folder, sites = self.place.folder, self.roll_call.sites
+        if (folder / "ledger.npz").exists():
+            self._print_attendance(load_ledger(folder / "ledger.npz").records)
+        if not any(site.keeps_models for site in sites):
+            return
+        job, saved = self._with_sites()[0], self._checkpoint()
+        if saved is None or read_divergence(folder) or self._deliver(job, saved, is_finished=True):
+            remove_checkpoint(job, folder)
+        renew_checksums(folder, [SITES])
+
+    def stop(self) -> None:
+        """Write the model of the last completed round, and give it to the sites."""
+        folder, saved = self.place.folder, self._checkpoint()
+        if saved is None or not saved.progress.history:
+            print("stopped before the first round", flush=True)
+            return
+        job, progress = self._with_sites()[0], with_whole_stacks(saved.progress._replace(best=None))
+        print(f"stopped after round {len(progress.history)}; repeat the command to resume")
+        self._print_attendance(progress.records)
+        # An operator who stops the run does not want to wait for absent sites.
+        self.roll_call.patience_seconds = 0
+        try:
+            result_of(job.simulation, progress, evaluate=False).save_files(folder)
+        except (TimeoutError, DataChanged):
+            log.warning("no model is written: it is the mean over all sites, and one is missing")
+            return
+        self._deliver(job, saved, is_finished=False)
+
+    def _check_folder(self) -> None:
+        """Raise ConfigError at once if the folder holds another run."""
+        folder = self.place.folder
+        has_begun = (folder / SUMMARY).exists() or has_checkpoint(folder / CHECKPOINT)
+        # Otherwise the warning about changed code would come twice.
+        if has_begun and self.job.checkpoint.strict:
+            described = self._about(self.composed.cfg)
+            now = origin_of(described["overrides"], described["config"])
+            unread = with_lengths(described["used"], self.job.simulation)
+            check_same(folder, load_origin(folder), now, True, unread)
+
+    def _about(self, cfg: DictConfig) -> dict[str, Any]:
+        """Describe the run; one that began without `runtime=flower` may resume with it."""
+        described, folder = about(self.composed._replace(cfg=cfg)), self.place.folder
+        inner = described["config"]["runtime"].get("inner")
+        if inner is not None and (folder / FILE).exists() and self.roll_call.folder is not None:
+            if load_origin(folder).config["runtime"] == inner:
+                described["config"]["runtime"] = inner
+        return described
+
+    def _with_sites(self) -> tuple[Job, DictConfig]:
+        """Return the job on the sites as they are now, and its configuration."""
+        job, cfg = build_with_counts(self.job, self.composed.cfg, self.roll_call.sites)
+        sim = replace(job.simulation, population=FlowerNodes(self.roll_call, self.min_nodes or 1))
+        if has_own_models(sim):
+            sim = replace(sim, keep_best=None)
+        job = replace(
+            job,
+            simulation=sim,
+            # The SuperLink stores and sends what is printed here.
+            overview=job.overview if sim.account is None else None,
+            trackers=[*job.trackers, Echo(sim.rounds, sim.evaluate)],
+            # Nodes keep two rounds only, so the server must keep every one.
+            checkpoint=replace(job.checkpoint, every=1),
+        )
+        return job, cfg
+
+    def _follow_data(self) -> tuple[Job, DictConfig]:
+        """Build the job with the sites' present data, and make the checkpoint one of that job."""
+        saved = self._checkpoint()
+        done = 0 if saved is None else len(saved.progress.history)
+        check_changes(self.job.simulation, self.roll_call, done)
+        adopt_data(self.roll_call, done)
+        self.roll_call.save()
+        job, cfg = self._with_sites()
+        if saved is not None:
+            state = saved.progress.state
+            clients = state.clients._replace(machines=self.roll_call.machines())
+            progress = saved.progress._replace(state=state._replace(clients=clients))
+            checkpoint = Checkpoint(identity_of(job.simulation), progress)
+            save_checkpoint(self.place.folder / CHECKPOINT, checkpoint)
+        return job, cfg
+
+    def _checkpoint(self) -> Checkpoint | None:
+        return load_checkpoint(self.place.folder / CHECKPOINT, self.job.simulation.start.device)
+
+    def _deliver(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
+        sim, state = as_resumed(job.simulation, saved.progress), saved.progress.state
+        folder, name = self.place.folder, self.place.name
+        return deliver_models(sim, self.roll_call, state, folder, name, is_finished)
+
+    def _print_attendance(self, records: Sequence[RoundRecord]) -> None:
+        entries = site_entries(self.roll_call.sites, records, len(self.job.simulation.clients))
+        for line in attendance_lines(entries, len(records)):
+            print(visible(line), flush=True)
+
+
+def _warn_of_limits(job: Job) -> None:
+    sim = job.simulation
+    if sim.account is not None and sim.clients.here is not None:
+        log.warning(
+            "the differential privacy noise is drawn from seed=%d, and epsilon does not hold"
+            " against anybody who knows or guesses it, as the server and all nodes do; give each"
+            " run a secret random seed of 18 digits (docs/privacy.md)",
+            sim.seed,
+        )
+    if sim.keep_best is not None and has_own_models(sim):
+        log.warning("the best round is not kept: the clients' models are on their nodes")

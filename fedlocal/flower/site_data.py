@@ -1,0 +1,154 @@
+"""Follow the sites' own data on the server: their row counts, late sites, and changed data."""
+
+import logging
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import replace
+from math import ceil
+
+import torch
+from omegaconf import DictConfig, open_dict
+
+from fedlocal.config.build import Job, build
+from fedlocal.config.errors import ConfigError
+from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.flower.handshake import Greeting
+from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.sites import Site
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.region_rows import initial_server
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.vectors.trees import leaves
+
+log = logging.getLogger(__name__)
+
+
+class DataChanged(Exception):
+    """A site has joined or has other data, so the run must be built again."""
+
+
+def unadopted(roll_call: RollCall) -> list[tuple[Site, Greeting]]:
+    """Return the connected sites whose data are not those that the run uses."""
+    pairs = ((roll_call.sites[p], greeting) for p, greeting in sorted(roll_call.greetings.items()))
+    return [
+        (site, greeting)
+        for site, greeting in pairs
+        if (site.examples, site.data_version) != (greeting.machine.examples, greeting.data_version)
+    ]
+
+
+def check_changes(sim: Simulation, roll_call: RollCall, done: int) -> None:
+    """Raise ConfigError if a site's data have changed in a run that cannot follow.
+
+    `done` is the number of completed rounds.
+    """
+    changed = [_change(site, now) for site, now in unadopted(roll_call) if site.examples]
+    if not changed:
+        return
+    if sim.account is not None:
+        reason = "The privacy account holds only for the data that the run began with"
+    elif done and _has_state_from_data(sim):
+        reason = (
+            "The method keeps a state for each client, which was computed from the earlier data"
+        )
+    else:
+        return
+    raise ConfigError(
+        f"{'; '.join(changed)}. {reason}, so the run stops. Restore the data, restart the SuperNode"
+        " and repeat the command to resume, or start a new run in another folder"
+    )
+
+
+def adopt_data(roll_call: RollCall, done: int) -> None:
+    """Make the data that the sites have now those of the run, after `done` rounds."""
+    for site, greeting in unadopted(roll_call):
+        rows = greeting.machine.examples
+        change = {"after_round": done, "rows_before": site.examples, "rows_after": rows}
+        if site.examples:
+            log.warning("%s; the run continues with the new data", _change(site, greeting))
+            # A server that was killed before its next checkpoint sees the change again.
+            site.data_changes += [] if change in site.data_changes else [change]
+        elif done:
+            log.warning("site %s joins after round %d with %d rows", site.name, done, rows)
+        site.examples, site.data_version = rows, greeting.data_version
+        site.outline = greeting.machine.outline
+
+
+def needs_all_counts(sim: Simulation) -> str:
+    """Return why a run cannot start before it knows every site's row count; "" if it can."""
+    if sim.clients.here is None:
+        return ""
+    if sim.account is not None:
+        return "the privacy account needs the row count of every site"
+    counts = torch.tensor([1.0, 2.0])
+    first, second = sim.strategy.mixing.weigh(counts, torch.ones_like(counts))
+    if first != second and _has_state_from_data(sim):
+        return "the method's state is weighted by the row counts of all sites"
+    return ""
+
+
+def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple[Job, DictConfig]:
+    """Return the job and its configuration with the sites' row counts and names.
+
+    Epochs and weights depend on the counts. A site that is yet to join counts as one example.
+
+    Args:
+        job: The job as it was built before the sites were known.
+        cfg: Its configuration.
+        sites: The sites; those without local data have no examples.
+
+    Raises:
+        ConfigError: There are more or fewer sites with data than clients.
+    """
+    if any(site.examples for site in sites):
+        cfg = _with_counts(cfg, sites)
+        job = build(cfg)
+    clients, names = job.simulation.clients, tuple(site.name for site in sites)
+    is_numbered = names == tuple(map(str, range(len(names))))
+    if len(clients) == len(sites) and clients.names is None and not is_numbered:
+        job = replace(
+            job, simulation=replace(job.simulation, clients=replace(clients, names=names))
+        )
+    return job, cfg
+
+
+def _with_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
+    if len(sites) != cfg.K:
+        raise ConfigError(
+            f"{len(sites)} SuperNodes hold local data, and each is one client; give"
+            f" K={len(sites)} instead of K={cfg.K}"
+        )
+    cfg, examples = deepcopy(cfg), [site.examples or 1 for site in sites]
+    outlines = [read_outline(site.outline if site.examples else "") for site in sites]
+    with open_dict(cfg.dataset):
+        cfg.dataset.sizes = examples
+        learnt = (what for outline in outlines for what in outline.get("learnt", []))
+        cfg.dataset.learnt = [*dict.fromkeys(learnt)]
+        tested = [outline.get("tested") for outline in outlines]
+        if any(count is not None for count in tested):
+            # Without groups a machine sets aside its share, and keeps one example.
+            share = cfg.evaluate.client_fraction
+            cfg.dataset.tested = [
+                min(ceil(share * n) if count is None else max(count, 0), n - 1)
+                for n, count in zip(examples, tested, strict=True)
+            ]
+    return cfg
+
+
+def _has_state_from_data(sim: Simulation) -> bool:
+    """Return whether the clients, or the server for each of them, keep a state of the method."""
+    client, count = sim.fresh_client(), len(sim.clients)
+    if any(True for _ in leaves((client.correction, client.mixing, client.uplink))):
+        return True
+    server = initial_server(sim.strategy, sim.start, count, sim.averaged_buffers)
+    tables = leaves((server.correction, server.mixing))
+    return any(
+        isinstance(one, ClientTable) or one.shape == (count, len(sim.start)) for one in tables
+    )
+
+
+def _change(site: Site, greeting: Greeting) -> str:
+    return (
+        f"the data of site {site.name} have changed: it had {site.examples} rows, and now has"
+        f" {greeting.machine.examples}"
+    )

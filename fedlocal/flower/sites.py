@@ -1,0 +1,92 @@
+"""What the server knows about the sites of a run, and the files that share it with the operator.
+
+A site is the node of one partition. This module has only light imports, for `fedlocal-deploy`.
+"""
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+
+# Files in a run's folder: the sites, and the operator's request to stop.
+SITES, STOP = "sites.json", ".stop"
+UNKNOWN_DEVICE = "an unknown device"
+# Parts of error messages by which the run manager tells an outage from the run's own failure.
+RESUMABLE = "The run resumes when you repeat the command"
+SUPERLINK_FAILED = "a request to the SuperLink failed"
+
+
+class Stopped(Exception):
+    """The operator has asked the run to stop."""
+
+
+@dataclass
+class Site:
+    """One site of a run.
+
+    Attributes:
+        name: Its name; by default its partition id.
+        examples: Number of its own examples that the run uses; 0 if it has none or is yet to join.
+        data_version: Which version of its data the run uses; see `fedlocal.flower.node_data`.
+        data_changes: For each change of its data, `after_round`, `rows_before` and `rows_after`.
+        outline: How it reads its examples; see `fedlocal.data.tables.machines.agreement`.
+        version: Its version of fedlocal; "" if it has never answered.
+        device: The device that it trains on.
+        last_answer: Time of its last usable answer, in ISO format; "" for none.
+        is_awaited: Whether the run is waiting for it.
+        keeps_models: Whether it has a folder for trained models.
+        model_round: Round of the model that it has received; 0 for none.
+    """
+
+    name: str
+    examples: int = 0
+    data_version: int = 0
+    data_changes: list[dict[str, int]] = field(default_factory=list)
+    outline: str = ""
+    version: str = ""
+    device: str = UNKNOWN_DEVICE
+    last_answer: str = ""
+    is_awaited: bool = False
+    keeps_models: bool = True
+    model_round: int = 0
+
+    def note_answer(self) -> None:
+        """Record that the site has just answered."""
+        self.last_answer = datetime.now(UTC).isoformat(timespec="seconds")
+
+
+def named(sites: Iterable[Site], most: int = 10) -> str:
+    """Return the names of sites for a message.
+
+    >>> named([Site("north")]), named([Site("0"), Site("1"), Site("2")], most=2)
+    ('site north', 'sites 0, 1 and 1 more')
+    """
+    names = [site.name for site in sites]
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return f"site{'s' * (len(names) != 1)} {', '.join(names[:most])}{more}"
+
+
+def save_sites(folder: Path, sites: Sequence[Site]) -> None:
+    """Write the sites into a run's folder."""
+    content = {"format": FORMAT, "sites": [*map(asdict, sites)]}
+    write_atomically(folder / SITES, json.dumps(content, indent=1) + "\n")
+
+
+def load_sites(folder: Path) -> list[Site]:
+    """Read the sites from a run's folder; none if it has no such file.
+
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
+    """
+    path = folder / SITES
+    if not path.exists():
+        return []
+    with parsing(path, "the sites of a run"):
+        content = read_json(path)
+        check_format(path, content["format"])
+        return [Site(**site) for site in content["sites"]]

@@ -1,0 +1,20 @@
+"""The hook by which a population on other machines adds its sites to a run's summary."""
+
+from abc import ABC, abstractmethod
+from typing import Any
+
+from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.simulation import Simulation
+
+
+class OnSites(ABC):
+    """A population whose clients are at several sites."""
+
+    @abstractmethod
+    def _summary(self, sim: Simulation, ledger: Ledger) -> dict[str, Any]:
+        """Return entries that complete or replace those of the run's summary."""
+
+
+def sites_summary(sim: Simulation, ledger: Ledger) -> dict[str, Any]:
+    """Return the summary's entries on the sites; {} if the clients are in this process."""
+    return sim.population._summary(sim, ledger) if isinstance(sim.population, OnSites) else {}
