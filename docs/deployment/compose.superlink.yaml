@@ -1,7 +1,7 @@
 # On the SuperLink's machine, beside the folder superlink/ of `fedlocal-deploy init`:
 #   docker compose -f compose.superlink.yaml up -d
 # A run is started inside, since from outside the port is for nodes only:
-#   docker compose -f compose.superlink.yaml exec superlink flwr run /opt/fedlocal fedlocal --stream
+#   docker compose -f compose.superlink.yaml exec superlink fedlocal-deploy run /deployment --folder /deployment/runs/1
 services:
   superlink:
     image: fedlocal

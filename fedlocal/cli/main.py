@@ -149,7 +149,7 @@ def prepare_job(
     if job.simulation.train is None:
         raise ConfigError(
             f"dataset={_composed(cfg).choices['dataset']} needs SuperNodes that hold the data;"
-            " start it with flwr run, as docs/deployment.md says"
+            " start it with fedlocal-deploy run, as docs/deployment.md says"
         )
     if _rank():
         return partial(run_without_files, job)

@@ -158,6 +158,6 @@ def test_a_bug_keeps_its_traceback(cli, here, monkeypatch):
 def test_data_on_other_machines_are_not_trained_on_here(cli):
     given = ("dataset=on_nodes", "dataset.input_shape=[4]", "dataset.num_classes=3")
     assert cli(*given).refused == (
-        "fedlocal: dataset=on_nodes needs SuperNodes that hold the data; start it with flwr run,"
-        " as docs/deployment.md says"
+        "fedlocal: dataset=on_nodes needs SuperNodes that hold the data; start it with"
+        " fedlocal-deploy run, as docs/deployment.md says"
     )

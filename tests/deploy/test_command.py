@@ -42,6 +42,18 @@ def test_init_then_doctor_then_renew(capsys, tmp_path):
     assert (folder / "superlink/server.crt").read_bytes() != old
 
 
+def test_sites_have_names(capsys, tmp_path):
+    folder = tmp_path / "d"
+    _, output = called(capsys, "init", folder, "--host", "127.0.0.1", "--names", "west", "Zürich")
+    assert "fedlocal-deploy supernode west" in output
+    assert called(capsys, "doctor", folder)[1].endswith("none failed\n")
+    _, output = called(capsys, "supernode", folder / "nodes/Zürich", "--dry-run")
+    config = words(output, "flower-supernode")[-1]
+    assert config.startswith("partition-id=1 num-partitions=2 site-name='Zürich' ")
+    _, output = called(capsys, "status", folder / "superlink", "--json")
+    assert [site["name"] for site in json.loads(output)["sites"]] == ["west", "Zürich"]
+
+
 def test_a_deployment_on_one_machine_is_not_open_to_others(capsys, tmp_path):
     called(capsys, "init", tmp_path / "d", "--host", "127.0.0.1", "--nodes", 1)
     _, output = called(capsys, "superlink", tmp_path / "d/superlink", "--dry-run")
@@ -93,7 +105,7 @@ def test_superlink_prints_what_it_starts(capsys, deployment):
         f"{folder}/nodes/0.pub",
         f"{folder}/nodes/1.pub",
     ]
-    assert f"FLWR_HOME={folder}/flwr flwr run APP fedlocal" in output
+    assert f"start runs here with: fedlocal-deploy run {folder} " in output
     # Nothing was started, so nothing was written.
     assert not (folder / "flwr").exists()
     _, output = called(
@@ -112,6 +124,7 @@ def test_flags_go_before_the_folder(capsys, deployment, monkeypatch):
     assert words(output, "flower-supernode")[-1] == (
         f"partition-id=0 num-partitions=2 data='{deployment}/nodes/0/d.csv' gpu='a'"
         f" worker='{deployment}/w' state='{deployment}/nodes/0/state'"
+        f" site-folder='{deployment}/nodes/0'"
     )
     _, output = called(
         *(capsys, "supernode", "nodes/0", "--dry-run", "--superlink", "b:9", "--data", "e.csv"),
@@ -126,7 +139,7 @@ def test_flags_go_before_the_folder(capsys, deployment, monkeypatch):
     assert line[line.index("--port") + 1] == "77"
     assert line[-1] == (
         f"partition-id=4 num-partitions=5 data='{deployment}/e.csv' gpu=true state='/s' worker=''"
-        " rate=0.5 name='a=b' n=3"
+        f" rate=0.5 name='a=b' n=3 site-folder='{deployment}/nodes/0'"
     )
 
 
@@ -153,6 +166,12 @@ def test_what_is_supervised(capsys, deployment, monkeypatch):
             ["init", "{}/x", "--host", "a", "--nodes", "1", "--port", "0"],
             "a port must be 1 to 65535",
         ),
+        (["init", "{}/x", "--host", "a", "--names", "a,b"], "separate the names by spaces"),
+        (["init", "{}/x", "--host", "a", "--names", "../a"], "letters, digits"),
+        (["init", "{}/x", "--host", "a", "--names", "a", "A"], "two sites have the name a"),
+        (["run", "{}/nodes/0"], "no file"),
+        (["run", "{}/superlink", "--rounds", "3"], "unrecognized arguments: --rounds"),
+        (["status", "{}/superlink", "K=3"], "unrecognized arguments: K=3"),
         (["superlink", "{}/nodes/0"], "no file"),
         (["superlink", "{}/superlink", "--listen", "10.0.0.1"], "invalid choice"),
         (["supernode", "{}/superlink"], "no file"),

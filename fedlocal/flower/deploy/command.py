@@ -1,14 +1,17 @@
 """`fedlocal-deploy`: set up and run a SuperLink and SuperNodes on a user's machines."""
 
 import argparse
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from time import monotonic
 
 from fedlocal.flower.deploy import checks, folders
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.describe import add_arguments, describe
+from fedlocal.flower.deploy.arguments import parse
+from fedlocal.flower.deploy.describe import describe
 from fedlocal.flower.deploy.doctor import examine
 from fedlocal.flower.deploy.machine_settings import (
     Value,
@@ -18,10 +21,12 @@ from fedlocal.flower.deploy.machine_settings import (
     own_folders,
 )
 from fedlocal.flower.deploy.processes import Program, supervise
+from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.isolation import free_port
 from fedlocal.utils.escaping import visible
 
-_DAYS = 365
+# A SuperLink that ends within so many seconds has failed to start, and is not started again.
+_STARTING_SECONDS = 30.0
 _ENDED = (
     "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason. If"
     " all checks pass, wait: after a node or its SuperLink was killed, the node can reconnect"
@@ -31,9 +36,17 @@ _ENDED = (
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; exit with code 2 for user errors, 1 if a check or a program failed."""
-    options = _parser().parse_args(arguments)
+    options = parse(arguments)
+    commands = {
+        "init": _init,
+        "renew": _renew,
+        "superlink": _superlink,
+        "supernode": _supernode,
+        "describe": describe,
+        "doctor": _doctor,
+    }
     try:
-        sys.exit(options.run(options))
+        sys.exit(commands.get(options.command, _operate)(options))
     except (ValueError, OSError) as error:
         print(f"fedlocal-deploy: {visible(str(error))}", file=sys.stderr)
         sys.exit(2)
@@ -41,13 +54,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _init(options: argparse.Namespace) -> int:
     folder: Path = options.folder
-    folders.create_deployment(folder, options.host, options.nodes, options.port, options.days)
-    shown = visible(str(folder))
+    names = options.names or []
+    count = len(names) or options.nodes
+    folders.create_deployment(folder, options.host, count, options.port, options.days, names)
+    shown, first = visible(str(folder)), names[0] if names else "0"
     print(
         f"{shown}/superlink goes to {options.host[0]}, which then runs\n"
         f"    fedlocal-deploy superlink superlink\n"
-        f"{shown}/nodes/0 and so on go to one machine each, which then runs\n"
-        f"    fedlocal-deploy supernode 0\n"
+        f"{shown}/nodes/{first} and so on go to one machine each, which then runs\n"
+        f"    fedlocal-deploy supernode {first}\n"
         f"{shown}/ca.key stays here; it is needed again to renew."
     )
     return 0
@@ -66,9 +81,6 @@ def _superlink(options: argparse.Namespace) -> int:
     folder: Path = options.folder
     port = options.port or load_port(folder)
     listen = options.listen or ("127.0.0.1" if folders.is_local(folder) else "0.0.0.0")
-    program = programs.superlink_program(
-        folder, port, listen, insecure=options.insecure, is_open=options.open
-    )
     keys = folders.public_keys(folder)
     if not keys and not options.insecure:
         raise ValueError(
@@ -77,12 +89,28 @@ def _superlink(options: argparse.Namespace) -> int:
     register = None
     if not options.insecure:
         register = programs.register_program(folder, port, listen, keys)
-    if not options.dry_run:
-        programs.write_connection(folder, port, listen, insecure=options.insecure)
-    home = programs.home_of(folder)
-    command = f"FLWR_HOME={home} flwr run APP {programs.CONNECTION} --stream"
+
+    def start() -> int:
+        program = programs.superlink_program(
+            folder, port, listen, insecure=options.insecure, is_open=options.open
+        )
+        return _run(folder, program, register, options.dry_run)
+
+    command = shlex.join(["fedlocal-deploy", "run", str(folder), "--folder", "DIR", "SETTINGS"])
     print(visible(f"start runs here with: {command}"))
-    return _run(folder, program, register, options.dry_run)
+    if options.dry_run:
+        return start()
+    from fedlocal.flower.deploy.manager import managed
+
+    programs.write_connection(folder, port, listen, insecure=options.insecure)
+    while True:
+        began = monotonic()
+        with managed(folder):
+            code = start()
+        has_run = any(one.is_active for one in load_submissions(folder))
+        if not code or not has_run or monotonic() - began < _STARTING_SECONDS:
+            return code
+        print("the SuperLink starts again for its unfinished run", file=sys.stderr, flush=True)
 
 
 def _supernode(options: argparse.Namespace) -> int:
@@ -99,6 +127,18 @@ def _supernode(options: argparse.Namespace) -> int:
     port = options.port or free_port()
     program = programs.supernode_program(folder, settings, port, insecure=options.insecure)
     return _run(folder, program, None, options.dry_run)
+
+
+def _operate(options: argparse.Namespace) -> int:
+    # Flower's client takes a second to import, which the other commands need not wait for.
+    from fedlocal.flower.deploy import run_commands
+
+    if options.command == "status":
+        return run_commands.status(options.superlink, options.json)
+    if options.command == "stop":
+        return run_commands.stop(options.superlink)
+    given = options.folder, options.overrides, options.app, options.detach
+    return run_commands.run(options.superlink, *given)
 
 
 def _doctor(options: argparse.Namespace) -> int:
@@ -132,161 +172,6 @@ def _node_config(options: argparse.Namespace) -> dict[str, Value]:
     }
     given = {key: value for key, value in flags.items() if value is not None}
     return absolute_paths(given | dict(options.set), Path.cwd())
-
-
-def _setting(text: str) -> tuple[str, Value]:
-    key, equals, value = text.partition("=")
-    if not equals:
-        raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
-    if value in ("true", "false"):
-        return key, value == "true"
-    for kind in (int, float):
-        try:
-            return key, kind(value)
-        except ValueError:
-            continue
-    return key, value
-
-
-def _port(text: str) -> int:
-    if not text.isdigit() or not 1 <= int(text) <= 65535:
-        raise argparse.ArgumentTypeError(f"a port must be 1 to 65535, got {text}")
-    return int(text)
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="fedlocal-deploy",
-        description="Run federated learning on your own machines, with TLS and authentication.",
-    )
-    commands = parser.add_subparsers(required=True, metavar="COMMAND")
-
-    init = commands.add_parser(
-        "init", help="create keys and certificates, in one folder per machine"
-    )
-    init.add_argument(
-        "folder", type=Path, metavar="DIR", help="folder to create; it must be new or empty"
-    )
-    init.add_argument(
-        "--host",
-        nargs="+",
-        required=True,
-        help="host names and IP addresses of the SuperLink's machine",
-    )
-    init.add_argument("--nodes", type=int, required=True, help="number of SuperNodes")
-    init.add_argument(
-        "--port", type=_port, default=8000, help="port of the SuperLink (default: %(default)s)"
-    )
-    init.add_argument(
-        "--days",
-        type=int,
-        default=_DAYS,
-        help="validity of the SuperLink's certificate in days (default: %(default)s)",
-    )
-    init.set_defaults(run=_init)
-
-    again = commands.add_parser("renew", help="create a new certificate and key for the SuperLink")
-    again.add_argument(
-        "folder", type=Path, metavar="DIR", help="the folder that init created, with ca.key"
-    )
-    again.add_argument(
-        "--host",
-        nargs="+",
-        help="host names and IP addresses (default: those of the old certificate)",
-    )
-    again.add_argument(
-        "--days",
-        type=int,
-        default=_DAYS,
-        help="validity of the new certificate in days (default: %(default)s)",
-    )
-    again.set_defaults(run=_renew)
-
-    link = commands.add_parser("superlink", help="run the SuperLink and register the nodes' keys")
-    link.add_argument(
-        "folder", type=Path, metavar="DIR", help="the folder superlink/ that init created"
-    )
-    link.add_argument("--port", type=_port, help="overrides the port in superlink.toml")
-    link.add_argument(
-        "--listen",
-        choices=programs.LISTEN,
-        help="address to listen on (default: 0.0.0.0, all interfaces; 127.0.0.1 if init was given"
-        " only loopback hosts)",
-    )
-    link.add_argument(
-        "--open",
-        action="store_true",
-        help="let other machines start runs and add nodes too; Flower does not authenticate these"
-        " requests",
-    )
-    _add_common(link)
-    link.set_defaults(run=_superlink)
-
-    node = commands.add_parser("supernode", help="run a SuperNode")
-    node.add_argument(
-        "folder",
-        type=Path,
-        metavar="DIR",
-        help="the folder nodes/I that init created for this node",
-    )
-    node.add_argument(
-        "--superlink",
-        metavar="HOST:PORT",
-        help="address of the SuperLink; this flag and the following flags override node.toml",
-    )
-    node.add_argument(
-        "--partition-id", type=int, help="index of this node's data partition, from 0"
-    )
-    node.add_argument("--num-partitions", type=int, help="total number of data partitions")
-    node.add_argument(
-        "--data", help="this machine's local data: a table, a .npz file or a folder of images"
-    )
-    node.add_argument("--state", help="folder for the client state that must survive a restart")
-    node.add_argument(
-        "--set",
-        type=_setting,
-        action="append",
-        default=[],
-        metavar="KEY=VALUE",
-        help="add an entry to the app's node config (repeatable)",
-    )
-    node.add_argument(
-        "--port", type=_port, help="port of the SuperNode's local interface (default: a free port)"
-    )
-    _add_common(node)
-    node.add_argument("--stock", action="store_true", help="has no effect")
-    node.set_defaults(run=_supernode)
-
-    told = commands.add_parser(
-        "describe",
-        help="create columns.json, so that all nodes preprocess their tables identically",
-    )
-    add_arguments(told)
-    told.set_defaults(run=describe)
-
-    doctor = commands.add_parser("doctor", help="check a folder, its data and the SuperLink")
-    doctor.add_argument(
-        "folder",
-        type=Path,
-        metavar="DIR",
-        help="the folder that init created, or one machine's folder from it",
-    )
-    doctor.add_argument(
-        "--insecure",
-        action="store_true",
-        help="skip the checks of TLS and authentication, for programs started with --insecure",
-    )
-    doctor.set_defaults(run=_doctor)
-    return parser
-
-
-def _add_common(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--insecure", action="store_true", help="disable TLS encryption and node authentication"
-    )
-    parser.add_argument(
-        "--dry-run", action="store_true", help="print the command without starting it"
-    )
 
 
 if __name__ == "__main__":

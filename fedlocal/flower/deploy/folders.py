@@ -6,8 +6,11 @@ DIR/                  stays where it was made
     ca.crt server.crt server.key superlink.toml nodes/0.pub nodes/1.pub ...
   nodes/0/ ...        each goes to one SuperNode's machine
     ca.crt node.key node.toml
+
+Sites with names have them in place of the numbers.
 """
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -22,6 +25,7 @@ from fedlocal.flower.deploy.machine_settings import (
     require_file,
 )
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.reading import read_toml
 
 CA, CA_KEY = "ca.crt", "ca.key"
 SERVER, SERVER_KEY, NODE_KEY = "server.crt", "server.key", "node.key"
@@ -36,7 +40,12 @@ _NODE_COMMENT = (
 
 
 def create_deployment(
-    folder: Path, hosts: Sequence[str], num_nodes: int, port: int, days: int
+    folder: Path,
+    hosts: Sequence[str],
+    num_nodes: int,
+    port: int,
+    days: int,
+    names: Sequence[str] = (),
 ) -> None:
     """Create an authority, the SuperLink's certificate and the keys of all nodes.
 
@@ -46,13 +55,15 @@ def create_deployment(
         num_nodes: Number of SuperNodes; node i holds partition i.
         port: Port of the SuperLink.
         days: Validity of its certificate in days.
+        names: Name of each node's site; without names, sites are known by their numbers.
 
     Raises:
         FileExistsError: The folder is not empty.
-        ValueError: An invalid host, number of nodes or number of days.
+        ValueError: An invalid host, name, number of nodes or number of days.
     """
     if num_nodes < 1:
         raise ValueError(f"a deployment needs at least one node, got {num_nodes}")
+    _check_names(names, num_nodes)
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise FileExistsError(f"{folder} exists and is not empty; nothing is overwritten")
     authority = certificates.new_authority()
@@ -65,22 +76,36 @@ def create_deployment(
     for holder in (folder, folder / SUPERLINK):
         _write(holder / CA, ca)
     _write_server(folder / SUPERLINK, server)
-    _write(folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port}))
+    named = {"names": [*names]} if names else {}
+    _write(folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port} | named))
     (folder / SUPERLINK / NODES).mkdir()
     for index in range(num_nodes):
-        settings = NodeSettings(
-            address(hosts[0], port), {"partition-id": index, "num-partitions": num_nodes}
-        )
-        _create_node(folder, index, ca, settings)
+        config = {"partition-id": index, "num-partitions": num_nodes}
+        name, own = (names[index], {"site-name": names[index]}) if names else (str(index), {})
+        _create_node(folder, name, ca, NodeSettings(address(hosts[0], port), config | own))
 
 
-def _create_node(folder: Path, index: int, ca: bytes, settings: NodeSettings) -> None:
-    node = folder / NODES / str(index)
+def _check_names(names: Sequence[str], num_nodes: int) -> None:
+    if names and len(names) != num_nodes:
+        raise ValueError(f"there are {len(names)} names for {num_nodes} nodes")
+    folded = [name.casefold() for name in names]
+    for name in names:
+        if not re.fullmatch(r"\w[\w.-]{0,49}", name):
+            raise ValueError(
+                f"a site's name has up to 50 letters, digits and the characters _ . -, got"
+                f" {name!r}; separate the names by spaces"
+            )
+        if folded.count(name.casefold()) > 1:
+            raise ValueError(f"two sites have the name {name}")
+
+
+def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
+    node = folder / NODES / name
     node.mkdir(mode=0o700)
     private, public = certificates.node_key_pair()
     _write(node / CA, ca)
     _write(node / NODE_KEY, private, secret=True)
-    _write(folder / SUPERLINK / NODES / f"{index}.pub", public)
+    _write(folder / SUPERLINK / NODES / f"{name}.pub", public)
     table = {"superlink": settings.superlink, "node-config": settings.node_config}
     _write(node / NODE_SETTINGS, tomli_w.dumps(table) + _NODE_COMMENT)
 
@@ -131,6 +156,19 @@ def is_local(superlink: Path) -> bool:
 def public_keys(superlink: Path) -> list[Path]:
     """Return the public keys of the nodes that a SuperLink knows, in the order of their numbers."""
     return sorted((superlink / NODES).glob("*.pub"), key=lambda key: (len(key.stem), key.stem))
+
+
+def site_names(superlink: Path) -> list[str]:
+    """Return the names of a SuperLink's sites, by partition id.
+
+    Raises:
+        ValueError: Its settings are invalid.
+    """
+    file = require_file(superlink / SUPERLINK_SETTINGS)
+    names = read_toml(file).get("names", [key.stem for key in public_keys(superlink)])
+    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+        raise ValueError(f'{file}: names must be a list such as ["north", "south"], got {names}')
+    return names
 
 
 def node_folders(folder: Path) -> list[Path]:

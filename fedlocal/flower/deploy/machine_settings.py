@@ -11,8 +11,8 @@ from fedlocal.utils.reading import read_toml
 SUPERLINK_SETTINGS, NODE_SETTINGS = "superlink.toml", "node.toml"
 Value = str | int | float | bool
 # Keys of a node's configuration that hold paths.
-PATHS = ("data", "state", "classes", "columns", "worker")
-KEYS = ("partition-id", "num-partitions", *PATHS)
+PATHS = ("data", "state", "classes", "columns", "worker", "site-folder")
+KEYS = ("partition-id", "num-partitions", "site-name", *PATHS)
 # Part that a worker adds to its folder, and bytes of a socket's address that every system accepts.
 _SOCKET, _LONGEST = "socket", 103
 
@@ -64,14 +64,14 @@ def load_node(node: Path) -> NodeSettings:
 
 
 def own_folders(node: Path) -> dict[str, Value]:
-    """Return the default folders of a node's state and worker, within its own folder.
+    """Return the default folders of a node's state, worker and models, within its own folder.
 
     A node whose path is too long for a socket has no worker.
     """
     folders = {name: abspath(node / name) for name in ("state", "worker")}
     if len(fsencode(Path(folders["worker"]) / _SOCKET)) > _LONGEST:
         del folders["worker"]
-    return dict(folders)
+    return {**folders, "site-folder": abspath(node)}
 
 
 def absolute_paths(config: Mapping[str, Value], origin: Path) -> dict[str, Value]:

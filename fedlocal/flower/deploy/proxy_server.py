@@ -16,6 +16,7 @@ import ssl
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,9 @@ _LOOPBACK = "127.0.0.1"
 # A refused node ends. So for this long the proxy answers "unavailable", and the node retries.
 STARTING_SECONDS = 75.0
 _NODE_REFUSED = (b"/v1/fleet/activate-node", 412)
+# A node also ends at an internal error of the SuperLink, such as a locked database. So many of them
+# in a row, for one kind of request, are answered with "unavailable".
+MOST_ERRORS = 50
 
 # Headers of one connection, and claims about the caller, which Flower's server believes when they
 # come from loopback.
@@ -114,7 +118,7 @@ def client(server: str, ca: str | None) -> httpx.AsyncClient:
 
 def forward(server: httpx.AsyncClient) -> App:
     """Return an app that answers HTTP requests as the server does, and refuses anything else."""
-    started = time.monotonic()
+    started, errors = time.monotonic(), Counter[bytes]()
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -126,8 +130,13 @@ def forward(server: httpx.AsyncClient) -> App:
             await send({"type": "http.response.start", "status": 503, "headers": []})
             await send({"type": "http.response.body"})
             return
-        starting = time.monotonic() - started < STARTING_SECONDS
-        if starting and (scope["raw_path"], response.status_code) == _NODE_REFUSED:
+        path, starting = scope["raw_path"], time.monotonic() - started < STARTING_SECONDS
+        if response.status_code == 500 and path.startswith(b"/v1/fleet/"):
+            errors[path] += 1
+        else:
+            del errors[path]
+        is_early = starting and (path, response.status_code) == _NODE_REFUSED
+        if is_early or 0 < errors[path] <= MOST_ERRORS:
             response.status_code = 503
         try:
             answering = asyncio.create_task(_answer(response, send))

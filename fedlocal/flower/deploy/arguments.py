@@ -1,0 +1,196 @@
+"""The commands and flags of `fedlocal-deploy`."""
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from fedlocal.flower.deploy.describe import add_arguments
+from fedlocal.flower.deploy.machine_settings import Value
+from fedlocal.flower.deploy.superlink_and_supernode import LISTEN
+
+_DAYS = 365
+
+
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """Return the options, with the name of the command as `command`; exit if they are invalid."""
+    return _parser().parse_args(arguments)
+
+
+class _Command(argparse.ArgumentParser):
+    """Parser of one command, whose settings may stand before and after its flags."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        options, rest = super().parse_known_args(args, namespace)
+        if "overrides" not in options or any(word.startswith("-") for word in rest):
+            return options, rest
+        options.overrides += rest
+        return options, []
+
+
+def _setting(text: str) -> tuple[str, Value]:
+    key, equals, value = text.partition("=")
+    if not equals:
+        raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
+    if value in ("true", "false"):
+        return key, value == "true"
+    for kind in (int, float):
+        try:
+            return key, kind(value)
+        except ValueError:
+            continue
+    return key, value
+
+
+def _port(text: str) -> int:
+    if not text.isdigit() or not 1 <= int(text) <= 65535:
+        raise argparse.ArgumentTypeError(f"a port must be 1 to 65535, got {text}")
+    return int(text)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="fedlocal-deploy",
+        description="Run federated learning on your own machines, with TLS and authentication.",
+    )
+    commands = parser.add_subparsers(
+        required=True, metavar="COMMAND", dest="command", parser_class=_Command
+    )
+
+    init = commands.add_parser(
+        "init", help="create keys and certificates, in one folder per machine"
+    )
+    init.add_argument(
+        "folder", type=Path, metavar="DIR", help="folder to create; it must be new or empty"
+    )
+    init.add_argument(
+        "--host",
+        nargs="+",
+        required=True,
+        help="host names and IP addresses of the SuperLink's machine",
+    )
+    sites = init.add_mutually_exclusive_group(required=True)
+    sites.add_argument("--names", nargs="+", metavar="NAME", help="name of each site")
+    sites.add_argument("--nodes", type=int, help="number of sites, which are named 0, 1, ...")
+    init.add_argument(
+        "--port", type=_port, default=8000, help="port of the SuperLink (default: %(default)s)"
+    )
+    init.add_argument(
+        "--days",
+        type=int,
+        default=_DAYS,
+        help="validity of the SuperLink's certificate in days (default: %(default)s)",
+    )
+
+    again = commands.add_parser("renew", help="create a new certificate and key for the SuperLink")
+    again.add_argument(
+        "folder", type=Path, metavar="DIR", help="the folder that init created, with ca.key"
+    )
+    again.add_argument(
+        "--host",
+        nargs="+",
+        help="host names and IP addresses (default: those of the old certificate)",
+    )
+    again.add_argument(
+        "--days",
+        type=int,
+        default=_DAYS,
+        help="validity of the new certificate in days (default: %(default)s)",
+    )
+
+    link = commands.add_parser("superlink", help="run the SuperLink and register the nodes' keys")
+    link.add_argument(
+        "folder", type=Path, metavar="DIR", help="the folder superlink/ that init created"
+    )
+    link.add_argument("--port", type=_port, help="overrides the port in superlink.toml")
+    link.add_argument(
+        "--listen",
+        choices=LISTEN,
+        help="address to listen on (default: 0.0.0.0, all interfaces; 127.0.0.1 if init was given"
+        " only loopback hosts)",
+    )
+    link.add_argument(
+        "--open",
+        action="store_true",
+        help="let other machines start runs and add nodes too; Flower does not authenticate these"
+        " requests",
+    )
+    _add_common(link)
+
+    node = commands.add_parser("supernode", help="run a SuperNode")
+    node.add_argument(
+        "folder",
+        type=Path,
+        metavar="DIR",
+        help="the folder nodes/NAME that init created for this node",
+    )
+    node.add_argument(
+        "--superlink",
+        metavar="HOST:PORT",
+        help="address of the SuperLink; this flag and the following flags override node.toml",
+    )
+    node.add_argument(
+        "--partition-id", type=int, help="index of this node's data partition, from 0"
+    )
+    node.add_argument("--num-partitions", type=int, help="total number of data partitions")
+    node.add_argument(
+        "--data", help="this machine's local data: a table, a .npz file or a folder of images"
+    )
+    node.add_argument("--state", help="folder for the client state that must survive a restart")
+    node.add_argument(
+        "--set",
+        type=_setting,
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="add an entry to the app's node config (repeatable)",
+    )
+    node.add_argument(
+        "--port", type=_port, help="port of the SuperNode's local interface (default: a free port)"
+    )
+    _add_common(node)
+    node.add_argument("--stock", action="store_true", help="has no effect")
+
+    submit = commands.add_parser("run", help="start or resume a run, and show its progress")
+    show = commands.add_parser("status", help="show the run and the sites")
+    stop = commands.add_parser("stop", help="end the run after its current round")
+    for one in (submit, show, stop):
+        one.add_argument("superlink", type=Path, metavar="DIR", help="the SuperLink's folder")
+    submit.add_argument(
+        "overrides", nargs="*", metavar="KEY=VALUE", help="settings, as for the command fedlocal"
+    )
+    submit.add_argument(
+        "--folder", type=Path, help="folder of the run (default: a new folder under outputs/)"
+    )
+    submit.add_argument("--app", type=Path, help="folder with your own code, for all machines")
+    submit.add_argument("--detach", action="store_true", help="return once the run is submitted")
+    show.add_argument("--json", action="store_true", help="print JSON")
+
+    told = commands.add_parser(
+        "describe",
+        help="create columns.json, so that all nodes preprocess their tables identically",
+    )
+    add_arguments(told)
+
+    doctor = commands.add_parser("doctor", help="check a folder, its data and the SuperLink")
+    doctor.add_argument(
+        "folder",
+        type=Path,
+        metavar="DIR",
+        help="the folder that init created, or one machine's folder from it",
+    )
+    doctor.add_argument(
+        "--insecure",
+        action="store_true",
+        help="skip the checks of TLS and authentication, for programs started with --insecure",
+    )
+    return parser
+
+
+def _add_common(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--insecure", action="store_true", help="disable TLS encryption and node authentication"
+    )
+    parser.add_argument(
+        "--dry-run", action="store_true", help="print the command without starting it"
+    )

@@ -1,0 +1,95 @@
+"""Ask the SuperLink of this machine about its nodes and runs.
+
+This uses the client of Flower's own commands, which is not documented
+(docs/decisions/0012-private-apis.md).
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import httpx
+from flwr.proto import control_pb2
+from flwr.supercore.control import ControlHttpClient
+
+from fedlocal.flower.deploy.superlink_and_supernode import CONNECTION, home_of
+from fedlocal.flower.isolation import without_proxy
+from fedlocal.utils.reading import read_toml
+
+
+class FlowerRun(NamedTuple):
+    """A run as Flower lists it.
+
+    folder: The `folder` of its run configuration. end: "" until it has ended; then "completed",
+    "failed" or "stopped". details: Flower's text on its end.
+    """
+
+    run_id: int
+    folder: str
+    end: str
+    details: str
+
+
+class ControlApi:
+    """The Control API of a SuperLink. Its methods raise ConnectionError if it does not answer."""
+
+    def __init__(self, superlink: Path) -> None:
+        """Address the SuperLink that was last started with this folder."""
+        self._superlink = superlink
+
+    def online_keys(self) -> list[bytes]:
+        """Return the public keys of the connected nodes, in PEM format."""
+        with self._client() as client:
+            nodes = client.ListNodes(control_pb2.ListNodesRequest()).nodes_info
+        return [node.public_key for node in nodes if node.status == "online"]
+
+    def runs(self, run_id: int | None = None) -> list[FlowerRun]:
+        """Return all runs, or the one with this id; none if the SuperLink does not know it."""
+        with self._client() as client:
+            try:
+                runs = client.ListRuns(control_pb2.ListRunsRequest(run_id=run_id)).run_dict
+            except httpx.HTTPStatusError as error:
+                if error.response.status_code != httpx.codes.NOT_FOUND:
+                    raise
+                return []
+        return [
+            FlowerRun(
+                run.run_id,
+                run.override_config["folder"].string,
+                run.status.sub_status if run.status.status == "finished" else "",
+                run.status.details,
+            )
+            for run in runs.values()
+        ]
+
+    def stop(self, run_id: int) -> None:
+        """End a run at once."""
+        with self._client() as client:
+            client.StopRun(control_pb2.StopRunRequest(run_id=run_id))
+
+    def log(self, run_id: int, after: float) -> Iterator[tuple[str, float]]:
+        """Yield parts of a run's log after a time, each with its own time, until the run ends."""
+        with self._client() as client:
+            request = control_pb2.StreamLogsRequest(run_id=run_id, after_timestamp=after)
+            for part in client.StreamLogs(request):
+                yield part.log_output, part.latest_timestamp
+
+    @contextmanager
+    def _client(self) -> Iterator[ControlHttpClient]:
+        file = home_of(self._superlink) / "config.toml"
+        connection = read_toml(file).get("superlink", {}).get(CONNECTION) if file.exists() else None
+        if connection is None:
+            raise ConnectionError("the SuperLink has never been started")
+        os.environ.update(without_proxy())
+        is_insecure = connection.get("insecure", False)
+        client = ControlHttpClient.from_server_address(
+            connection["address"], is_insecure, connection.get("root-certificates"), []
+        )
+        try:
+            yield client
+        except httpx.HTTPError as error:
+            raise ConnectionError(f"the SuperLink does not answer ({error})") from error
+        finally:
+            client.close()

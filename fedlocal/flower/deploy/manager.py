@@ -1,0 +1,171 @@
+"""The run manager, a thread next to the SuperLink that starts submitted runs and resumes them."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Event, Thread
+
+import tomli_w
+
+from fedlocal.flower.deploy import superlink_and_supernode as programs
+from fedlocal.flower.deploy.control_api import ControlApi, FlowerRun
+from fedlocal.flower.deploy.folders import site_names
+from fedlocal.flower.deploy.status import last_row
+from fedlocal.flower.deploy.submissions import (
+    SUBMITTED,
+    State,
+    Submission,
+    load_submissions,
+    place_of,
+    save_submission,
+    warn_once,
+)
+from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.folder_lock import is_in_use, lock_folder
+from fedlocal.utils.reading import read_json
+
+# Seconds between two looks at the submissions, and for `flwr run`.
+PAUSE_SECONDS, START_SECONDS = 2.0, 300.0
+# A run fails after so many attempts without a completed round.
+MOST_STARTS = 5
+# Beginning of Flower's details on a ServerApp that raised an exception.
+RAISED = "ServerApp failed with exception: "
+
+
+@contextmanager
+def managed(superlink: Path) -> Iterator[None]:
+    """Manage the submitted runs of a SuperLink that starts with this context."""
+    ended = Event()
+    thread = Thread(
+        target=Manager(superlink, ControlApi(superlink)).run, args=(ended,), daemon=True
+    )
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join(PAUSE_SECONDS)
+
+
+class Manager:
+    """Keeps the submitted runs going during one life of a SuperLink."""
+
+    def __init__(self, superlink: Path, api: ControlApi) -> None:
+        """Manage the submissions in the SuperLink's folder."""
+        self._superlink, self._api = superlink.absolute(), api
+        self._has_recovered = False
+
+    def run(self, ended: Event) -> None:
+        """Look at the submissions until the event is set."""
+        while not ended.is_set():
+            try:
+                (self._superlink / SUBMITTED).mkdir(mode=0o700, exist_ok=True)
+                # A second SuperLink with this folder must leave the runs of the first alone.
+                with lock_folder(self._superlink / SUBMITTED):
+                    while not ended.wait(PAUSE_SECONDS):
+                        # The SuperLink is starting, busy or ending.
+                        with suppress(ConnectionError):
+                            self.look()
+            except Exception as error:
+                # For example a full disk; runs must go on once that is repaired.
+                warn_once(f"submitted runs cannot be managed: {error}")
+                ended.wait(PAUSE_SECONDS)
+
+    def look(self) -> None:
+        """Record the runs that have ended, and start those that are queued."""
+        if not self._has_recovered:
+            self._recover()
+            self._has_recovered = True
+        for submission in load_submissions(self._superlink):
+            if submission.state == "running" and (run := self._run_of(submission)).end:
+                self._end(submission, run)
+            if submission.state == "queued":
+                self._start(submission)
+
+    def _recover(self) -> None:
+        """Queue the runs that the last life of the SuperLink has left unfinished."""
+        for submission in load_submissions(self._superlink):
+            is_cut = submission.state == "running" and not self._run_of(submission).end
+            if is_cut or (submission.state == "failed" and submission.resumes):
+                self._set(submission, "queued", "the SuperLink was restarted")
+
+    def _run_of(self, submission: Submission) -> FlowerRun:
+        unknown = FlowerRun(submission.run_id, "", "failed", "the SuperLink has lost the run")
+        return next(iter(self._api.runs(submission.run_id)), unknown)
+
+    def _end(self, submission: Submission, run: FlowerRun) -> None:
+        summary, reason = Path(submission.folder, "summary.json"), run.details.removeprefix(RAISED)
+        if run.end == "completed" and summary.exists():
+            divergence = read_json(summary).get("divergence", "")
+            self._set(submission, "failed" if divergence else "finished", divergence)
+        elif run.end != "failed":
+            self._set(submission, "stopped")
+        elif run.details.startswith(RAISED) and SUPERLINK_FAILED not in reason:
+            self._set(submission, "failed", reason, resumes=RESUMABLE in reason)
+        else:
+            self._set(submission, "queued", reason)
+
+    def _start(self, submission: Submission) -> None:
+        # Flower takes a minute to notice that an earlier attempt is gone, or would still start it.
+        for run in self._api.runs():
+            if run.folder == submission.folder and not run.end:
+                self._api.stop(run.run_id)
+        if is_in_use(Path(submission.folder)):
+            return
+        rounds = int(last_row(Path(submission.folder)).get("round", 0))
+        starts = 0 if rounds > submission.rounds else submission.starts
+        if starts >= MOST_STARTS:
+            reason = (
+                f"{starts} attempts completed no round; the last ended with: {submission.message}"
+            )
+            return self._set(submission, "failed", reason)
+        submission.starts, submission.rounds = starts + 1, rounds
+        save_submission(self._superlink, submission)
+        try:
+            submission.run_id = self._submit(submission)
+        except (RuntimeError, subprocess.TimeoutExpired) as error:
+            return self._set(submission, "queued", str(error))
+        self._set(submission, "running")
+
+    def _submit(self, submission: Submission) -> int:
+        """Start an attempt with `flwr run`; return its id, or raise RuntimeError."""
+        place = place_of(self._superlink, submission.folder)
+        config = {
+            "overrides": shlex.join(submission.overrides),
+            "folder": submission.folder,
+            "directory": submission.directory,
+            "sites": " ".join(site_names(self._superlink)),
+        }
+        write_atomically(file := place / "run-config.toml", tomli_w.dumps(config))
+        command = [programs.flower("flwr"), "run", str(place / "app"), programs.CONNECTION]
+        done = subprocess.run(
+            [*command, "--run-config", str(file), "--format", "json"],
+            env=os.environ | programs.environment(programs.home_of(self._superlink)),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=START_SECONDS,
+            check=False,
+        )
+        if found := re.search(r'"run-id": "(\d+)"', done.stdout):
+            return int(found[1])
+        reason = done.stdout + done.stderr
+        with suppress(ValueError, KeyError):
+            reason = json.loads(done.stdout)["error-message"]
+        raise RuntimeError(f"flwr run failed: {' '.join(reason.split())[-500:]}")
+
+    def _set(
+        self, submission: Submission, state: State, message: str = "", resumes: bool = False
+    ) -> None:
+        submission.state, submission.message, submission.resumes = state, message, resumes
+        save_submission(self._superlink, submission)
+        reason = f": {message}" if message else ""
+        print(visible(f"run {submission.folder} is {state}{reason}"), flush=True)

@@ -1,0 +1,161 @@
+"""`fedlocal-deploy run`, `status` and `stop`: commands for the SuperLink's machine."""
+
+import json
+import os
+import re
+import shlex
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic, sleep, strftime
+
+from fedlocal.flower.deploy.control_api import ControlApi
+from fedlocal.flower.deploy.machine_settings import load_port
+from fedlocal.flower.deploy.status import last_row, status_lines, status_of
+from fedlocal.flower.deploy.submissions import (
+    SUBMITTED,
+    Submission,
+    load_submission,
+    load_submissions,
+    place_of,
+    save_submission,
+)
+from fedlocal.flower.deploy.submitted_app import store_app
+from fedlocal.flower.sites import STOP
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.folder_lock import is_in_use
+
+# Seconds between two looks at a submission, and for a SuperLink that has just been started.
+PAUSE_SECONDS, STARTING_SECONDS = 0.5, 5.0
+INTERRUPTED = 130
+_COLOR = re.compile(r"\x1b\[[0-9;]*m")
+# Lines of Flower in a run's log that say nothing about the run.
+_NOISE = re.compile(r"INFO *: |ERROR *: +Exit Code: |For more information, visit|🎊|$")
+
+
+def run(
+    superlink: Path, folder: Path | None, overrides: Sequence[str], app: Path | None, detach: bool
+) -> int:
+    """Submit a run, and follow it unless `detach`; return 0 only if it has finished or is detached.
+
+    Raises:
+        ValueError: The SuperLink is not running, or the folder is in use by another run.
+    """
+    _check_running(superlink)
+    path = os.path.abspath((folder or Path(strftime("outputs/%Y-%m-%d/%H-%M-%S"))).expanduser())
+    if odd := [one for one in overrides if len(one.splitlines()) != 1]:
+        raise ValueError(f"a setting must be one line of text, got {odd[0]!r}")
+    has_runtime = any(one.lstrip("+").startswith("runtime=") for one in overrides)
+    wanted = Submission(path, [*["runtime=flower"] * (not has_runtime), *overrides], os.getcwd())
+    before = load_submission(superlink, path)
+    if before is None or not before.is_active:
+        _submit(superlink, wanted, app)
+    elif before.overrides != wanted.overrides:
+        raise ValueError(
+            f"{path} is in use by a run with other settings ({shlex.join(before.overrides)}); stop"
+            " that run, or give another folder"
+        )
+    if detach:
+        _say(f"run {path} is submitted; `{_command('status', superlink)}` shows its progress")
+        return 0
+    return 0 if _followed(superlink, path, with_log=True).state == "finished" else 1
+
+
+def status(superlink: Path, as_json: bool) -> int:
+    """Print the runs and the sites."""
+    load_port(superlink)
+    found = status_of(superlink, ControlApi(superlink))
+    if as_json:
+        print(json.dumps(found, indent=2))
+    else:
+        for line in status_lines(found):
+            _say(line)
+    return 0
+
+
+def stop(superlink: Path) -> int:
+    """End all submitted runs after their current rounds; return 1 if one of them has failed."""
+    load_port(superlink)
+    submissions = load_submissions(superlink)
+    active = [one for one in submissions if one.is_active]
+    waiting = [one for one in submissions if one.resumes]
+    for submission in waiting:
+        submission.resumes = False
+        save_submission(superlink, submission)
+        _say(f"run {submission.folder} will not resume by itself")
+    for submission in active:
+        Path(submission.folder, STOP).touch()
+    if not active and not waiting:
+        _say("no submitted run is active")
+    if active and not is_in_use(superlink / SUBMITTED):
+        _say("the SuperLink is not running; when it starts, it only writes the models of its runs")
+        return 0
+    for submission in active:
+        _say(f"run {submission.folder} stops after the current round")
+    ended = [_followed(superlink, one.folder, with_log=False) for one in active]
+    return int(any(one.state == "failed" for one in ended))
+
+
+def _check_running(superlink: Path) -> None:
+    load_port(superlink)
+    end = monotonic() + STARTING_SECONDS
+    while not is_in_use(superlink / SUBMITTED):
+        if monotonic() > end:
+            command = _command("superlink", superlink)
+            raise ValueError(f"the SuperLink is not running; start it with `{command}`")
+        sleep(PAUSE_SECONDS)
+
+
+def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
+    folder = Path(submission.folder)
+    if is_in_use(folder):
+        raise ValueError(f"{folder} is in use by another run; wait for it, or give another folder")
+    store_app(app, place_of(superlink, submission.folder) / "app")
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / STOP).unlink(missing_ok=True)
+    save_submission(superlink, submission)
+
+
+def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
+    """Wait until a run has ended, through restarts of the SuperLink; print how it has ended."""
+    api, times, said = ControlApi(superlink), dict[int, float](), ""
+    try:
+        while True:
+            if (submission := load_submission(superlink, folder)) is None:
+                raise ValueError(f"the submission of {folder} has been removed from {superlink}")
+            if with_log and submission.run_id:
+                with suppress(ConnectionError):
+                    _show_log(api, submission.run_id, times)
+            if not submission.is_active:
+                break
+            news = submission.message and f"{submission.message}; the run starts again"
+            if not is_in_use(superlink / SUBMITTED):
+                news = "the SuperLink is not running; the run resumes when it starts"
+            if news and said != news:
+                _say(said := news)
+            sleep(PAUSE_SECONDS)
+    except KeyboardInterrupt:
+        _say(f"\nno longer waiting; `{_command('status', superlink)}` shows the run")
+        sys.exit(INTERRUPTED)
+    done = last_row(Path(folder)).get("round")
+    after, reason = f" after round {done}" if done else "", submission.message
+    _say(f"run {folder} has {submission.state}{after}{reason and f': {reason}'}")
+    return submission
+
+
+def _show_log(api: ControlApi, run_id: int, times: dict[int, float]) -> None:
+    """Print the log of an attempt until it ends; `times` records how far each log was printed."""
+    for text, time in api.log(run_id, times.get(run_id, 0.0)):
+        times[run_id] = max(time, times.get(run_id, 0.0))
+        for line in _COLOR.sub("", text).splitlines():
+            if not _NOISE.match(line):
+                _say(line)
+
+
+def _command(name: str, superlink: Path) -> str:
+    return shlex.join(["fedlocal-deploy", name, str(superlink)])
+
+
+def _say(text: str) -> None:
+    print("\n".join(map(visible, text.split("\n"))), flush=True)

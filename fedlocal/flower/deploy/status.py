@@ -1,0 +1,111 @@
+"""`fedlocal-deploy status`: the runs and the sites of a SuperLink."""
+
+import csv
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from math import isfinite
+from pathlib import Path
+from typing import Any
+
+from cryptography.hazmat.primitives import serialization
+
+from fedlocal.flower.deploy import folders
+from fedlocal.flower.deploy.control_api import ControlApi
+from fedlocal.flower.deploy.submissions import Submission, load_submissions
+from fedlocal.flower.sites import Site, load_sites
+from fedlocal.utils.reading import read_json
+
+# Endings of the names of the metrics that the text shows; the JSON has all.
+SHOWN = ("_loss", "_accuracy", "_accuracy_mean", "_auroc", "_auroc_mean", "_r2", "epsilon")
+
+
+def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
+    """Return the active runs, or else the latest one, and the sites; JSON can hold the result."""
+    submissions = load_submissions(superlink)
+    shown = [one for one in submissions if one.is_active] or submissions[-1:]
+    try:
+        online = [key.strip() for key in api.online_keys()]
+    except ConnectionError:
+        online = None
+    known: dict[str, Site] = {}
+    for submission in submissions:
+        sites = load_sites(Path(submission.folder))
+        known |= {site.name: site for site in sites if site.version}
+    keys = {key.stem: _ssh_as_pem(key) for key in folders.public_keys(superlink)}
+    # With --insecure the nodes connect with keys of their own making.
+    is_known = online is not None and {*online} <= {*keys.values()}
+    return {
+        "superlink_is_running": online is not None,
+        "runs": [*map(_run, shown)],
+        "sites": [
+            {
+                "name": name,
+                "connected": keys.get(name) in (online or ()) if is_known else None,
+                "last_answer": (name in known and known[name].last_answer) or None,
+                "version": known[name].version if name in known else None,
+            }
+            for name in folders.site_names(superlink)
+        ],
+    }
+
+
+def last_row(folder: Path) -> dict[str, float]:
+    """Return the latest finite value of each metric of a run; {} before its first round."""
+    values: dict[str, float] = {}
+    with suppress(FileNotFoundError), (folder / "metrics.csv").open(encoding="utf-8") as file:
+        # The run may be writing the last line.
+        for row in csv.DictReader(line for line in file if line.endswith("\n")):
+            for key, text in row.items():
+                with suppress(TypeError, ValueError):
+                    if isfinite(value := float(text)):
+                        values[key] = int(text) if text.isdecimal() else value
+    return values
+
+
+def status_lines(status: dict[str, Any]) -> Iterator[str]:
+    """Yield the result of `status_of` as text."""
+    if not status["superlink_is_running"]:
+        yield "the SuperLink is not running"
+    if not status["runs"]:
+        yield "no run has been submitted"
+    for run in status["runs"]:
+        rounds = "" if run["rounds"] is None else f", round {run['round']} of {run['rounds']}"
+        yield f"run {run['folder']}: {run['state']}{rounds}"
+        metrics = [f"{k} {v:.4g}" for k, v in run["metrics"].items() if k.endswith(SHOWN)]
+        waiting = run["waiting_for"] and f"waiting for {', '.join(run['waiting_for'])}"
+        yield from (f"  {line}" for line in (", ".join(metrics), waiting, run["message"]) if line)
+    words = {True: "yes", False: "no", None: "unknown"}
+    rows = [
+        [one["name"], words[one["connected"]], one["last_answer"] or "never", one["version"] or "-"]
+        for one in status["sites"]
+    ]
+    yield ""
+    yield from _table([["site", "connected", "last answer", "version"], *rows])
+
+
+def _run(submission: Submission) -> dict[str, Any]:
+    folder = Path(submission.folder)
+    metrics, origin = last_row(folder), folder / "origin.json"
+    sites = load_sites(folder) if submission.is_active else []
+    return {
+        "folder": submission.folder,
+        "overrides": submission.overrides,
+        "state": submission.state,
+        "message": submission.message,
+        "round": metrics.pop("round", 0),
+        "rounds": read_json(origin)["config"]["rounds"] if origin.exists() else None,
+        "metrics": metrics,
+        "waiting_for": [site.name for site in sites if site.is_awaited],
+    }
+
+
+def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(map(str.ljust, row, widths)).rstrip()
+
+
+def _ssh_as_pem(file: Path) -> bytes:
+    key = serialization.load_ssh_public_key(file.read_bytes())
+    form = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    return key.public_bytes(*form).strip()

@@ -1,0 +1,100 @@
+"""The runs that `fedlocal-deploy run` has submitted, stored in the SuperLink's folder.
+
+submitted/ID/         one for each run folder
+  submission.json     what to run, and how far it is
+  app/                the Flower app, as it was when the run was submitted
+"""
+
+import json
+import sys
+from dataclasses import asdict, dataclass, field
+from functools import cache
+from hashlib import sha256
+from os import fsencode
+from pathlib import Path
+from time import time
+from typing import Literal
+
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import FileRefused, parsing, read_json
+
+SUBMITTED, FILE = "submitted", "submission.json"
+
+State = Literal["queued", "running", "finished", "stopped", "failed"]
+
+
+@dataclass
+class Submission:
+    """A submitted run. While it is active, only the manager changes it.
+
+    Attributes:
+        folder: Absolute path of the run's folder.
+        overrides: Its settings.
+        directory: The directory that relative paths in them refer to.
+        state: How far it is.
+        message: Why it has failed, or why its last attempt ended.
+        run_id: Flower's id of its latest attempt; 0 before the first.
+        starts: Number of attempts since the last completed round.
+        rounds: Number of completed rounds at the start of the latest attempt.
+        resumes: Whether it has failed for lack of sites, and resumes when the SuperLink starts.
+        submitted: Time of the submission, in seconds since 1970.
+    """
+
+    folder: str
+    overrides: list[str]
+    directory: str
+    state: State = "queued"
+    message: str = ""
+    run_id: int = 0
+    starts: int = 0
+    rounds: int = 0
+    resumes: bool = False
+    submitted: float = field(default_factory=time)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it runs or is about to."""
+        return self.state in ("queued", "running")
+
+
+def place_of(superlink: Path, folder: str) -> Path:
+    """Return the folder of the submission of a run folder."""
+    return superlink / SUBMITTED / sha256(fsencode(folder)).hexdigest()[:16]
+
+
+def save_submission(superlink: Path, submission: Submission) -> None:
+    """Store a submission; its place exists."""
+    text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
+    write_atomically(place_of(superlink, submission.folder) / FILE, text)
+
+
+def load_submission(superlink: Path, folder: str) -> Submission | None:
+    """Return the submission of a run folder; None if there is none that can be read."""
+    return _read(place_of(superlink, folder) / FILE)
+
+
+def load_submissions(superlink: Path) -> list[Submission]:
+    """Return the submissions that can be read, the oldest first."""
+    found = filter(None, map(_read, (superlink / SUBMITTED).glob(f"*/{FILE}")))
+    return sorted(found, key=lambda one: one.submitted)
+
+
+def _read(path: Path) -> Submission | None:
+    if not path.exists():
+        return None
+    try:
+        with parsing(path, "a submitted run", "submit the run again"):
+            content = read_json(path)
+            check_format(path, content.pop("format"))
+            return Submission(**content)
+    except FileRefused as error:
+        warn_once(str(error))
+        return None
+
+
+@cache
+def warn_once(text: str) -> None:
+    """Print a warning that the manager would otherwise repeat at every look."""
+    print(f"fedlocal-deploy: {visible(text)}", file=sys.stderr, flush=True)

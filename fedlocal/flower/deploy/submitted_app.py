@@ -1,0 +1,76 @@
+"""Store the Flower app of a submitted run, so that every restart runs the same code."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP
+from fedlocal.flower.deploy.machine_settings import SUPERLINK_SETTINGS
+from fedlocal.utils.reading import read_toml
+
+PROJECT = "pyproject.toml"
+# Keys of the run configuration that the manager sets.
+KEYS = ("overrides", "folder", "directory", "sites")
+# The files that Flower sends to the nodes, and its limit on their size.
+SUFFIXES, MOST_BYTES = (".py", ".json", ".yaml", ".yml", ".toml", ".md"), 10 << 20
+# Files that mark a subfolder as no part of an app: an environment, a SuperLink's folder, a run.
+_OTHER = ("pyvenv.cfg", SUPERLINK_SETTINGS, "origin.json")
+
+
+def store_app(source: Path | None, into: Path) -> None:
+    """Replace `into` by an app with the code in `source`, which needs no pyproject.toml.
+
+    Raises:
+        FileNotFoundError: The source is not a folder.
+        ValueError: It is too large, or its pyproject.toml is invalid.
+    """
+    files = [] if source is None else _checked_files(source)
+    own = None if source is None else source / PROJECT
+    project = _project(read_toml(own) if own is not None and own.exists() else {})
+    shutil.rmtree(into, ignore_errors=True)
+    into.mkdir(parents=True)
+    for file in files:
+        assert source is not None
+        (into / file).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source / file, into / file)
+    (into / PROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
+
+
+def _project(given: dict[str, Any]) -> dict[str, Any]:
+    """Complete a pyproject.toml with what Flower and the manager need."""
+    defaults = {"name": "fedlocal-run", "version": "1.0.0", "description": "A run of fedlocal"}
+    project = defaults | {"license": "Apache-2.0"} | given.get("project", {})
+    tool = given.get("tool", {})
+    components = {"serverapp": SERVER_APP, "clientapp": CLIENT_APP}
+    app = {"publisher": "fedlocal", "components": components} | tool.get("flwr", {}).get("app", {})
+    app["config"] = dict.fromkeys(KEYS, "") | app.get("config", {})
+    return given | {"project": project, "tool": tool | {"flwr": {"app": app}}}
+
+
+def _checked_files(source: Path) -> list[Path]:
+    if not source.is_dir():
+        raise FileNotFoundError(f"--app {source}: there is no such folder")
+    files, size = list[Path](), 0
+    for file in _files(source):
+        files.append(file.relative_to(source))
+        if (size := size + file.stat().st_size) > MOST_BYTES:
+            raise ValueError(
+                f"--app {source}: its files of the types {', '.join(SUFFIXES)} have more than"
+                f" {MOST_BYTES >> 20} MB; give a folder that holds only your code"
+            )
+    return files
+
+
+def _files(source: Path) -> Iterator[Path]:
+    for folder, subfolders, names in os.walk(source):
+        subfolders[:] = [
+            name
+            for name in subfolders
+            if not name.startswith(".") and not any(Path(folder, name, f).exists() for f in _OTHER)
+        ]
+        wanted = (name for name in names if name.endswith(SUFFIXES) or name == ".gitignore")
+        yield from (Path(folder, name) for name in wanted)
