@@ -179,7 +179,7 @@ def test_tables_in_different_orders_are_refused_or_prepared_alike(tmp_path):
     configs = [{"data": str(tmp_path / f"hospital {i}/n.csv")} for i in range(2)]
     overrides = f"{common} dataset.input_shape=[2] dataset.num_classes=2"
     with pytest.raises(TimeoutError, match="site 0 has the columns age, dose, and site 1"):
-        run(tmp_path, overrides, configs)
+        run(tmp_path / "other", overrides, configs)
 
 
 def test_machines_keep_their_patients_together_and_print_their_table_1(tmp_path, capsys):

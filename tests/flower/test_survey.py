@@ -82,14 +82,16 @@ def test_a_gradient_that_cannot_be_used_is_refused(caplog):
     assert "was expected" in caplog.text
 
 
-def test_a_round_in_which_nobody_sends_a_gradient_changes_nothing():
-    sim = simulation(MIME, rounds=2)
+def test_a_round_in_which_nobody_sends_a_gradient_is_repeated():
+    sim, lost = simulation(MIME, rounds=2), []
 
     def carry(message):
         data = message.metadata
-        silent = data.message_type == "train" and data.reply_to_message_id
-        return () if silent and data.group_id == "1" else (message,)
+        if data.reply_to_message_id and data.group_id == "1" and len(lost) < NODES:
+            lost.append(message)
+            return ()
+        return (message,)
 
     over = Rig(sim, NODES, carry=carry, timeout_seconds=2).run()
-    here = in_process(simulation(MIME, rounds=1))
-    assert_same_run(over, here)
+    assert len(lost) == NODES
+    assert_same_run(over, in_process(sim))
