@@ -88,3 +88,11 @@ def test_bad_files_are_named(made_up):
         flamby_heart(made_up)
     with pytest.raises(FileNotFoundError, match=r"flamby_heart: no file .*processed\.cleveland"):
         flamby_heart(made_up / "other")
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+def test_a_file_that_a_spreadsheet_has_saved_gives_the_same_patients(made_up, separator):
+    before, file = flamby_heart(made_up), made_up / "processed.va.data"
+    lines = [f"{line}," for line in file.read_text().splitlines()]
+    file.write_text("\n".join([*lines[:5], "  ", "," * 14, *lines[5:]]).replace(",", separator))
+    assert flamby_heart(made_up).x_train.equal(before.x_train)

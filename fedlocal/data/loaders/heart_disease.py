@@ -192,11 +192,16 @@ def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray,
         folder / f"processed.{hospital}.data", loader, "one of UCI's four processed files"
     )
     with parsing(file, "CSV"):
-        lines = list(csv.reader(read_text(file).splitlines()))
+        text = read_text(file)
+        # A spreadsheet may have saved the file with another separator.
+        separator = max(",;\t", key=text.count)
+        lines = list(csv.reader(text.splitlines(), delimiter=separator))
     rows = []
     for number, cells in enumerate(lines, start=1):
-        if not cells or cells[0].strip() == COLUMNS[0]:
+        if not "".join(cells).strip() or cells[0].strip() == COLUMNS[0]:
             continue
+        while len(cells) > len(COLUMNS) + 1 and not cells[-1].strip():
+            cells.pop()
         try:
             rows.append(_row(cells))
         except ValueError as error:
