@@ -44,7 +44,9 @@ class Played:
         self.attempts[run_id] = self.attempts[run_id]._replace(end=end, details=details)
 
     def log(self, run_id, after):
-        return [] if after else [(f"\x1b[92mINFO \x1b[0m:  noise\nattempt {run_id}\n", 1.0)]
+        rounds = "round 1/9  loss 2\nK=2  round 1/9  loss 2\nK=2  round 2/9  8 kB\n"
+        text = f"\x1b[92mINFO \x1b[0m:  noise\nattempt {run_id}\n{rounds}"
+        return [] if after else [(text, 1.0)]
 
     def online_keys(self):
         return self.online
@@ -131,6 +133,7 @@ def test_run_follows_every_attempt_and_tells_how_it_ended(
     monkeypatch.setattr(run_commands, "sleep", lambda _: (next(events)(), link.look()))
     found, output = called(capsys, *link.command)
     assert found == code and "noise" not in output
+    assert "attempt 1\nround 1/9  loss 2\nround 2/9  8 kB\n" in output
     assert output.count("attempt 1\n") == output.count("attempt 2\n") == 1
     assert output.endswith(f"has failed: {divergence}\n" if divergence else "has finished\n")
 

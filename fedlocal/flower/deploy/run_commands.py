@@ -31,7 +31,11 @@ PAUSE_SECONDS, STARTING_SECONDS = 0.5, 5.0
 INTERRUPTED = 130
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 # Lines of Flower in a run's log that say nothing about the run.
-_NOISE = re.compile(r"INFO *: |ERROR *: +Exit Code: |For more information, visit|🎊|$")
+_NOISE = re.compile(
+    r"INFO *: |ERROR *: +Exit Code: |For more information, visit|🎊|Successfully installed |$"
+)
+# Both the progress display, after the run's name, and the log of evaluations report a round.
+_PROGRESS = re.compile(r"(?:.*  )??((round \d+/\d+)  .*|a round is in progress$)")
 
 
 def run(
@@ -146,10 +150,15 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
 
 def _show_log(api: ControlApi, run_id: int, times: dict[int, float]) -> None:
     """Print the log of an attempt until it ends; `times` records how far each log was printed."""
+    shown = None
     for text, time in api.log(run_id, times.get(run_id, 0.0)):
         times[run_id] = max(time, times.get(run_id, 0.0))
         for line in _COLOR.sub("", text).splitlines():
-            if not _NOISE.match(line):
+            if progress := _PROGRESS.match(line):
+                if progress[2] is None or progress[2] != shown:
+                    _say(progress[1])
+                shown = progress[2]
+            elif not _NOISE.match(line):
                 _say(line)
 
 
