@@ -53,7 +53,7 @@ def deliver_models(
     clients = {partition: ids for partition, ids in clients.items() if len(ids)}
     if not clients:
         return True
-    params = None if _is_personalized(sim, state) else _global_model(sim, state, folder)
+    params = None if is_personalized(sim, state) else _global_model(sim, state, folder)
     closing = closing_records(sim, name, done, is_finished, params)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
@@ -77,7 +77,7 @@ def deliver_models(
     return not lacking
 
 
-def _is_personalized(sim: Simulation, state: RunState) -> bool:
+def is_personalized(sim: Simulation, state: RunState) -> bool:
     """Return whether each client is meant to use a model of its own."""
     is_separate = have_own_rows(sim, state) and sim.hooks.suits_clients
     return sim.has_personal or sim.strategy.companion is not None or is_separate

@@ -11,16 +11,16 @@ from flwr.app import RecordDict
 from fedlocal.flower.records import CHANGES, read_refusal
 from fedlocal.flower.roll_call import LONGEST_PAUSE, RollCall
 from fedlocal.flower.round_requests import Read, Request, settle
-from fedlocal.flower.sites import RESUMABLE, named
-from fedlocal.flower.transport import NodesMissing, exchange
+from fedlocal.flower.sites import named
+from fedlocal.flower.transport import exchange
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.plurals import count_of
 
 log = logging.getLogger(__name__)
 
-# Attempts for a site that answers with something that cannot be used.
-ATTEMPTS = 3
+# After so many unusable answers a site is asked less often, with pauses of up to so many seconds.
+ATTEMPTS, LONGEST_RETRY = 3, 30.0
 
 # Returns the contents of the messages that carry requests, both by partition.
 Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
@@ -45,7 +45,8 @@ def gather(
         write: Writes the messages.
         read: Reads a client's payload.
         least: Number of sites whose clients must answer, if so many are asked. None needs an answer
-            to every request, also from sites that only receive the broadcast.
+            to every request, also from sites that only receive the broadcast. With 0, a site that
+            has lost its clients' states is left out, and does not begin with new ones.
 
     Returns:
         The values by client, and the clients that have received the broadcast.
@@ -62,7 +63,7 @@ def gather(
         present = roll_call.present()
         asked = {p: request for p, request in pending.items() if p in present}
         replies = _ask(roll_call, kind, asked, write(asked))
-        settled = settle(sim, asked, replies, read, roll_call.sites)
+        settled = settle(sim, asked, replies, read, roll_call.sites, may_reset=least != 0)
         values |= settled.values
         reached = np.union1d(reached, settled.reached)
         for partition in asked.keys() - settled.again.keys():
@@ -73,18 +74,12 @@ def gather(
             p for p, again in settled.again.items() if _is_mended(asked[p], again, replies.get(p))
         }
         pending = {p: one for p, one in (pending | settled.again).items() if p not in answered}
-        pending = {p: one for p, one in pending.items() if one.attempts < ATTEMPTS}
         if len(answered & counted) >= needed:
             pending = {p: one for p, one in pending.items() if p in mended}
-        elif len((answered | {*pending}) & counted) < needed:
-            failed = named(roll_call.sites[p] for p in sorted(counted - answered - {*pending}))
-            raise NodesMissing(
-                f"the run needs {count_of(needed, 'site')}, and {failed} gave no usable answer in"
-                f" {ATTEMPTS} attempts; the log above says why. {RESUMABLE}"
-            )
         elif not mended:
-            wait.pause(counted & {*pending})
-    wait.end()
+            is_failing = any(one.attempts >= ATTEMPTS for one in pending.values())
+            wait.pause(counted & {*pending}, LONGEST_RETRY if is_failing else LONGEST_PAUSE)
+    roll_call.mark_awaited(())
     return values, reached
 
 
@@ -97,7 +92,7 @@ class _Wait:
         self._seconds = 1.0
         self._awaited = set[int]()
 
-    def pause(self, missing: set[int]) -> None:
+    def pause(self, missing: set[int], longest: float) -> None:
         """Say whom the run waits for, and pause; raise NodesMissing after the patience."""
         roll_call = self._roll_call
         sites = [roll_call.sites[p] for p in sorted(missing)]
@@ -105,21 +100,13 @@ class _Wait:
         if monotonic() - self._since >= roll_call.patience_seconds:
             raise roll_call.missing_error(sites, self._needed)
         if missing != self._awaited:
-            self._mark(missing)
+            self._awaited = missing
+            roll_call.mark_awaited(missing)
             roll_call.save()
             needed = count_of(self._needed, "site")
             log.warning("the round needs %s, and waits for %s", needed, named(sites))
         roll_call.wait(self._seconds)
-        self._seconds = min(2 * self._seconds, LONGEST_PAUSE)
-
-    def end(self) -> None:
-        """Record that the run waits for nobody."""
-        self._mark(set())
-
-    def _mark(self, awaited: set[int]) -> None:
-        self._awaited = awaited
-        for partition, site in enumerate(self._roll_call.sites):
-            site.is_awaited = partition in awaited
+        self._seconds = min(2 * self._seconds, longest)
 
 
 def _ask(
@@ -143,7 +130,8 @@ def _ask(
 def _is_mended(before: Request, again: Request, reply: RecordDict | None) -> bool:
     """Return whether the next request to a site can succeed where the last one failed."""
     is_other = (before.whole, before.afresh) != (again.whole, again.afresh)
-    return is_other or (reply is not None and _cause(reply) in CHANGES)
+    has_changed = reply is not None and _cause(reply) in CHANGES
+    return is_other or (has_changed and again.attempts < ATTEMPTS)
 
 
 def _cause(content: RecordDict) -> str:

@@ -139,7 +139,7 @@ class FlowerNodes(OnSites):
         self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read
     ) -> tuple[dict[int, Any], IntArray]:
         self.roll_call.check_stop()
-        least = None if sim.strategy.needs_everyone else self.min_nodes
+        least = None if needs_all_sites(sim) else self.min_nodes
         found = self._gather("train", sim, state, plan, read, least)
         self.roll_call.save()
         return found
@@ -167,6 +167,11 @@ class FlowerNodes(OnSites):
 
         requests = round_requests(sim, state.clients, plan)
         return gather(sim, roll_call, kind, requests, write, read, least)
+
+
+def needs_all_sites(sim: Simulation) -> bool:
+    """Return whether the rounds or their evaluations need every client."""
+    return sim.strategy.needs_everyone or has_own_models(sim)
 
 
 def count_uploads(

@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic, sleep
@@ -15,6 +15,8 @@ from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.sites import RESUMABLE, STOP, Site, Stopped, named, save_sites
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
+from fedlocal.rounds.results.result_files import SUMMARY
+from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import count_of
 
 log = logging.getLogger(__name__)
@@ -107,6 +109,9 @@ class RollCall:
             if len(present) >= least and (is_complete or is_time):
                 break
             missing = [site for p, site in enumerate(self.sites) if p not in present]
+            self.mark_awaited({*range(count)} - present)
+            if self._is_folder_free():
+                self.save()
             if is_complete:
                 raise NodesMissing(f"the run is refused by {self._refusals()}")
             if waited > self.patience_seconds:
@@ -117,6 +122,7 @@ class RollCall:
             self.wait(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
         self._claims = None
+        self.mark_awaited(())
 
     def present(self) -> set[int]:
         """Return the partitions whose sites can be asked now; warn when a site has gone."""
@@ -145,6 +151,11 @@ class RollCall:
         if self.folder is not None and (self.folder / STOP).exists():
             raise Stopped
 
+    def mark_awaited(self, partitions: Collection[int]) -> None:
+        """Record which sites the run is waiting for."""
+        for partition, site in enumerate(self.sites):
+            site.is_awaited = partition in partitions
+
     def save(self) -> None:
         """Write the sites into the run's folder."""
         if self.folder is not None:
@@ -158,6 +169,11 @@ class RollCall:
             f" {named(missing)} for {self.patience_seconds:g} s (runtime.patience_seconds)"
             f"{refusals}. {RESUMABLE}"
         )
+
+    def _is_folder_free(self) -> bool:
+        """Return whether the folder holds neither a finished run nor one that is going on."""
+        folder = self.folder
+        return folder is not None and not (folder / SUMMARY).exists() and not is_in_use(folder)
 
     def _connect(self) -> set[int]:
         """Greet unknown nodes if a site lacks one; return the partitions with a connected node.
@@ -189,6 +205,8 @@ class RollCall:
         if self._claims is not None and greetings:
             self._claims |= {one.machine.node: one.machine.num_partitions for one in greetings}
             votes = Counter(self._claims.values())
+            # It takes a majority of the deployment's sites to overrule their number.
+            votes[len(self.names)] += len(self.names) // 2
             self._resize(max(votes, key=lambda n: (votes[n], n == len(self.sites), n)))
         # Where sites disagree, the majority is taken to be right.
         outlines = Counter(one.machine.outline for one in greetings)
@@ -203,7 +221,7 @@ class RollCall:
         """Begin again with another number of sites."""
         if count != len(self.sites):
             names = self.names if len(self.names) == count else map(str, range(count))
-            self.sites, self.greetings = [*map(Site, names)], {}
+            self.sites, self.greetings, self._left_out = [*map(Site, names)], {}, {}
 
     def _objection_to(self, greeting: Greeting) -> Objection | None:
         machine = greeting.machine

@@ -152,8 +152,11 @@ def settle(
     replies: dict[int, RecordDict],
     read: Read,
     sites: Sequence[Site],
+    may_reset: bool = True,
 ) -> Settled:
     """Read the replies by partition, and make a new request for each site without a usable one.
+
+    With `may_reset`, a site that has lost its clients' states is asked to use initial states.
 
     Raises:
         RuntimeError: A node has lost a state that the method needs.
@@ -161,7 +164,9 @@ def settle(
     values: dict[int, Any] = {}
     reached, again = np.array([], dtype=np.int64), {}
     for partition, request in pending.items():
-        outcome = _outcome(sim, request, replies.get(partition), read, sites[partition].name)
+        outcome = _outcome(
+            sim, request, replies.get(partition), read, sites[partition].name, may_reset
+        )
         values |= outcome.values
         if outcome.reached:
             reached = np.union1d(reached, request.plan.invited)
@@ -179,7 +184,12 @@ class Outcome(NamedTuple):
 
 
 def _outcome(
-    sim: Simulation, request: Request, content: RecordDict | None, read: Read, site: str
+    sim: Simulation,
+    request: Request,
+    content: RecordDict | None,
+    read: Read,
+    site: str,
+    may_reset: bool,
 ) -> Outcome:
     if content is None:
         return Outcome({}, False, request)
@@ -190,7 +200,7 @@ def _outcome(
             log.warning("site %s cannot run %s: %s", site, _round(request.plan), text)
         if cause == STALE and not request.whole:
             again = request._replace(whole=True)
-        elif cause == LOST and not request.afresh:
+        elif cause == LOST and may_reset and not request.afresh:
             again = _afresh(sim, request, text, site)
         return Outcome({}, False, again)
     values = _read_all(request.plan, content, read, site)

@@ -12,13 +12,13 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.flower.node_overrides import with_preparation
 from fedlocal.flower.records import RunSpec
+from fedlocal.flower.remote_population import needs_all_sites
 from fedlocal.flower.roll_call import RollCall
 from fedlocal.flower.round_requests import RemoteClients
 from fedlocal.flower.site_data import adopt_data, needs_all_counts
 from fedlocal.flower.sites import Site, load_sites, named
 from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import shared_digest
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.metrics import check_measured, empty_columns
 from fedlocal.rounds.results.result_files import SUMMARY
@@ -86,7 +86,7 @@ def meet_sites(
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
             return count if reason or min_nodes is None else min_nodes
-        return 0 if is_finished else count if _needs_all(sim) else min_nodes or 1
+        return 0 if is_finished else count if needs_all_sites(sim) else min_nodes or 1
 
     roll_call.meet(needed, None if sim.clients.here is None else len(sim.clients))
     if is_new:
@@ -96,17 +96,12 @@ def meet_sites(
         log.warning("%s can join later; the next line counts one example for each", named(late))
 
 
-def _needs_all(sim: Simulation) -> bool:
-    """Return whether the rounds or their evaluations need every client."""
-    return sim.strategy.needs_everyone or has_own_models(sim)
-
-
 def _check_min_nodes(sim: Simulation, min_nodes: int | None, count: int) -> None:
     if min_nodes is None or min_nodes == count:
         return
     if min_nodes > count:
         raise ConfigError(f"runtime.min_nodes={min_nodes} is more than the run's {count} sites")
-    if _needs_all(sim):
+    if needs_all_sites(sim):
         raise ConfigError(
             f"runtime.min_nodes={min_nodes} is less than the run's {count} sites, and the method"
             " needs every client; leave min_nodes out, or use a method such as fedavg or scaffold"

@@ -6,7 +6,6 @@ from contextlib import chdir, suppress
 from pathlib import Path
 from time import strftime
 
-import httpx
 from flwr.app import Context, UserConfig
 from flwr.serverapp import Grid, ServerApp
 
@@ -30,7 +29,10 @@ def main(grid: Grid, context: Context) -> None:
         # Relative paths are those of the operator's command.
         with chdir(str(context.run_config.get("directory", "")) or "."):
             _serve_lines(grid, context.run_config)
-    except httpx.HTTPError as error:
+    except Exception as error:
+        # Flower's grid raises errors of its own and of its HTTP client.
+        if type(error).__module__.partition(".")[0] not in ("flwr", "httpx"):
+            raise
         raise ConnectionError(f"{SUPERLINK_FAILED}: {error}") from error
 
 

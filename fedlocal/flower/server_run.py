@@ -18,7 +18,7 @@ from fedlocal.config.build import Job, build
 from fedlocal.config.compose import Composed, about, compose
 from fedlocal.config.unused_settings import with_lengths
 from fedlocal.flower.attendance import attendance_lines, site_entries
-from fedlocal.flower.model_delivery import deliver_models
+from fedlocal.flower.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.remote_population import FlowerNodes
 from fedlocal.flower.roll_call import RollCall
 from fedlocal.flower.run_start import meet_sites, new_roll_call, restore_sites
@@ -85,7 +85,7 @@ def serve(grid: Grid, line: str, place: Place) -> bool:
     try:
         run.train()
     except Stopped:
-        (folder / STOP).unlink(missing_ok=True)
+        # The request stays until the run manager has recorded it, so that no restart trains on.
         run.stop()
         return False
     (folder / STOP).unlink(missing_ok=True)
@@ -149,8 +149,11 @@ class _ServerRun:
         try:
             result_of(job.simulation, progress, evaluate=False).save_files(folder)
         except (TimeoutError, DataChanged):
-            log.warning("no model is written: it is the mean over all sites, and one is missing")
-            return
+            log.warning(
+                "no global model is written: it is a mean over all sites, and one is absent"
+            )
+            if not is_personalized(job.simulation, progress.state):
+                return
         self._deliver(job, saved, is_finished=False)
 
     def _check_folder(self) -> None:

@@ -146,12 +146,13 @@ def test_a_folder_takes_one_run_at_a_time(link, capsys):
 def test_stop_waits_for_the_run_which_can_be_submitted_again(link, capsys, monkeypatch):
     link.look()
     link.complete_rounds(3)
-    monkeypatch.setattr(run_commands, "sleep", lambda _: (link.end("completed"), link.look()))
+    # The summary is that of a shorter run, which this one was to extend.
+    monkeypatch.setattr(run_commands, "sleep", lambda _: (link.finish(), link.look()))
     code, output = called(capsys, "stop", link.superlink)
     assert code == 0 and output.endswith("has stopped after round 3\n")
-    assert (link.folder / STOP).exists()
+    assert not (link.folder / STOP).exists()
     called(capsys, *link.command, "--detach")
-    assert link.look().state == "running" and not (link.folder / STOP).exists()
+    assert link.look().state == "running"
 
 
 def test_stop_keeps_a_run_that_lacked_sites_from_resuming(link, capsys):

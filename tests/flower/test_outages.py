@@ -9,6 +9,7 @@ import pytest
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower import handlers, handshake
 from fedlocal.flower.records import DIFFERENT, write_refusal
+from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.version import __version__
 from tests.flower.lab import NAMES
@@ -77,6 +78,8 @@ def test_a_new_run_starts_with_all_sites_by_default(lab):
     lab.down = {"west"}
     with pytest.raises(NodesMissing, match=r"needs 3 sites, .* from site west"):
         lab.run()
+    stored = json.loads((lab.folder / "sites.json").read_text())["sites"]
+    assert [site["name"] for site in stored if site["is_awaited"]] == ["west"]
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "scaffold"])
@@ -130,6 +133,38 @@ def test_a_misconfigured_site_is_left_out(lab, caplog, fault):
     lab.run("runtime.min_nodes=2")
     assert lab.answered() == [2] * 6
     assert caplog.text.count("site north is left out: ") == 1
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_a_misconfigured_site_that_connects_first_does_not_decide(lab, count):
+    lab.configs["north"]["num-partitions"] = count
+    lab.down, looks = {"south", "west"}, itertools.count()
+    arrivals = {2: "south", 12: "west"}
+    lab.waiting = lambda: lab.down.discard(arrivals.get(next(looks)))
+    lab.run("runtime.min_nodes=2 rounds=2")
+    assert lab.answered() == [2, 2]
+
+
+def test_a_site_that_fails_for_a_while_is_waited_for(lab, monkeypatch):
+    trained, failures = handlers._trained, iter(range(5))
+
+    def failing(node, *others):
+        if node.clients[0] == 1 and next(failures, None) is not None:
+            raise OSError("the disk is full")
+        return trained(node, *others)
+
+    monkeypatch.setattr(handlers, "_trained", failing)
+    lab.run("strategy=vrl_sgd rounds=2")
+    assert lab.answered() == [3, 3] and next(failures, None) is None
+
+
+def test_an_error_of_flower_is_told_from_an_error_of_the_run(lab):
+    def fail():
+        raise type("ObjectPushError", (Exception,), {"__module__": "flwr.supercore"})("locked")
+
+    lab.events[1] = fail
+    with pytest.raises(ConnectionError, match=f"{SUPERLINK_FAILED}: locked"):
+        lab.run()
 
 
 def test_a_site_with_other_statistics_is_left_out(lab, caplog):

@@ -1,6 +1,7 @@
 """Every site gets its model, at the end of a run and when the operator stops it."""
 
 import json
+import shutil
 
 import pandas as pd
 import pytest
@@ -79,7 +80,10 @@ def test_a_stopped_run_leaves_models_and_resumes(lab, capsys, strategy):
     lab.events[2] = (lab.folder / STOP).touch
     lab.run(overrides)
     assert "stopped after round 3" in capsys.readouterr().out
-    assert not (lab.folder / "summary.json").exists() and not (lab.folder / STOP).exists()
+    assert not (lab.folder / "summary.json").exists()
+    lab.run(overrides)
+    assert lab.rounds_done() == 3
+    (lab.folder / STOP).unlink()
     assert weights_at(lab.model_at("west")) == lab.weights()
     about = json.loads((lab.model_at("west") / "site.json").read_text())
     assert (about["round"], about["is_finished"]) == (3, False)
@@ -104,6 +108,25 @@ def test_a_run_can_be_stopped_while_it_waits(lab, caplog):
     lab.run("strategy=vrl_sgd")
     assert lab.answered() == [3, 3] and weights_at(lab.model_at("north")) == lab.weights()
     assert "the model has not reached site south" in caplog.text
+
+
+@pytest.mark.parametrize(("strategy", "is_served"), [("scaffold", True), ("ditto", False)])
+def test_a_site_that_has_lost_its_state_gets_no_untrained_model(lab, caplog, strategy, is_served):
+    lab.events[2] = lambda: shutil.rmtree(lab.home / "west/state")
+    lab.run(f"strategy={strategy} rounds=2 evaluate.clients=false")
+    assert lab.model_at("west").exists() == is_served == ("not reached" not in caplog.text)
+
+
+def test_a_stop_without_one_site_still_gives_the_others_their_personalized_models(lab):
+    def outage():
+        lab.down.add("south")
+        (lab.folder / STOP).touch()
+
+    # The round has begun when the server next looks for its nodes, and then it waits.
+    lab.events[2] = outage
+    lab.run("strategy=ifca evaluate.clients=false")
+    assert [lab.model_at(name).exists() for name in NAMES] == [True, False, True]
+    assert lab.answered() == [3, 3]
 
 
 def test_another_run_of_the_same_name_keeps_the_earlier_model(lab):

@@ -25,7 +25,7 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
     warn_once,
 )
-from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
+from fedlocal.flower.sites import RESUMABLE, STOP, SUPERLINK_FAILED
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use, lock_folder
@@ -101,14 +101,16 @@ class Manager:
         return next(iter(self._api.runs(submission.run_id)), unknown)
 
     def _end(self, submission: Submission, run: FlowerRun) -> None:
-        summary, reason = Path(submission.folder, "summary.json"), run.details.removeprefix(RAISED)
-        if run.end == "completed" and summary.exists():
+        summary, stop = (Path(submission.folder, name) for name in ("summary.json", STOP))
+        reason = run.details.removeprefix(RAISED)
+        if run.end == "completed" and summary.exists() and not stop.exists():
             divergence = read_json(summary).get("divergence", "")
             self._set(submission, "failed" if divergence else "finished", divergence)
         elif run.end != "failed":
             self._set(submission, "stopped")
         elif run.details.startswith(RAISED) and SUPERLINK_FAILED not in reason:
-            self._set(submission, "failed", reason, resumes=RESUMABLE in reason)
+            resumes = RESUMABLE in reason and not stop.exists()
+            self._set(submission, "failed", reason, resumes)
         else:
             self._set(submission, "queued", reason)
 
@@ -167,5 +169,7 @@ class Manager:
     ) -> None:
         submission.state, submission.message, submission.resumes = state, message, resumes
         save_submission(self._superlink, submission)
+        if not submission.is_active:
+            Path(submission.folder, STOP).unlink(missing_ok=True)
         reason = f": {message}" if message else ""
         print(visible(f"run {submission.folder} is {state}{reason}"), flush=True)
