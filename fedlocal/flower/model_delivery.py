@@ -68,7 +68,7 @@ def deliver_models(
         sites[partition].model_round = done
     roll_call.save()
     if served:
-        print(f"the model is in models/ at {named(sites[p] for p in served)}", flush=True)
+        print(f"the model is in the node's folder models/ at {named(sites[p] for p in served)}")
     untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == FRESH).any()]
     if params is None and untrained:
         log.warning("the personal parts at %s were never trained", named(untrained))

@@ -138,6 +138,16 @@ def test_run_follows_every_attempt_and_tells_how_it_ended(
     assert output.endswith(f"has failed: {divergence}\n" if divergence else "has finished\n")
 
 
+def test_run_shows_an_error_once(link, capsys, monkeypatch):
+    link.look()
+    link.log = lambda _, after: [] if after else [("ERROR :   there is no key k\n", 1.0)]
+    link.end("failed", f"{RAISED}there is no key k")
+    monkeypatch.setattr(run_commands, "sleep", lambda _: link.look())
+    code, output = called(capsys, *link.command)
+    assert code == 1 and "ERROR :   there is no key k\n" in output
+    assert output.endswith("has failed\n")
+
+
 def test_a_folder_takes_one_run_at_a_time(link, capsys):
     code, output = called(capsys, *link.command, "rounds=9")
     assert code == 2 and "is in use by a run with other settings" in output
@@ -173,7 +183,7 @@ def test_status_shows_the_run_and_every_site(link, capsys):
     save_sites(link.folder, sites)
     link.online = [status._ssh_as_pem(link.superlink / "nodes/0.pub")]
     assert called(capsys, "status", link.superlink)[1].splitlines()[-7:] == [
-        f"run {link.folder}: running, round 2 of 7",
+        f"run {link.folder}: running, 2 of 7 rounds done",
         "  test_loss 0.5",
         "  waiting for 1",
         "",

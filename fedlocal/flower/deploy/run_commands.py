@@ -32,7 +32,8 @@ INTERRUPTED = 130
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 # Lines of Flower in a run's log that say nothing about the run.
 _NOISE = re.compile(
-    r"INFO *: |ERROR *: +Exit Code: |For more information, visit|🎊|Successfully installed |$"
+    r"INFO *: |ERROR *: +Exit Code: |An unhandled exception occurred|For more information, visit"
+    r"|🎊|Successfully installed |$"
 )
 # Both the progress display, after the run's name, and the log of evaluations report a round.
 _PROGRESS = re.compile(r"(?:.*  )??((round \d+/\d+)  .*|a round is in progress$)")
@@ -123,14 +124,14 @@ def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
 
 def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
     """Wait until a run has ended, through restarts of the SuperLink; print how it has ended."""
-    api, times, said = ControlApi(superlink), dict[int, float](), ""
+    run_log, said = _RunLog(ControlApi(superlink)), ""
     try:
         while True:
             if (submission := load_submission(superlink, folder)) is None:
                 raise ValueError(f"the submission of {folder} has been removed from {superlink}")
             if with_log and submission.run_id:
                 with suppress(ConnectionError):
-                    _show_log(api, submission.run_id, times)
+                    run_log.show(submission.run_id)
             if not submission.is_active:
                 break
             news = submission.message and f"{submission.message}; the run starts again"
@@ -143,23 +144,39 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
         _say(f"\nno longer waiting; `{_command('status', superlink)}` shows the run")
         sys.exit(INTERRUPTED)
     done = last_row(Path(folder)).get("round")
-    after, reason = f" after round {done}" if done else "", submission.message
+    after = f" after round {done}" if done else ""
+    reason = "" if run_log.last_error.endswith(submission.message) else submission.message
     _say(f"run {folder} has {submission.state}{after}{reason and f': {reason}'}")
     return submission
 
 
-def _show_log(api: ControlApi, run_id: int, times: dict[int, float]) -> None:
-    """Print the log of an attempt until it ends; `times` records how far each log was printed."""
-    shown = None
-    for text, time in api.log(run_id, times.get(run_id, 0.0)):
-        times[run_id] = max(time, times.get(run_id, 0.0))
-        for line in _COLOR.sub("", text).splitlines():
-            if progress := _PROGRESS.match(line):
-                if progress[2] is None or progress[2] != shown:
-                    _say(progress[1])
-                shown = progress[2]
-            elif not _NOISE.match(line):
-                _say(line)
+class _RunLog:
+    """Prints the logs of a run's attempts, each line once.
+
+    Attributes:
+        last_error: The latest line that reports an error.
+    """
+
+    def __init__(self, api: ControlApi) -> None:
+        self._api, self._times = api, dict[int, float]()
+        self._round: str | None = None
+        self.last_error = ""
+
+    def show(self, run_id: int) -> None:
+        """Print the rest of an attempt's log, until the attempt ends."""
+        for text, time in self._api.log(run_id, self._times.get(run_id, 0.0)):
+            self._times[run_id] = max(time, self._times.get(run_id, 0.0))
+            for line in _COLOR.sub("", text).splitlines():
+                self._print(line)
+
+    def _print(self, line: str) -> None:
+        if progress := _PROGRESS.match(line):
+            if progress[2] is None or progress[2] != self._round:
+                _say(progress[1])
+            self._round = progress[2]
+        elif not _NOISE.match(line):
+            _say(line)
+            self.last_error = line if line.startswith("ERROR") else self.last_error
 
 
 def _command(name: str, superlink: Path) -> str:

@@ -65,11 +65,12 @@ def last_row(folder: Path) -> dict[str, float]:
 def status_lines(status: dict[str, Any]) -> Iterator[str]:
     """Yield the result of `status_of` as text."""
     if not status["superlink_is_running"]:
-        yield "the SuperLink is not running"
+        yield "the SuperLink is not running, or is still starting"
     if not status["runs"]:
         yield "no run has been submitted"
     for run in status["runs"]:
-        rounds = "" if run["rounds"] is None else f", round {run['round']} of {run['rounds']}"
+        done = f", {run['round']} of {run['rounds']} rounds done"
+        rounds = ", before its first round" if run["rounds"] is None else done
         yield f"run {run['folder']}: {run['state']}{rounds}"
         metrics = [f"{k} {v:.4g}" for k, v in run["metrics"].items() if k.endswith(SHOWN)]
         waiting = run["waiting_for"] and f"waiting for {', '.join(run['waiting_for'])}"

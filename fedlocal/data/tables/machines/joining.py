@@ -75,7 +75,7 @@ def join(
     inputs, left_out = split_fitted(fitted, goal, left_out)
     marks = indicators or any(each.get("indicators") for each in told)
     return Preparation(
-        *(target, inputs, left_out, ", ".join(each["source"] for each in told)),
+        *(target, inputs, left_out, ", ".join(dict.fromkeys(each["source"] for each in told))),
         *(learnt_for(target, inputs), notation),
         tuple(each.name for each in inputs if marks and isinstance(each, Number) and each.missing),
         _one("group", (each.get("group") for each in told)),
