@@ -195,19 +195,17 @@ class RollCall:
     def _greet(self, nodes: list[int]) -> None:
         contents = dict.fromkeys(nodes, write_handshake(self.run_spec, self.token))
         replies = exchange(self.grid, "query", contents, "hello", self.timeout_seconds)
-        greetings = list[Greeting]()
-        for node in nodes:
-            answer = read_greeting(node, replies[node]) if node in replies else None
-            if isinstance(answer, Greeting):
-                greetings.append(answer)
-            else:
-                self._leave_out(node, answer or Objection("it has not answered the handshake"))
+        answers = {node: read_greeting(node, content) for node, content in replies.items()}
+        greetings = [one for node in nodes if isinstance(one := answers.get(node), Greeting)]
         if self._claims is not None and greetings:
             self._claims |= {one.machine.node: one.machine.num_partitions for one in greetings}
             votes = Counter(self._claims.values())
             # It takes a majority of the deployment's sites to overrule their number.
             votes[len(self.names)] += len(self.names) // 2
             self._resize(max(votes, key=lambda n: (votes[n], n == len(self.sites), n)))
+        for node in nodes:
+            if not isinstance(answer := answers.get(node), Greeting):
+                self._leave_out(node, answer or Objection("it has not answered the handshake"))
         # Where sites disagree, the majority is taken to be right.
         outlines = Counter(one.machine.outline for one in greetings)
         for greeting in sorted(greetings, key=lambda one: -outlines[one.machine.outline]):
