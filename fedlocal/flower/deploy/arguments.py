@@ -20,8 +20,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 class _Command(argparse.ArgumentParser):
     """Parser of one command, whose settings may stand before and after its flags."""
 
-    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        options, rest = super().parse_known_args(args, namespace)
+    def parse_known_args(self, *args: Any, **kwargs: Any) -> Any:
+        options, rest = super().parse_known_args(*args, **kwargs)
         if "overrides" not in options or any(word.startswith("-") for word in rest):
             return options, rest
         options.overrides += rest
