@@ -85,6 +85,14 @@ def test_a_submitted_run_is_started_once(link, tmp_path):
     assert (submission.folder, submission.directory) == (str(link.folder), str(tmp_path))
 
 
+def test_flower_is_not_asked_about_a_run_that_holds_its_folder(link):
+    link.look()
+    link.end("stopped")
+    with lock_folder(link.folder):
+        assert link.look().state == "running"
+    assert link.look().state == "stopped"
+
+
 def test_a_restart_ends_the_earlier_attempt_and_resumes_the_run(link):
     link.look()
     link.restart()

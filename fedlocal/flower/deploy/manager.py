@@ -84,6 +84,9 @@ class Manager:
             self._recover()
             self._has_recovered = True
         for submission in load_submissions(self._superlink):
+            # A run that holds its folder is alive, and each request to Flower leaks some memory.
+            if submission.state == "running" and is_in_use(Path(submission.folder)):
+                continue
             if submission.state == "running" and (run := self._run_of(submission)).end:
                 self._end(submission, run)
             if submission.state == "queued":
