@@ -206,7 +206,7 @@ class RollCall:
         for node in nodes:
             if not isinstance(answer := answers.get(node), Greeting):
                 self._leave_out(node, answer or Objection("it has not answered the handshake"))
-        # Where sites disagree, the majority is taken to be right.
+        # Admit the most common outline first, so that a site that differs is the one left out.
         outlines = Counter(one.machine.outline for one in greetings)
         for greeting in sorted(greetings, key=lambda one: -outlines[one.machine.outline]):
             if (objection := self._objection_to(greeting)) is None:

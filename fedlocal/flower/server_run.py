@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Place:
-    """Where a run takes place.
+    """The folder, names and kind of nodes of a run.
 
     Attributes:
         folder: Its folder.

@@ -1,4 +1,4 @@
-"""What the server knows about the sites of a run, and the files that share it with the operator.
+"""The server's record of each site of a run, and the files that share it with the operator.
 
 A site is the node of one partition. This module has only light imports, for `fedlocal-deploy`.
 """

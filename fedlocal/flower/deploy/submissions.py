@@ -55,7 +55,7 @@ class Submission:
 
     @property
     def is_active(self) -> bool:
-        """Whether it runs or is about to."""
+        """True if the run is queued or running."""
         return self.state in ("queued", "running")
 
 
