@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.flower.node import partitions_of
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.ledger import RoundRecord
 
@@ -17,8 +18,7 @@ def round_ranges(
     records: Sequence[RoundRecord], num_clients: int, num_sites: int
 ) -> list[list[list[int]]]:
     """Return for each site the first and last round of every stretch that it took part in."""
-    sizes = [*map(len, np.array_split(np.arange(num_clients), num_sites))]
-    site_of = np.repeat(np.arange(num_sites), sizes)
+    site_of = partitions_of(num_clients, num_sites)
     rounds: list[list[int]] = [[] for _ in range(num_sites)]
     for number, record in enumerate(records, start=1):
         answered = record.clients[(record.steps > 0) | (record.uplink_bytes > 0)]

@@ -14,27 +14,30 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.nodes.on_nodes import OwnTableError
 from fedlocal.data.tables.machines.agreement import outline
-from fedlocal.flower.handshake import read_token, with_sender, write_greeting
+from fedlocal.flower.handshake import read_token, write_greeting
 from fedlocal.flower.node import LostError, Node, NodeState, StaleError, clients_of
 from fedlocal.flower.node_data import DATA, data_version, expected_data
 from fedlocal.flower.node_file import load_records, save_records
 from fedlocal.flower.node_models import CLOSING, keep_models
 from fedlocal.flower.node_request import NodeRequest, OwnSite
 from fedlocal.flower.records import (
-    BROKEN,
-    DIFFERENT,
-    LOST,
-    OTHER_DATA,
-    STALE,
     TrainRequest,
     read_restart_seed,
     read_run_spec,
     read_state,
     read_train_request,
     write_answer,
-    write_refusal,
     write_score,
     write_state,
+)
+from fedlocal.flower.refusals import (
+    BROKEN,
+    DIFFERENT,
+    LOST,
+    OTHER_DATA,
+    STALE,
+    with_sender,
+    write_refusal,
 )
 from fedlocal.flower.transport import Machine
 from fedlocal.rounds.checkpoints.fingerprint import examples_digest, shared_digest

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
 
 from fedlocal.data.tables.machines.agreement import read_outline
-from fedlocal.flower.records import DIFFERENT, RunSpec, read_refusal, run_token, write_run_spec
+from fedlocal.flower.records import RunSpec, run_token, write_run_spec
+from fedlocal.flower.refusals import DIFFERENT, read_refusal
 from fedlocal.flower.sites import UNKNOWN_DEVICE
 from fedlocal.flower.transport import Machine
 from fedlocal.utils.escaping import visible
@@ -70,12 +71,6 @@ def write_greeting(
         "keeps-models": keeps_models,
     }
     return RecordDict({"machine": ConfigRecord(about)})
-
-
-def with_sender(content: RecordDict, site: str) -> RecordDict:
-    """Add the site's name and version to a greeting or a refusal; return the content."""
-    content["sender"] = ConfigRecord({"site": site, "version": __version__})
-    return content
 
 
 def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:

@@ -62,7 +62,9 @@ def deliver_models(
 
     plan = evaluation_plan(state, np.concatenate([*clients.values()]))
     requests = round_requests(sim, state.clients, plan)
-    written, _ = gather(sim, roll_call, "evaluate", requests, write, lambda *_: True, least=0)
+    written, _ = gather(
+        sim, roll_call, "evaluate", requests, write, lambda *_: True, least=0, may_reset=False
+    )
     served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
     for partition in served:
         sites[partition].model_round = done

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from fedlocal.flower.records import CHANGES, read_refusal
+from fedlocal.flower.refusals import CHANGES, cause_of
 from fedlocal.flower.roll_call import LONGEST_PAUSE, RollCall
 from fedlocal.flower.round_requests import Read, Request, settle
 from fedlocal.flower.sites import named
@@ -34,6 +34,7 @@ def gather(
     write: Write,
     read: Read,
     least: int | None,
+    may_reset: bool = True,
 ) -> tuple[dict[int, Any], IntArray]:
     """Send the requests, and repeat those without a usable answer while too few sites have one.
 
@@ -45,8 +46,8 @@ def gather(
         write: Writes the messages.
         read: Reads a client's payload.
         least: Number of sites whose clients must answer, if so many are asked. None needs an answer
-            to every request, also from sites that only receive the broadcast. With 0, a site that
-            has lost its clients' states is left out, and does not begin with new ones.
+            to every request, also from sites that only receive the broadcast.
+        may_reset: Whether a site that has lost its clients' states begins with new ones.
 
     Returns:
         The values by client, and the clients that have received the broadcast.
@@ -63,7 +64,7 @@ def gather(
         present = roll_call.present()
         asked = {p: request for p, request in pending.items() if p in present}
         replies = _ask(roll_call, kind, asked, write(asked))
-        settled = settle(sim, asked, replies, read, roll_call.sites, may_reset=least != 0)
+        settled = settle(sim, asked, replies, read, roll_call.sites, may_reset)
         values |= settled.values
         reached = np.union1d(reached, settled.reached)
         for partition in asked.keys() - settled.again.keys():
@@ -122,7 +123,7 @@ def _ask(
     arrived = exchange(roll_call.grid, kind, by_node, group, roll_call.timeout_seconds, names)
     replies = {partitions[node]: content for node, content in arrived.items()}
     for partition, content in replies.items():
-        if _cause(content) in CHANGES:
+        if cause_of(content) in CHANGES:
             roll_call.dismiss(partition)
     return replies
 
@@ -130,9 +131,5 @@ def _ask(
 def _is_mended(before: Request, again: Request, reply: RecordDict | None) -> bool:
     """Return whether the next request to a site can succeed where the last one failed."""
     is_other = (before.whole, before.afresh) != (again.whole, again.afresh)
-    has_changed = reply is not None and _cause(reply) in CHANGES
+    has_changed = reply is not None and cause_of(reply) in CHANGES
     return is_other or (has_changed and again.attempts < ATTEMPTS)
-
-
-def _cause(content: RecordDict) -> str:
-    return (read_refusal(content) or ("",))[0]

@@ -26,17 +26,8 @@ PAYLOADS = "payloads"
 CHECKSUM = "checksum"
 RESTART_SEED = "restart-seed"
 CHANGED = "it was changed on its way"
-# Characters of a refusal that are shown.
-LONGEST_REASON = 500
 # Largest number of bytes of one client's scores.
 MAX_SCORE_BYTES = 1 << 20
-
-
-# Causes of refusals.
-STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
-OTHER_DATA = "other data"
-# Causes after which a new handshake tells what has changed at the site.
-CHANGES = (DIFFERENT, OTHER_DATA)
 
 
 class RunSpec(NamedTuple):
@@ -193,21 +184,6 @@ def read_score(data: bytes, names: Iterable[str]) -> ClientScore:
     if not numbers or {*values} != {*names} or not isinstance(states, dict):
         raise ValueError(f"scores of {', '.join(names)} were expected, got {str(read)[:200]}")
     return ClientScore(values, states)
-
-
-def write_refusal(cause: str, text: str) -> RecordDict:
-    """Return the content of a reply that refuses a request, with the reason."""
-    return RecordDict({"refused": ConfigRecord({"cause": cause, "text": text})})
-
-
-def read_refusal(content: RecordDict) -> tuple[str, str] | None:
-    """Return cause and text if the reply is a refusal."""
-    refused = content.config_records.get("refused")
-    if refused is None:
-        return None
-    # One line of limited length, whatever the node sends.
-    text = " ".join(str(refused.get("text", "no reason given")).split())[:LONGEST_REASON]
-    return str(refused.get("cause", BROKEN)), text
 
 
 def read_answer(content: RecordDict, count: int) -> Iterator[bytes]:

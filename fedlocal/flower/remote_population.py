@@ -9,7 +9,7 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.attendance import site_entries
-from fedlocal.flower.node import FRESH
+from fedlocal.flower.node import FRESH, partitions_of
 from fedlocal.flower.quorum import gather
 from fedlocal.flower.records import read_score
 from fedlocal.flower.roll_call import RollCall
@@ -23,6 +23,7 @@ from fedlocal.flower.round_requests import (
     upload_reader,
 )
 from fedlocal.flower.site_data import DataChanged, unadopted
+from fedlocal.flower.sites import are_numbered
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import client_metrics
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
@@ -134,6 +135,11 @@ class FlowerNodes(OnSites):
         if any(site.data_changes for site in sites):
             entries["clock_decided"] = "the data of a site changed during the run"
         return entries
+
+    def _site_names(self, sim: Simulation) -> tuple[str, ...] | None:
+        sites = self.roll_call.sites
+        places = partitions_of(len(sim.clients), len(sites)).tolist()
+        return None if are_numbered(sites) else tuple(sites[place].name for place in places)
 
     def _train(
         self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read

@@ -11,16 +11,8 @@ from torch import Tensor
 
 from fedlocal.flower.node import FRESH, Delivery, clients_of
 from fedlocal.flower.node_data import DATA, expected_data
-from fedlocal.flower.records import (
-    CHANGES,
-    LOST,
-    STALE,
-    RunSpec,
-    TrainRequest,
-    read_answer,
-    read_refusal,
-    write_train_request,
-)
+from fedlocal.flower.records import RunSpec, TrainRequest, read_answer, write_train_request
+from fedlocal.flower.refusals import CHANGES, LOST, STALE, read_refusal
 from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload

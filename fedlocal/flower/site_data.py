@@ -14,7 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.roll_call import RollCall
-from fedlocal.flower.sites import Site
+from fedlocal.flower.sites import Site, are_numbered
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.region_rows import initial_server
 from fedlocal.rounds.simulation import Simulation
@@ -104,8 +104,7 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
         cfg = _with_counts(cfg, sites)
         job = build(cfg)
     clients, names = job.simulation.clients, tuple(site.name for site in sites)
-    is_numbered = names == tuple(map(str, range(len(names))))
-    if len(clients) == len(sites) and clients.names is None and not is_numbered:
+    if len(clients) == len(sites) and clients.names is None and not are_numbered(sites):
         job = replace(
             job, simulation=replace(job.simulation, clients=replace(clients, names=names))
         )

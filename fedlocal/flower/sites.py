@@ -71,6 +71,11 @@ def named(sites: Iterable[Site], most: int = 10) -> str:
     return f"site{'s' * (len(names) != 1)} {', '.join(names[:most])}{more}"
 
 
+def are_numbered(sites: Sequence[Site]) -> bool:
+    """Return whether the sites have no names other than their partition ids."""
+    return all(site.name == str(partition) for partition, site in enumerate(sites))
+
+
 def save_sites(folder: Path, sites: Sequence[Site]) -> None:
     """Write the sites into a run's folder."""
     content = {"format": FORMAT, "sites": [*map(asdict, sites)]}

@@ -88,4 +88,4 @@ def _clients(group: Group) -> pd.DataFrame:
 def _read(file: Path) -> pd.DataFrame:
     text = io.StringIO(read_text(file))
     with parsing(file, "a table of numbers"):
-        return pd.read_csv(text, usecols=lambda column: column != "name", dtype=float)
+        return pd.read_csv(text, usecols=lambda column: column not in ("name", "site"), dtype=float)

@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower import handlers, handshake
-from fedlocal.flower.records import DIFFERENT, write_refusal
+from fedlocal.flower.refusals import DIFFERENT, write_refusal
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.version import __version__

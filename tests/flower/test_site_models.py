@@ -141,7 +141,9 @@ def test_a_node_with_several_personalized_clients_has_a_folder_for_each(lab):
     lab.data = "K=5"
     for config in lab.configs.values():
         del config["data"], config["columns"]
-    lab.run("strategy=fedper rounds=2")
+    lab.run("strategy=fedper rounds=2 evaluate.clients=true")
+    sites = pd.read_csv(lab.folder / "clients.csv")["site"].tolist()
+    assert sites == ["north", "north", "south", "south", "west"]
     found = [sorted(path.name for path in lab.model_at(name).iterdir()) for name in NAMES]
     assert found[:2] == [["0", "1"], ["2", "3"]] and "model.safetensors" in found[2]
     assert weights_at(lab.model_at("north") / "0") != weights_at(lab.model_at("north") / "1")

@@ -13,6 +13,7 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.results.own_models import kept_with_result
 from fedlocal.rounds.results.pretrained import merged_changes
 from fedlocal.rounds.results.result import Result, Separate
+from fedlocal.rounds.results.sites import client_sites
 from fedlocal.rounds.run_loop import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
@@ -108,11 +109,12 @@ def _client_scores(
         return ()
     if scores is None:
         scores = sim.population.scores(sim, state, sim.client_ids)
-    names, chosen = sim.clients.names, sim.hooks.clients_choose
+    names, sites, chosen = sim.clients.names, client_sites(sim), sim.hooks.clients_choose
     return tuple(
         {
             "client": client,
             **({} if names is None else {"name": names[client]}),
+            **({} if sites is None else {"site": sites[client]}),
             "train_examples": len(sim.clients.examples(client)),
             "test_examples": len(sim.client_test.rows[client]),
             **({"cluster": row_of(state.server.anchor, models[client])} if chosen else {}),

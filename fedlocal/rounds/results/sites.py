@@ -14,6 +14,16 @@ class OnSites(ABC):
     def _summary(self, sim: Simulation, ledger: Ledger) -> dict[str, Any]:
         """Return entries that complete or replace those of the run's summary."""
 
+    @abstractmethod
+    def _site_names(self, sim: Simulation) -> tuple[str, ...] | None:
+        """Return the name of each client's site, [K]; None if the sites have only numbers."""
+
+
+def client_sites(sim: Simulation) -> tuple[str, ...] | None:
+    """Return the name of each client's site, [K]; None if that adds nothing to the client's."""
+    names = sim.population._site_names(sim) if isinstance(sim.population, OnSites) else None
+    return None if names == sim.clients.names else names
+
 
 def sites_summary(sim: Simulation, ledger: Ledger) -> dict[str, Any]:
     """Return the summary's entries on the sites; {} if the clients are in this process."""

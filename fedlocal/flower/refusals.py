@@ -1,0 +1,39 @@
+"""Replies by which a node refuses a request. This module has only light imports."""
+
+from flwr.app import ConfigRecord, RecordDict
+
+from fedlocal.utils.version import __version__
+
+# Causes of refusals.
+STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
+OTHER_DATA = "other data"
+# Causes after which a new handshake tells what has changed at the site.
+CHANGES = (DIFFERENT, OTHER_DATA)
+# Characters of a refusal that are shown.
+LONGEST_REASON = 500
+
+
+def write_refusal(cause: str, text: str) -> RecordDict:
+    """Return the content of a reply that refuses a request, with the reason."""
+    return RecordDict({"refused": ConfigRecord({"cause": cause, "text": text})})
+
+
+def read_refusal(content: RecordDict) -> tuple[str, str] | None:
+    """Return cause and text if the reply is a refusal."""
+    refused = content.config_records.get("refused")
+    if refused is None:
+        return None
+    # One line of limited length, whatever the node sends.
+    text = " ".join(str(refused.get("text", "no reason given")).split())[:LONGEST_REASON]
+    return str(refused.get("cause", BROKEN)), text
+
+
+def cause_of(content: RecordDict) -> str:
+    """Return the cause of a refusal; "" for any other reply."""
+    return (read_refusal(content) or ("",))[0]
+
+
+def with_sender(content: RecordDict, site: str) -> RecordDict:
+    """Add the site's name and version to a greeting or a refusal; return the content."""
+    content["sender"] = ConfigRecord({"site": site, "version": __version__})
+    return content
