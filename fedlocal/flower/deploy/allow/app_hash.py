@@ -1,0 +1,28 @@
+"""Compute the hash by which a site allows an app."""
+
+from hashlib import sha256
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from fedlocal.flower.deploy.submitted_app import store_app
+
+
+def app_hash(source: Path | None) -> str:
+    """Return the hash of the app that `fedlocal-deploy run [--app source]` sends to the nodes.
+
+    The hash depends on the files' relative paths and contents, but not on their dates or modes.
+
+    Raises:
+        FileNotFoundError: The source is not a folder.
+        ValueError: It is too large, or not a valid Flower app.
+    """
+    return sha256(build_bundle(source)).hexdigest()
+
+
+def build_bundle(source: Path | None) -> bytes:
+    """Return the app as a Flower App Bundle, an uncompressed ZIP file with fixed dates."""
+    from flwr.cli.build import build_fab_from_disk
+
+    with TemporaryDirectory() as folder:
+        store_app(source, app := Path(folder, "app"))
+        return build_fab_from_disk(app)

@@ -1,0 +1,105 @@
+"""The rules of a site: the section [allow] of its node.toml."""
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS
+from fedlocal.utils.reading import read_toml
+
+SECTION = "allow"
+KEYS = ("apps", "secure_aggregation", "scores", "settings")
+# Under these keys any setting could follow, and `_target_` needs its value.
+_SETTING = re.compile(
+    r"(?!(hydra|per_strategy)\b)[A-Za-z][\w-]*(\.[A-Za-z0-9][\w-]*)*((\._target_)?=.+)?"
+)
+
+
+@dataclass(frozen=True)
+class Rules:
+    """What may run at a node.
+
+    Attributes:
+        apps: SHA-256 hashes of the allowed apps, in lowercase hexadecimal.
+        secure_aggregation: Whether every run must use secure aggregation.
+        scores: Whether the site's own scores may leave it in a run with secure aggregation.
+        settings: Further accepted settings: KEY for any literal value, or KEY=VALUE for one.
+    """
+
+    apps: frozenset[str]
+    secure_aggregation: bool = False
+    scores: bool = False
+    settings: frozenset[str] = frozenset()
+
+
+class Refused(Exception):
+    """A task may not run. The message names the rule, and is sent to the server."""
+
+    def __init__(self, rule: str, reason: str) -> None:
+        """Refuse by a key of the section, or by the section as a whole if `rule` is ""."""
+        super().__init__(f"refused by the site's rule {SECTION}{rule and '.'}{rule}: {reason}")
+
+
+def load_rules(node_folder: Path) -> Rules | None:
+    """Read the rules of a node; None if it has none, and so runs any app.
+
+    Raises:
+        ValueError: The rules are invalid, or seem to be in another part of the file.
+    """
+    file = node_folder / NODE_SETTINGS
+    table = read_toml(file) if file.exists() else {}
+    section = table.pop(SECTION, None)
+    try:
+        if stray := next(_misplaced(table), None):
+            raise ValueError(f"{stray} has no effect; rules belong in a section named [{SECTION}]")
+        return None if section is None else _parse(section)
+    except ValueError as error:
+        raise ValueError(f"{file}: {error}") from None
+
+
+def _misplaced(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield the keys and sections that look like rules."""
+    # An app may have node settings named like the two rules that only permit more.
+    rules = KEYS[:2] if prefix == "node-config." else KEYS
+    for key, value in table.items():
+        name = key.lower().replace("-", "_").removeprefix(f"{SECTION}.")
+        if name in (SECTION, *rules) or (not prefix and get_close_matches(name, [SECTION], 1, 0.7)):
+            yield prefix + key
+        for inner in value if isinstance(value, list) else [value]:
+            if isinstance(inner, dict):
+                yield from _misplaced(inner, f"{prefix}{key}.")
+
+
+def _parse(section: object) -> Rules:
+    if not isinstance(section, dict):
+        raise ValueError(f"{SECTION} must be a section [{SECTION}], got {section!r}")
+    if unknown := [key for key in section if key not in KEYS]:
+        raise ValueError(f"[{SECTION}] has no key {unknown[0]}; its keys are {', '.join(KEYS)}")
+    if "apps" not in section:
+        raise ValueError(f'[{SECTION}] needs apps = ["HASH"]; `fedlocal-deploy hash` prints a hash')
+    hashes = "hashes of 64 hexadecimal digits, which `fedlocal-deploy hash` prints"
+    settings = '"KEY" or "KEY=VALUE", without +, hydra, per_strategy or a _target_ without value'
+    return Rules(
+        frozenset(map(str.lower, _texts(section, "apps", re.compile("[0-9a-fA-F]{64}"), hashes))),
+        _flag(section, "secure_aggregation"),
+        _flag(section, "scores"),
+        frozenset(_texts(section, "settings", _SETTING, settings)),
+    )
+
+
+def _texts(section: Mapping[str, Any], key: str, form: re.Pattern[str], wanted: str) -> list[str]:
+    given = section.get(key, [])
+    is_list = isinstance(given, list)
+    for one in given if is_list else [given]:
+        if not (is_list and isinstance(one, str) and form.fullmatch(one)):
+            raise ValueError(f"{SECTION}.{key} must be a list of {wanted}; got {one!r}")
+    return given
+
+
+def _flag(section: Mapping[str, Any], key: str) -> bool:
+    if not isinstance(given := section.get(key, False), bool):
+        raise ValueError(f"{SECTION}.{key} must be true or false, got {given!r}")
+    return given
