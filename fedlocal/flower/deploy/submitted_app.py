@@ -13,7 +13,7 @@ from fedlocal.flower.deploy.machine_settings import SUPERLINK_SETTINGS
 from fedlocal.utils.reading import read_toml
 
 PROJECT = "pyproject.toml"
-# Keys of the run configuration that the manager sets.
+# Keys of the run configuration that the manager sets. They enter every app's hash.
 KEYS = ("overrides", "folder", "directory", "sites")
 # The files that Flower sends to the nodes, and its limit on their size.
 SUFFIXES, MOST_BYTES = (".py", ".json", ".yaml", ".yml", ".toml", ".md"), 10 << 20

@@ -11,6 +11,7 @@ from pathlib import Path
 import tomli_w
 
 from fedlocal.flower.deploy import folders
+from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.deploy.machine_settings import NodeSettings, Value, address
 from fedlocal.flower.deploy.processes import Program
 from fedlocal.flower.isolation import QUIET, free_port, without_proxy
@@ -71,15 +72,19 @@ def register_program(folder: Path, port: int, listen: str, keys: Sequence[Path])
 def supernode_program(
     folder: Path, settings: NodeSettings, port: int, *, insecure: bool = False
 ) -> Program:
-    """Return a SuperNode.
+    """Return a SuperNode; if node.toml has rules, with the launcher that enforces them.
 
     Args:
         folder: The node's folder.
         settings: Contents of node.toml.
         port: Port for the app's processes, on loopback only.
         insecure: Neither encryption nor authentication.
+
+    Raises:
+        ValueError: The rules are invalid.
     """
     folder = folder.absolute()
+    launcher = ["--isolation", "process", "--launcher", str(folder)]
     protection = [
         *("--root-certificates", str(folder / folders.CA)),
         *("--auth-supernode-private-key", str(folder / folders.NODE_KEY)),
@@ -90,6 +95,7 @@ def supernode_program(
             *(["--insecure"] if insecure else protection),
             *("--superlink", settings.superlink, "--host", "127.0.0.1", "--port", str(port)),
             *("--node-config", config_text(settings.node_config)),
+            *([] if load_rules(folder) is None else launcher),
         ],
         environment(home_of(folder)),
     )

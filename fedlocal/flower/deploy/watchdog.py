@@ -7,8 +7,10 @@ watchdog exits with code 1, so that the supervisor restarts the program.
 
 The watchdog also exits when its parent process, whose id is in `FEDLOCAL_PARENT`, is killed.
 
-Usage: `python -P watchdog.py [--proxy | --open-proxy HOST:PORT] PATH FLAGS...`.
+Usage: `python -P watchdog.py [--proxy | --open-proxy HOST:PORT] PATH FLAGS... [--launcher DIR]`.
 A proxy (`proxy_server.py`) listens at HOST:PORT, and forwards permitted calls to the server.
+A launcher (`allow/launcher.py`) is the SuperExec of the node with the folder DIR. Its flag comes
+last, because a worker recognizes its node by the position of PATH.
 """
 
 import os
@@ -24,6 +26,7 @@ from pathlib import Path
 import psutil
 
 _PROXIES = ("--proxy", "--open-proxy")
+_LAUNCHER = "fedlocal.flower.deploy.allow.launcher"
 # A server that is asked to stop ends its SuperExec, and then has this long to end itself.
 _GRACE_SECONDS = 10.0
 # Linux keeps 15 characters of a program's name.
@@ -39,6 +42,10 @@ def main() -> None:
         is_open = sys.argv.pop(1) == "--open-proxy"
         proxy = _start_proxy(sys.argv.pop(1), is_open, sys.argv[2:])
     sys.argv = sys.argv[1:]
+    if sys.argv[-2:-1] == ["--launcher"]:
+        *sys.argv, _, folder = sys.argv
+        launcher = _start_launcher(folder, sys.argv)
+        threading.Thread(target=_end_with_launcher, args=(launcher,), daemon=True).start()
     threading.Thread(target=_end_with_helpers, args=(proxy,), daemon=True).start()
     if _PARENT in os.environ:
         threading.Thread(target=_end_with_parent, daemon=True).start()
@@ -58,6 +65,20 @@ def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Po
     return subprocess.Popen(
         [*command, address, "open" if is_open else "closed", *flags], stdin=subprocess.PIPE
     )
+
+
+def _start_launcher(folder: str, flags: list[str]) -> subprocess.Popen[bytes]:
+    address = ":".join(flags[flags.index(flag) + 1] for flag in ("--host", "--port"))
+    # -P: files in the working directory must not be importable.
+    command = [sys.executable, "-P", "-m", _LAUNCHER]
+    return subprocess.Popen([*command, folder, address, str(os.getpid())])
+
+
+def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
+    launcher.wait()
+    time.sleep(_GRACE_SECONDS)
+    print("the launcher has ended, and no app can start without it", file=sys.stderr)
+    _exit(1)
 
 
 def _end_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:

@@ -3,6 +3,7 @@
 from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from warnings import catch_warnings
 
 from fedlocal.flower.deploy.submitted_app import store_app
 
@@ -25,4 +26,6 @@ def build_bundle(source: Path | None) -> bytes:
 
     with TemporaryDirectory() as folder:
         store_app(source, app := Path(folder, "app"))
-        return build_fab_from_disk(app)
+        # Flower uses a deprecated name of the package pathspec.
+        with catch_warnings(action="ignore", category=DeprecationWarning):
+            return build_fab_from_disk(app)

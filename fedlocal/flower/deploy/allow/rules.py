@@ -35,7 +35,7 @@ class Rules:
     settings: frozenset[str] = frozenset()
 
 
-class Refused(Exception):
+class NotAllowed(Exception):
     """A task may not run. The message names the rule, and is sent to the server."""
 
     def __init__(self, rule: str, reason: str) -> None:

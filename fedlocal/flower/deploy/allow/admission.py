@@ -1,0 +1,67 @@
+"""Decide whether a task may run under a site's rules. Nothing of the app is written or imported."""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from fedlocal.flower.app_bundle import CLIENT_APP
+from fedlocal.flower.deploy import submitted_app
+from fedlocal.flower.deploy.allow.bundle import Bundle
+from fedlocal.flower.deploy.allow.literals import Setting, parse_settings, refusal
+from fedlocal.flower.deploy.allow.overrides import check_overrides
+from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules
+from fedlocal.utils.flat_config import flatten
+
+CLIENT_TASK = "flwr-clientapp"
+SECURE = "runtime.secure_aggregation"
+# Keys of the run configuration that name no file of a node, and those that give simulated
+# nodes their folders.
+_OF_SERVER, _OF_SIMULATION = (*submitted_app.KEYS, "sweep"), ("nodes", "keys")
+
+
+class Task(NamedTuple):
+    """What the server asks a node to run for one message.
+
+    Attributes:
+        kind: Flower's type of the task.
+        run: Flower's id of the run.
+        bundle: The app.
+        run_config: The app's run configuration, with the server's values.
+        overrides: The overrides in the message; None if the message is not one of fedlocal's.
+    """
+
+    kind: str
+    run: int
+    bundle: Bundle
+    run_config: Mapping[str, object]
+    overrides: str | None
+
+
+def check_task(task: Task, rules: Rules) -> None:
+    """Raise NotAllowed unless the rules allow the task."""
+    if task.kind != CLIENT_TASK:
+        raise NotAllowed("apps", f"only ClientApps may run, and this task is a {task.kind}")
+    if task.bundle.hash not in rules.apps:
+        raise NotAllowed("apps", f"the app {task.bundle.hash} is not listed")
+    _check_run_config(task, rules)
+    settings = parse_settings(task.overrides or "")
+    check_overrides(settings, rules.settings, task.bundle.files)
+    if rules.secure_aggregation:
+        _check_secure(task.bundle, settings)
+
+
+def _check_run_config(task: Task, rules: Rules) -> None:
+    # The hash covers the defaults.
+    defaults = flatten(task.bundle.app.get("config", {}))
+    for key, value in task.run_config.items():
+        text = f"{key}={str(value).lower() if isinstance(value, bool) else value}"
+        is_listed = key in _OF_SERVER or not rules.settings.isdisjoint((key, text))
+        if key in _OF_SIMULATION or not (is_listed or value == defaults.get(key)):
+            raise refusal(text, "is not accepted in the run configuration")
+
+
+def _check_secure(bundle: Bundle, settings: Sequence[Setting]) -> None:
+    # Another ClientApp could ignore the setting.
+    if bundle.client_app != CLIENT_APP:
+        raise NotAllowed("secure_aggregation", f"only the ClientApp {CLIENT_APP} masks its replies")
+    if {setting.key: setting.value for setting in settings}.get(SECURE) is not True:
+        raise NotAllowed("secure_aggregation", f"the run needs {SECURE}=true")

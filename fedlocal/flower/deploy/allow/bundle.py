@@ -1,0 +1,54 @@
+"""An app as a node receives it, which stays in memory until it is allowed to run."""
+
+import sys
+import tomllib
+from dataclasses import dataclass
+from functools import cached_property
+from hashlib import sha256
+from io import BytesIO
+from pathlib import Path
+from pkgutil import resolve_name
+from tempfile import TemporaryDirectory
+from typing import Any
+from zipfile import ZipFile
+
+from fedlocal.flower.deploy.submitted_app import PROJECT
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """The bytes of a Flower App Bundle. Check `hash` before using any other member."""
+
+    content: bytes
+
+    @cached_property
+    def hash(self) -> str:
+        """SHA-256 of the bytes; the name and the hash that the server states are never used."""
+        return sha256(self.content).hexdigest()
+
+    @cached_property
+    def files(self) -> dict[str, bytes]:
+        """Content of each file, by its relative path."""
+        with ZipFile(BytesIO(self.content)) as archive:
+            return {name: archive.read(name) for name in archive.namelist()}
+
+    @cached_property
+    def app(self) -> dict[str, Any]:
+        """The table [tool.flwr.app] of pyproject.toml."""
+        return tomllib.loads(self.files[PROJECT].decode())["tool"]["flwr"]["app"]
+
+    @property
+    def client_app(self) -> str:
+        """The ClientApp as `module:attribute`; "" if there is none."""
+        return self.app["components"].get("clientapp", "")
+
+    def load(self, apps: Path) -> Any:
+        """Unpack the app into `apps/HASH`, add that to `sys.path`, and import the ClientApp."""
+        folder = apps / self.hash
+        if not folder.exists():
+            apps.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with TemporaryDirectory(dir=apps) as draft, ZipFile(BytesIO(self.content)) as archive:
+                archive.extractall(Path(draft, "app"))
+                Path(draft, "app").rename(folder)
+        sys.path.insert(0, str(folder))
+        return resolve_name(self.client_app)

@@ -1,0 +1,76 @@
+"""Parse overrides as Hydra will, and accept only those that assign literal values."""
+
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
+
+from fedlocal.flower.deploy.allow.rules import NotAllowed
+
+# No deletion (~), package (@), subgroup (/) or index.
+_ASSIGNMENT = re.compile(r"\+{0,2}(\w+(?:\.\w+)*)=.*", re.ASCII)
+# fedlocal's loader deletes this text from an override, which could join `$` and `{`.
+REMOVED = "_own_."
+# Characters of an override that a refusal quotes.
+_SHOWN = 120
+
+
+class Setting(NamedTuple):
+    """An override. text: As it was given. key: Without `+`. value: As Hydra reads it."""
+
+    text: str
+    key: str
+    value: Any
+
+
+def parse_settings(line: str) -> list[Setting]:
+    """Return the overrides of a line, in order.
+
+    Raises:
+        NotAllowed: An override is not KEY=VALUE with a literal value.
+
+    >>> parse_settings("++model.hidden=[8,4]")
+    [Setting(text='++model.hidden=[8,4]', key='model.hidden', value=[8, 4])]
+    """
+    try:
+        texts = shlex.split(line)
+    except ValueError:
+        raise refusal(line, "has unbalanced quotes") from None
+    parser = OverridesParser.create()
+    return [_parse(text, parser) for text in texts]
+
+
+def refusal(text: str, reason: str) -> NotAllowed:
+    """Return the refusal of a setting."""
+    return NotAllowed("settings", f"{text[:_SHOWN]}{'...' * (len(text) > _SHOWN)} {reason}")
+
+
+def parts_of(value: Any) -> Iterator[Any]:
+    """Yield a value, and all keys and values that are nested in it."""
+    yield value
+    if isinstance(value, list | dict):
+        for inner in [*value, *value.values()] if isinstance(value, dict) else value:
+            yield from parts_of(inner)
+
+
+def _parse(text: str, parser: OverridesParser) -> Setting:
+    if not (found := _ASSIGNMENT.fullmatch(text)) or REMOVED in text:
+        raise refusal(text, "is not of the form KEY=VALUE")
+    try:
+        value = parser.parse_overrides([text])[0].value()
+    except (HydraException, RecursionError):
+        raise refusal(text, "cannot be parsed") from None
+    if not all(map(_is_literal, [text, *parts_of(value)])):
+        raise refusal(text, "has an interpolation, a sweep or a nested _target_; give a literal")
+    return Setting(text, found[1], value)
+
+
+def _is_literal(part: object) -> bool:
+    if isinstance(part, dict):
+        return not any(re.search(r"\b_\w+_\b", str(key)) for key in part)
+    if isinstance(part, str):
+        return "${" not in part
+    return isinstance(part, list | int | float | None)

@@ -1,0 +1,87 @@
+"""Check the overrides of a message against `accepted.toml`, before anything composes them."""
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+from fedlocal.flower.deploy.allow.literals import Setting, parts_of, refusal
+from fedlocal.flower.deploy.allow.targets import is_defined
+from fedlocal.utils.reading import read_toml
+
+_LISTS = read_toml(Path(__file__).with_name("accepted.toml"))
+
+
+def _keys(table: str) -> frozenset[str]:
+    groups = _LISTS[table].items()
+    return frozenset(f"{group}.{key}".lstrip(".") for group, keys in groups for key in keys.split())
+
+
+OPTIONS: dict[str, list[str]] = {group: text.split() for group, text in _LISTS["options"].items()}
+PLAIN, MAPPINGS, OFF, REPLACED = map(_keys, ("plain", "mappings", "off", "replaced"))
+PATTERNS: dict[str, str] = _LISTS["patterns"]
+# Places of components that have no option in conf/.
+_NAMED_PARTS = ("callbacks", "extensions")
+_ADVICE = "the site can add it to allow.settings"
+
+
+def check_overrides(
+    settings: Sequence[Setting], further: Collection[str], files: Mapping[str, bytes]
+) -> None:
+    """Raise NotAllowed for the first override that the site does not accept.
+
+    Args:
+        settings: The overrides, in order.
+        further: The site's `allow.settings`.
+        files: The files of the allowed app.
+    """
+    last = {setting.key: setting for setting in settings}
+    datasets = {setting.text for setting in settings if setting.key == "dataset"}
+    for setting in settings:
+        if setting.text.lstrip("+") in further:
+            continue
+        if setting.key in OPTIONS:
+            _check_option(setting, further)
+        elif setting.key.endswith("._target_"):
+            _check_target(setting, files)
+        elif setting.key not in further:
+            _check_value(setting, last[setting.key], datasets == {"dataset=on_nodes"})
+
+
+def _check_option(setting: Setting, further: Collection[str]) -> None:
+    text, group, value = setting
+    for option in value if isinstance(value, list) else [value]:
+        if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in further:
+            raise refusal(text, f"is not an accepted option; {_ADVICE} as {group}=OPTION")
+
+
+def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
+    text, key, target = setting
+    # The server states the partition scheme of a resumed run.
+    if key == "partition._target_" and target in _LISTS["schemes"].split():
+        return
+    if key.partition(".")[0] not in (*OPTIONS, *_NAMED_PARTS):
+        raise refusal(text, "does not set a component of the run")
+    if not isinstance(target, str) or not is_defined(target, files):
+        raise refusal(text, "is not a function or class that this module of the app defines")
+
+
+def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
+    """Check a key's value; `last` is the override that gives the key its final value."""
+    text, key, value = setting
+    if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS)):
+        raise refusal(text, "has a key that is not accepted")
+    # A mapping would be merged, and so set keys below this one.
+    if key not in MAPPINGS and any(isinstance(part, dict) for part in parts_of(value)):
+        raise refusal(text, "has a mapping as its value; set each key by itself")
+    if _may_name_file(last, is_on_nodes):
+        raise refusal(last.text, f"may name a file or a download; {_ADVICE}")
+
+
+def _may_name_file(setting: Setting, is_on_nodes: bool) -> bool:
+    _, key, value = setting
+    if key in PATTERNS:
+        if isinstance(value, list):
+            return any(isinstance(part, str) for part in parts_of(value))
+        return value is not None and not re.fullmatch(PATTERNS[key], str(value))
+    is_set = value is not None and value is not False
+    return is_set and (key in OFF or (key in REPLACED and not is_on_nodes))

@@ -1,0 +1,84 @@
+"""Answer a message under a site's rules: check, log, and only then run the ClientApp."""
+
+import sys
+import traceback
+from pathlib import Path
+
+from flwr.app import Context, Error, Message
+
+from fedlocal.flower.deploy.allow.admission import Task, check_task
+from fedlocal.flower.deploy.allow.audit_log import log_task
+from fedlocal.flower.deploy.allow.bundle import Bundle
+from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
+from fedlocal.flower.refusals import DIFFERENT, with_sender, write_refusal
+from fedlocal.flower.wire_numbers import ErrorCode
+from fedlocal.utils.escaping import visible
+
+# The folder of unpacked apps, in the node's folder.
+APPS = "allowed-apps"
+
+
+def reply_to(
+    node_folder: Path, kind: str, app: bytes, message: Message, context: Context
+) -> Message:
+    """Return the ClientApp's reply, its error, or a refusal.
+
+    Args:
+        node_folder: The folder with node.toml, whose rules are read for every message.
+        kind: Flower's type of the task.
+        app: The Flower App Bundle.
+        message: The server's message.
+        context: The run's context; changed in place.
+    """
+    task = Task(kind, message.metadata.run_id, Bundle(app), context.run_config, _overrides(message))
+    decision = _decide(node_folder, task)
+    try:
+        log_task(node_folder, task, str(decision) if isinstance(decision, NotAllowed) else None)
+    except OSError as error:
+        decision = _failure("the audit log cannot be written", error)
+    if isinstance(decision, NotAllowed):
+        return _refuse(str(decision), task, message, context)
+    context.node_config["requires-secure-aggregation"] = decision.secure_aggregation
+    context.node_config["allows-scores"] = decision.scores
+    return _run(task.bundle, node_folder / APPS, message, context)
+
+
+def _overrides(message: Message) -> str | None:
+    """Return the text that `records.read_run_spec` reads; that module imports torch."""
+    record = message.content.config_records.get("pact") if message.has_content() else None
+    return None if record is None else str(record.get("overrides", ""))
+
+
+def _decide(node_folder: Path, task: Task) -> Rules | NotAllowed:
+    try:
+        if (rules := load_rules(node_folder)) is None:
+            return NotAllowed("", "the rules were removed, and the node has not been restarted")
+        check_task(task, rules)
+    except NotAllowed as refused:
+        return refused
+    except Exception as error:
+        return _failure("the rules cannot be read or applied", error)
+    return rules
+
+
+def _failure(what: str, error: Exception) -> NotAllowed:
+    """Print an error, which may quote the site's files, and return a refusal that does not."""
+    print(visible(f"{what}: {error}"), file=sys.stderr, flush=True)
+    return NotAllowed("", f"{what}; the node's own output gives the reason")
+
+
+def _refuse(reason: str, task: Task, message: Message, context: Context) -> Message:
+    print(visible(f"run {task.run} is {reason}"), flush=True)
+    if task.overrides is None:
+        return Message(Error(ErrorCode.LOAD_CLIENT_APP_EXCEPTION, reason), reply_to=message)
+    site = context.node_config.get("site-name") or context.node_config.get("partition-id", "")
+    return Message(with_sender(write_refusal(DIFFERENT, reason), str(site)), reply_to=message)
+
+
+def _run(bundle: Bundle, apps: Path, message: Message, context: Context) -> Message:
+    try:
+        return bundle.load(apps)(message, context)
+    except Exception as error:
+        traceback.print_exc()
+        reason = f"{type(error).__name__}: {error}"
+        return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)

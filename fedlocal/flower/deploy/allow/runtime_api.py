@@ -1,0 +1,71 @@
+"""Calls to a SuperNode's undocumented Runtime API (docs/decisions/0012-private-apis.md)."""
+
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import httpx
+from flwr.app import Context, Message
+from flwr.proto.runtime_pb2 import AcquireTaskRequest
+from flwr.supercore.constant import TaskType
+from flwr.supercore.heartbeat import HeartbeatSender, make_task_heartbeat_fn_http
+from flwr.supercore.interceptors import RuntimeTokenHttpInterceptor
+from flwr.supercore.retry import make_simple_http_retry_invoker
+from flwr.supercore.runtime import RuntimeHttpClient
+from flwr.supernode.runtime.run_clientapp import pull_task_input, push_message, push_task_output
+
+_MESSAGE_SECONDS = 30.0
+
+
+class Claim(NamedTuple):
+    """An acquired task. kind: Flower's type of the task. token: Gives access to its input."""
+
+    kind: str
+    token: str
+
+
+class RuntimeApi:
+    """The Runtime API of a SuperNode on this machine."""
+
+    def __init__(self, address: str) -> None:
+        """Address the SuperNode at HOST:PORT."""
+        self._address = address
+        self._client = RuntimeHttpClient.from_server_address(address, True, None, [])
+
+    def acquire(self) -> Claim | None:
+        """Claim the oldest waiting task; None if there is none, or the node does not answer."""
+        # All types: a node takes no further message until the present one has a reply.
+        request = AcquireTaskRequest(supported_task_types=[*TaskType])
+        try:
+            found = self._client.AcquireTask(request)
+        except httpx.TransportError:
+            return None
+        return Claim(found.task.type, found.token) if found.token else None
+
+    def serve(self, claim: Claim, reply_to: Callable[[bytes, Message, Context], Message]) -> None:
+        """Pull a task's app, message and context into memory, and push the reply and the context.
+
+        Call this in a process of the task's own, which gets SIGINT if the node revokes the task.
+        """
+        token, retry = RuntimeTokenHttpInterceptor(claim.token), make_simple_http_retry_invoker()
+        client = _Waiting.from_server_address(
+            self._address, True, None, [token], retry_invoker=retry
+        )
+        heartbeat = HeartbeatSender(make_task_heartbeat_fn_http(client))
+        heartbeat.start()
+        message, context, _, app = pull_task_input(client)
+        reply = reply_to(app.content, message, context)
+        push_message(client, reply, context)
+        if heartbeat.is_running:
+            heartbeat.stop()
+        push_task_output(client, context, "failed" if reply.has_error() else "completed", "")
+
+
+class _Waiting(RuntimeHttpClient):
+    """A client that waits for a task's message, which the node stores after creating the task."""
+
+    def PullMessages(self, request: Any) -> Any:
+        end = time.monotonic() + _MESSAGE_SECONDS
+        while not (found := super().PullMessages(request)).messages_list and time.monotonic() < end:
+            time.sleep(0.1)
+        return found

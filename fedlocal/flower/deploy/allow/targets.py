@@ -1,0 +1,60 @@
+"""Decide from an app's source, without importing it, whether the app defines a `_target_`."""
+
+import ast
+import re
+import sys
+from collections.abc import Mapping
+from importlib.util import find_spec
+
+_DEFINITIONS = (ast.FunctionDef, ast.ClassDef)
+
+
+def is_defined(target: str, files: Mapping[str, bytes]) -> bool:
+    r"""Return whether MODULE.NAME is a public top-level function or class of an app.
+
+    Hydra follows any chain of attributes, so a prefix such as `mine.` would prove nothing.
+
+    >>> files = {"mine.py": b"import os\nfrom os import system\ndef sharp(): ..."}
+    >>> [is_defined(f"mine.{name}", files) for name in ("sharp", "system", "os.system")]
+    [True, False, False]
+    """
+    if not re.fullmatch(r"[A-Za-z]\w*(\.[A-Za-z]\w*)+", target, re.ASCII):
+        return False
+    *modules, name = target.split(".")
+    if _is_hidden(modules[0], files):
+        return False
+    for depth in range(1, len(modules)):
+        package = "/".join(modules[:depth])
+        # An attribute of a package takes precedence over its submodule.
+        if f"{package}.py" in files or _last_binding(modules[depth], package, files) is not None:
+            return False
+    return isinstance(_last_binding(name, "/".join(modules), files), _DEFINITIONS)
+
+
+def _is_hidden(module: str, files: Mapping[str, bytes]) -> bool:
+    """Return whether importing a top-level module would give another one than the app's."""
+    if module in sys.stdlib_module_names or module in sys.modules:
+        return True
+    # An installed package takes precedence over a folder without __init__.py.
+    return _source(module, files) is None and find_spec(module) is not None
+
+
+def _source(module: str, files: Mapping[str, bytes]) -> bytes | None:
+    return files.get(f"{module}/__init__.py", files.get(f"{module}.py"))
+
+
+def _last_binding(name: str, module: str, files: Mapping[str, bytes]) -> ast.stmt | None:
+    """Return the last statement of a module that may bind a name."""
+    body = ast.parse(_source(module, files) or b"").body
+    return next((statement for statement in reversed(body) if _binds(statement, name)), None)
+
+
+def _binds(node: ast.AST, name: str) -> bool:
+    match node:
+        case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+            return node.name == name
+        case ast.Name(ctx=ast.Store()):
+            return node.id == name
+        case ast.alias():
+            return (node.asname or node.name.partition(".")[0]) in (name, "*")
+    return any(_binds(child, name) for child in ast.iter_child_nodes(node))

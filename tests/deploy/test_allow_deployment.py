@@ -1,0 +1,128 @@
+"""A real SuperNode with rules runs an allowed app, and nothing else."""
+
+import json
+import os
+
+import pytest
+from flwr.proto.control_pb2 import ListRunsRequest, StartRunRequest
+from flwr.proto.fab_pb2 import Fab
+
+from fedlocal.flower.deploy.allow.app_hash import app_hash, build_bundle
+from fedlocal.flower.deploy.control_api import ControlApi
+from fedlocal.flower.deploy.folders import create_deployment
+from fedlocal.flower.deploy.machine_settings import own_folders
+from fedlocal.flower.deploy.processes import find_marked
+from fedlocal.flower.deploy.submitted_app import store_app
+from tests.deploy.hosts import until
+from tests.deploy.loopback import LocalDeployment
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:`verify=<str>`")]
+
+# Each machine has its own $FLWR_HOME. The SuperLink's markers show that an import writes one.
+MARK = """
+import os, pathlib
+pathlib.Path(os.environ["FLWR_HOME"]).with_name(f"{__name__}.marker").touch()
+"""
+METHOD = """
+def method(lr, period):
+    import strategies
+    return strategies.local_sgd(lr, period)
+"""
+UNLISTED = """
+from flwr.app import Message, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+
+serverapp = ServerApp()
+clientapp = ClientApp()
+
+@serverapp.main()
+def main(grid, context):
+    messages = [Message(RecordDict(), node, "query") for node in grid.get_node_ids()]
+    for reply in grid.send_and_receive(messages, timeout=120):
+        print(reply.error.reason)
+"""
+AGENT = """
+import json
+from flwr.agentapp import AgentApp
+
+agentapp = AgentApp()
+
+@agentapp.main()
+def main(agent, context):
+    def call(name, **arguments):
+        done = agent.grid.call({"name": name, "call_id": name, "arguments": arguments})
+        return json.loads(done["output"])
+
+    messages = [{"dst_node_id": one["id"], "payload": "?"} for one in call("get_nodes")["nodes"]]
+    sent = [one["message_id"] for one in call("push_messages", messages=messages)["results"]]
+    replies = call("pull_messages", message_ids=sent, timeout=120)
+    pathlib.Path(os.environ["FLWR_HOME"]).with_name("replies").write_text(str(replies))
+"""
+
+
+def write_app(place, name, code, *components):
+    (folder := place / name).mkdir()
+    (folder / f"{name}.py").write_text(MARK + code)
+    if components:
+        lines = ["[tool.flwr.app.components]", *(f'{c} = "{name}:{c}"' for c in components)]
+        (folder / "pyproject.toml").write_text("\n".join(lines))
+    return folder
+
+
+def markers(machine):
+    return {file.stem for file in machine.glob("*.marker")}
+
+
+def run_agent(superlink, source):
+    api = ControlApi(superlink)
+    with api._client() as client:
+        # For a new series, the SuperLink would ask a language model for a title.
+        series = next(iter(client.ListRuns(ListRunsRequest()).run_dict.values())).series_id
+        app = Fab(content=build_bundle(source))
+        run = client.StartRun(StartRunRequest(fab=app, user_prompt="?", series_id=series)).run_id
+    until(lambda: (superlink / "replies").exists() or api.runs(run)[0].end, 240)
+    until(lambda: api.runs(run)[0].end, 60)
+    return (superlink / "replies").read_text()
+
+
+def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
+    mine, agent = write_app(place, "mine", METHOD), write_app(place, "agent", AGENT, "agentapp")
+    unlisted = write_app(place, "unlisted", UNLISTED, "serverapp", "clientapp")
+    installed = write_app(place, "foreign", METHOD)
+    (installed / "searched").mkdir()
+    (installed / "searched/__init__.py").write_text(MARK)
+    monkeypatch.setenv("PYTHONPATH", str(installed), prepend=os.pathsep)
+    create_deployment(place / "d", ["127.0.0.1"], 1, port=8000, days=1)
+    superlink, node = place / "d/superlink", place / "d/nodes/0"
+    with (node / "node.toml").open("a") as file:
+        file.write(f"[allow]\napps = {[app_hash(mine), app_hash(agent)]}\n")
+
+    with LocalDeployment(place / "d", node_configs=[own_folders(node)]) as deployment:
+
+        def run(source, name, overrides=""):
+            store_app(source, place / "stored")
+            line = f"runtime=flower runtime.patience_seconds=120 K=2 rounds=2 {overrides}"
+            config = {"folder": str(place / "runs" / name), "overrides": line}
+            return "\n".join(deployment.run(place / "stored", config))
+
+        assert f"allow.apps: the app {app_hash(unlisted)} is not listed" in run(unlisted, "app")
+        assert "allow.apps: only ClientApps may run" in run_agent(superlink, agent)
+        with pytest.raises(RuntimeError, match=r"allow\.settings: strategy\._target_=foreign"):
+            run(mine, "target", "strategy=own strategy._target_=foreign.method")
+        with pytest.raises(RuntimeError, match=r"allow\.settings: hydra\.searchpath"):
+            run(mine, "path", "hydra.searchpath=[pkg://searched]")
+        assert markers(superlink) == {"unlisted", "agent", "foreign", "searched"}
+        assert not markers(node) and not [*node.rglob("*.py")]
+
+        run(mine, "allowed", "strategy=own strategy._target_=mine.method")
+        assert markers(node) == {"mine"}
+        assert (node / "models/allowed/model.safetensors").exists()
+        entries = [*map(json.loads, (node / "audit.jsonl").read_text().splitlines())]
+        assert [entry["refusal"] is None for entry in entries] == [False] * 4 + [True]
+
+        marked = find_marked(deployment.mark)
+        launchers = [one for one in marked if "allow.launcher" in " ".join(one.cmdline())]
+        min(launchers, key=lambda one: one.create_time()).kill()
+        assert deployment._nodes[0].process.wait(60) == 1
+        assert "the launcher has ended" in deployment.logs(0)
