@@ -93,6 +93,9 @@ nav:
       - gpu.md
       - flower.md
       - deployment.md
+      - site-keys.md
+      - site-rules.md
+      - secure-aggregation.md
   - Reference:
       - settings.md
       - sweep.md

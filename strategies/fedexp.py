@@ -23,6 +23,7 @@ from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
+from fedlocal.slots.reads_sums import ReadsMeanSquare
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.lengths import length
@@ -39,7 +40,7 @@ class LastAnchor(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Extrapolation(WeightedMean, ReadsSums):
+class Extrapolation(WeightedMean, ReadsSums, ReadsMeanSquare):
     """An aggregation rule that extrapolates the mean update when the clients' updates disagree.
 
     The mean d of the updates d_i is scaled by max(1, mean |d_i|^2 / (2 (|d|^2 + eps))).

@@ -27,6 +27,14 @@ def adapted(transposed=False, **config):
         return get_peft_model(nn.Sequential(layer), lora).double()
 
 
+def classifier(input_shape, num_outputs):
+    """A linear model with an adapter, for `model=own`."""
+    from peft import LoraConfig, get_peft_model
+
+    layers = nn.Sequential(nn.Linear(*input_shape, num_outputs))
+    return get_peft_model(layers, LoraConfig(r=1, target_modules=["0"]))
+
+
 def parts(model):
     """W [outputs, inputs], A, B and the bias."""
     layer = model.base_model.model[0]

@@ -44,6 +44,7 @@ PARTITIONS = {
     "partitions.storage.save_npz",
 }
 HYDRA = (
+    "fedlocal/flower/deploy/allow/literals.py",
     "fedlocal/cli/failures.py",
     "fedlocal/cli/legacy_recipes.py",
     "fedlocal/cli/main.py",

@@ -9,6 +9,8 @@ timeout_seconds: 600
 patience_seconds: 600
 # SuperNodes needed to start and to count a round; null starts with all and continues with one.
 min_nodes: null
+# Mask the updates, so that the server learns only their sum; needs at least 3 SuperNodes.
+secure_aggregation: false
 inner:
   _target_: fedlocal.runtime.Vmapped
   executor: auto

@@ -4,6 +4,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedlocal.flower.node_request import node_request, own_site, worker_folder
+from fedlocal.flower.refusals import BROKEN, Refused, with_sender, write_refusal
 from fedlocal.flower.worker import call, log_shown
 
 app = ClientApp()
@@ -31,10 +32,13 @@ def evaluate(message: Message, context: Context) -> Message:
 
 
 def _reply(kind: str, message: Message, context: Context) -> Message:
-    asked = node_request(kind, message, context)
-    folder = worker_folder(context)
+    site, folder = own_site(context), worker_folder(context)
+    try:
+        asked = node_request(kind, message, context)
+    except Refused as error:
+        return Message(with_sender(write_refusal(BROKEN, str(error)), site.name), reply_to=message)
     # The worker reports on the node's data and on the models that it has written.
     with log_shown(folder):
-        content, kept = call(folder, ANSWER, asked, own_site(context))
+        content, kept = call(folder, ANSWER, asked, site)
     context.state = RecordDict(dict(kept))
     return Message(content, reply_to=message)

@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from flwr.app import Context, Message, RecordDict
 
+from fedlocal.flower.refusals import Refused
+
 
 class NodeRequest(NamedTuple):
     """Message and the settings of the node that received it.
@@ -33,37 +35,57 @@ class OwnSite(NamedTuple):
     """The site of a node.
 
     name: Its name; "" for the partition id. folder: Folder for its trained models; "" for none.
+    keys: Folder with its private key and its pinned roster; "" for none.
+    requires_masks, allows_scores: Its rules `allow.secure_aggregation` and `allow.scores`.
     """
 
     name: str = ""
     folder: str = ""
+    keys: str = ""
+    requires_masks: bool = False
+    allows_scores: bool = False
 
 
 def own_site(context: Context) -> OwnSite:
     """Return the site of this node."""
-    return OwnSite(*(str(context.node_config.get(key, "")) for key in ("site-name", "site-folder")))
+    own = context.node_config
+    name, folder = (str(own.get(key, "")) for key in ("site-name", "site-folder"))
+    if not (folder or "data" in own) and (keys := _simulated_folder(context, "keys")):
+        return OwnSite(name, keys=keys, allows_scores=True)
+    rules = (bool(own.get(key)) for key in ("requires-secure-aggregation", "allows-scores"))
+    return OwnSite(name, folder, folder, *rules)
 
 
 def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
-    """Return the request of a message to this node."""
-    own = context.node_config
+    """Return the request of a message to this node; raise Refused if the run lacks its site."""
+    own, (partition, num_partitions) = context.node_config, _partition(context)
     return NodeRequest(
         kind=kind,
         content=message.content,
         kept=context.state,
-        partition=int(own["partition-id"]),
-        num_partitions=int(own["num-partitions"]),
+        partition=partition,
+        num_partitions=num_partitions,
         data=str(own.get("data", "")),
         classes=str(own.get("classes", "")),
         columns=str(own.get("columns", "")),
-        state=str(own.get("state", "")) or _beside_the_server(context),
+        state=str(own.get("state", "")) or _simulated_folder(context, "nodes"),
     )
 
 
-def _beside_the_server(context: Context) -> str:
-    """Return the folder, named by the server, in which simulated nodes keep their states."""
-    nodes = str(context.run_config.get("nodes", ""))
-    return str(Path(nodes) / str(context.node_config["partition-id"])) if nodes else ""
+def _partition(context: Context) -> tuple[int, int]:
+    """Return the node's partition id and the number of partitions."""
+    own, sites = context.node_config, str(context.run_config.get("sites", "")).split()
+    if not (own.get("server-assigns") and sites):
+        return int(own["partition-id"]), int(own["num-partitions"])
+    if (name := str(own["site-name"])) not in sites:
+        raise Refused("it is not among the sites with which this run began")
+    return sites.index(name), len(sites)
+
+
+def _simulated_folder(context: Context, key: str) -> str:
+    """Return a simulated node's subfolder in a folder that the server names; "" for none."""
+    parent = str(context.run_config.get(key, ""))
+    return str(Path(parent) / str(context.node_config["partition-id"])) if parent else ""
 
 
 def worker_folder(context: Context) -> Path | None:

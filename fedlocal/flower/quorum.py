@@ -59,11 +59,11 @@ def gather(
     counted = {p for p, one in requests.items() if least is None or len(one.plan.members)}
     needed = len(counted) if least is None else min(least, len(counted))
     values, reached = dict[int, Any](), np.array([], dtype=np.int64)
-    pending, answered, wait = requests, set[int](), _Wait(roll_call, needed)
+    pending, answered, wait = requests, set[int](), Wait(roll_call, needed)
     while pending:
         present = roll_call.present()
         asked = {p: request for p, request in pending.items() if p in present}
-        replies = _ask(roll_call, kind, asked, write(asked))
+        replies = ask(roll_call, kind, asked, write(asked))
         settled = settle(sim, asked, replies, read, roll_call.sites, may_reset)
         values |= settled.values
         reached = np.union1d(reached, settled.reached)
@@ -84,7 +84,7 @@ def gather(
     return values, reached
 
 
-class _Wait:
+class Wait:
     """The wait of one exchange for missing sites; the patience begins with the first pause."""
 
     def __init__(self, roll_call: RollCall, needed: int) -> None:
@@ -110,7 +110,7 @@ class _Wait:
         self._seconds = min(2 * self._seconds, longest)
 
 
-def _ask(
+def ask(
     roll_call: RollCall, kind: str, asked: dict[int, Request], contents: dict[int, RecordDict]
 ) -> dict[int, RecordDict]:
     """Return the replies that arrived, by partition."""

@@ -1,16 +1,22 @@
 """Replies by which a node refuses a request. This module has only light imports."""
 
+from traceback import print_exception
+
 from flwr.app import ConfigRecord, RecordDict
 
 from fedlocal.utils.version import __version__
 
 # Causes of refusals.
 STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
-OTHER_DATA = "other data"
+OTHER_DATA, OUT_OF_RANGE = "other data", "out of range"
 # Causes after which a new handshake tells what has changed at the site.
 CHANGES = (DIFFERENT, OTHER_DATA)
 # Characters of a refusal that are shown.
 LONGEST_REASON = 500
+
+
+class Refused(Exception):
+    """The site declines a request; the message tells the server why."""
 
 
 def write_refusal(cause: str, text: str) -> RecordDict:
@@ -31,6 +37,12 @@ def read_refusal(content: RecordDict) -> tuple[str, str] | None:
 def cause_of(content: RecordDict) -> str:
     """Return the cause of a refusal; "" for any other reply."""
     return (read_refusal(content) or ("",))[0]
+
+
+def kept_at_site(error: Exception) -> str:
+    """Print an error, whose text may quote a label or a loss; return a reason without that text."""
+    print_exception(error)
+    return f"it failed with {type(error).__name__}; the site's own log gives the reason"
 
 
 def with_sender(content: RecordDict, site: str) -> RecordDict:

@@ -1,6 +1,7 @@
 """Clients on Flower's nodes, as seen by the server."""
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -159,20 +160,21 @@ class FlowerNodes(OnSites):
         read: Read,
         least: int | None,
     ) -> tuple[dict[int, Any], IntArray]:
-        """See `fedlocal.flower.quorum.gather`.
+        """See `fedlocal.flower.quorum.gather`."""
+        requests, write = (
+            round_requests(sim, state.clients, plan),
+            partial(self.write_requests, sim, state),
+        )
+        return gather(sim, self.roll_call, kind, requests, write, read, least)
 
-        Raises:
-            DataChanged: A site has joined with data of its own, or its data have changed.
-        """
+    def write_requests(
+        self, sim: Simulation, state: RunState, requests: dict[int, Request]
+    ) -> dict[int, RecordDict]:
+        """Write the requests; raise DataChanged if a site has joined or has other data."""
         roll_call = self.roll_call
-
-        def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
-            if unadopted(roll_call):
-                raise DataChanged
-            return request_contents(sim, state, roll_call.run_spec, requests, roll_call.sites)
-
-        requests = round_requests(sim, state.clients, plan)
-        return gather(sim, roll_call, kind, requests, write, read, least)
+        if unadopted(roll_call):
+            raise DataChanged
+        return request_contents(sim, state, roll_call.run_spec, requests, roll_call.sites)
 
 
 def needs_all_sites(sim: Simulation) -> bool:

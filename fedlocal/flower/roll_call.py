@@ -231,6 +231,10 @@ class RollCall:
                 f"partition {machine.partition} already belongs to site {holder.name} on node"
                 f" {holder.machine.node}; give every SuperNode a partition-id of its own"
             )
+        before = self.sites[machine.partition]
+        is_renamed = str(machine.partition) in (before.name, greeting.name)
+        if self._claims is None and before.name != greeting.name and not is_renamed:
+            return Objection(f"its partition {machine.partition} belongs to site {before.name}")
         if machine.outline in ("", *(site.outline for site in self.sites)):
             return None
         outlines = {

@@ -15,6 +15,8 @@ from fedlocal.flower.records import RunSpec
 from fedlocal.flower.remote_population import needs_all_sites
 from fedlocal.flower.roll_call import RollCall
 from fedlocal.flower.round_requests import RemoteClients
+from fedlocal.flower.runtime import is_masked
+from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.site_data import adopt_data, needs_all_counts
 from fedlocal.flower.sites import Site, load_sites, named
 from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
@@ -35,8 +37,11 @@ def new_roll_call(
     Raises:
         ValueError: The run reads a column that is empty in every row, or needs messages that do not
             exist on Flower.
+        ConfigError: The run cannot use secure aggregation.
     """
     sim = job.simulation
+    if is_masked(job):
+        check_maskable(sim)
     check_messages(sim)
     check_measured(sim, away=True)
     if sim.has_personal:
@@ -69,7 +74,7 @@ def restore_sites(roll_call: RollCall, folder: Path) -> int:
 
 
 def meet_sites(
-    sim: Simulation, roll_call: RollCall, min_nodes: int | None, is_finished: bool = False
+    job: Job, roll_call: RollCall, min_nodes: int | None, is_finished: bool = False
 ) -> None:
     """Wait for the sites that a run needs to start, or to resume if the roll call has its sites.
 
@@ -77,16 +82,19 @@ def meet_sites(
         ConfigError: `min_nodes` does not suit the number of sites or the method.
         NodesMissing: Too few sites connect in time, or can run the job.
     """
-    is_new = not roll_call.sites
+    sim, is_new = job.simulation, not roll_call.sites
+    needs_all = needs_all_sites(sim) or is_masked(job)
     reason = needs_all_counts(sim) if is_new else ""
     if reason and min_nodes is not None:
         log.warning("the run starts only with all sites, because %s", reason)
 
     def needed(count: int) -> int:
+        if is_masked(job):
+            check_sites(sim, count, min_nodes)
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
             return count if reason or min_nodes is None else min_nodes
-        return 0 if is_finished else count if needs_all_sites(sim) else min_nodes or 1
+        return 0 if is_finished else count if needs_all else min_nodes or 1
 
     roll_call.meet(needed, None if sim.clients.here is None else len(sim.clients))
     if is_new:

@@ -16,6 +16,8 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_shares import placed
+from fedlocal.flower.secure.maskable import check_maskable, check_sites
+from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.results.devices import WITH_NODES, PlansDevices, describe_devices
@@ -41,12 +43,15 @@ class FlowerEngine(Engine, PlansDevices):
         min_nodes: Number of nodes with which a run starts or resumes, and whose answers a round
             needs. None starts a new run with all nodes and continues with one, unless the method
             needs every client.
+        secure_aggregation: Whether the nodes mask their updates, so that the server learns only
+            their sum.
     """
 
     timeout_seconds: float = 600.0
     patience_seconds: float = 600.0
     inner: Runtime = field(default_factory=Vmapped)
     min_nodes: int | None = None
+    secure_aggregation: bool = False
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is invalid, or if the command runs on Windows."""
@@ -70,9 +75,13 @@ class FlowerEngine(Engine, PlansDevices):
         `fedlocal.cli.run.run_job`.
 
         Raises:
-            ConfigError: The machine lacks the given GPUs, or is too busy for the engine to start.
+            ConfigError: The machine lacks the given GPUs, or is too busy for the engine to start,
+                or the run cannot use secure aggregation.
             EngineError: The run failed; the message contains the end of its log.
         """
+        if self.secure_aggregation:
+            check_maskable(job.simulation)
+            check_sites(job.simulation, self.supernodes, self.min_nodes)
         engine = placed(self, about["config"]["device"], job.simulation.start.device)
         config = {
             "overrides": shlex.join(about["overrides"]),
@@ -83,13 +92,21 @@ class FlowerEngine(Engine, PlansDevices):
         }
         # The first line of a single run has named these.
         named = describe_devices(job.simulation, self) if sweep is None else ""
-        with TemporaryDirectory() as place:
+        with TemporaryDirectory() as place, TemporaryDirectory() as keys:
+            if self.secure_aggregation:
+                write_throwaway_keys(Path(keys), self.supernodes)
+                config["keys"] = keys
             app = write_app(Path(place), "fedlocal", SERVER_APP, CLIENT_APP, config)
             try:
                 run_app(app, engine, partial(_show, named))
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
         return read_rows(folder)
+
+
+def is_masked(job: Job) -> bool:
+    """Return whether a job uses secure aggregation."""
+    return isinstance(job.engine, FlowerEngine) and job.engine.secure_aggregation
 
 
 def _show(named: str, line: str) -> None:

@@ -22,7 +22,8 @@ from fedlocal.flower.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.remote_population import FlowerNodes
 from fedlocal.flower.roll_call import RollCall
 from fedlocal.flower.run_start import meet_sites, new_roll_call, restore_sites
-from fedlocal.flower.runtime import FlowerEngine
+from fedlocal.flower.runtime import FlowerEngine, is_masked
+from fedlocal.flower.secure.masked_population import with_masks
 from fedlocal.flower.site_data import DataChanged, adopt_data, build_with_counts, check_changes
 from fedlocal.flower.sites import SITES, STOP, Stopped
 from fedlocal.rounds.checkpoints.checkpoint import (
@@ -105,13 +106,13 @@ class _ServerRun:
 
     def train(self) -> None:
         """Run to the last round; raise Stopped at the operator's request."""
-        folder, sim, roll_call = self.place.folder, self.job.simulation, self.roll_call
+        folder, roll_call = self.place.folder, self.roll_call
         self._check_folder()
         done, is_finished = restore_sites(roll_call, folder), (folder / SUMMARY).exists()
-        meet_sites(sim, roll_call, self.min_nodes, is_finished)
+        meet_sites(self.job, roll_call, self.min_nodes, is_finished)
         if not is_finished:
             # Before a private run is charged for a restart.
-            check_changes(sim, roll_call, done)
+            check_changes(self.job, roll_call, done)
         job, cfg = self._with_sites()
         while True:
             # The closing message needs the last checkpoint.
@@ -180,6 +181,8 @@ class _ServerRun:
         """Return the job on the sites as they are now, and its configuration."""
         job, cfg = build_with_counts(self.job, self.composed.cfg, self.roll_call.sites)
         sim = replace(job.simulation, population=FlowerNodes(self.roll_call, self.min_nodes or 1))
+        if is_masked(job):
+            sim = with_masks(sim, self.roll_call)
         if has_own_models(sim):
             sim = replace(sim, keep_best=None)
         job = replace(
@@ -197,7 +200,7 @@ class _ServerRun:
         """Build the job with the sites' present data, and make the checkpoint one of that job."""
         saved = self._checkpoint()
         done = 0 if saved is None else len(saved.progress.history)
-        check_changes(self.job.simulation, self.roll_call, done)
+        check_changes(self.job, self.roll_call, done)
         adopt_data(self.roll_call, done)
         self.roll_call.save()
         job, cfg = self._with_sites()

@@ -14,6 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.sites import Site, are_numbered
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.region_rows import initial_server
@@ -37,7 +38,7 @@ def unadopted(roll_call: RollCall) -> list[tuple[Site, Greeting]]:
     ]
 
 
-def check_changes(sim: Simulation, roll_call: RollCall, done: int) -> None:
+def check_changes(job: Job, roll_call: RollCall, done: int) -> None:
     """Raise ConfigError if a site's data have changed in a run that cannot follow.
 
     `done` is the number of completed rounds.
@@ -45,9 +46,11 @@ def check_changes(sim: Simulation, roll_call: RollCall, done: int) -> None:
     changed = [_change(site, now) for site, now in unadopted(roll_call) if site.examples]
     if not changed:
         return
-    if sim.account is not None:
+    if is_masked(job):
+        reason = "Masked sums from before and after the change could reveal that site's update"
+    elif job.simulation.account is not None:
         reason = "The privacy account holds only for the data that the run began with"
-    elif done and _has_state_from_data(sim):
+    elif done and _has_state_from_data(job.simulation):
         reason = (
             "The method keeps a state for each client, which was computed from the earlier data"
         )

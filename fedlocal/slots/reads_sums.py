@@ -39,6 +39,14 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
         return (info.weights,)
 
 
+class ReadsMeanSquare(ABC):  # noqa: B024 - a marker
+    """An aggregation rule with `ReadsSums` that reads no norm except through their mean square.
+
+    The mean has the weights of its sum. With secure aggregation, `length` returns the root of that
+    mean for every client.
+    """
+
+
 class ReadsClippedSum(ABC):
     """A screening aggregation rule that reads only the sum of the clipped updates, and their norms.
 

@@ -16,7 +16,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
 from fedlocal.utils.version import __version__
 from tests.deploy.hosts import LINK, deployed_hosts
-from tests.flower.lab import NAMES
+from tests.flower.lab import NAMES, Lab
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -110,6 +110,28 @@ def test_a_late_site_a_stop_and_personalized_models(place):
         assert hosts.call("run", "superlink", "--folder", "runs/2", *personal)[0] == 0
     answers = [fedlocal.predict(place / name / name / "models/2", rows) for name in NAMES]
     assert len({tuple(one["probability of ill"]) for one in answers}) == 3
+
+
+def test_a_private_run_with_own_code_is_resumed_and_charged_for_it(place):
+    own = "strategy=own strategy._target_=mine.method privacy=example privacy.noise=2 rounds=4"
+    with deployed_hosts(place, has_tables=True) as hosts:
+        (app := place / LINK / "app").mkdir()
+        code = "import strategies\ndef method(lr, period): return strategies.fedavg(lr, period)"
+        (app / "mine.py").write_text(code)
+        hosts.start(LINK, *NAMES, supervised=False)
+        hosts.until(lambda: "node west: registered" in hosts.log(LINK))
+        words = "--folder", "1", "--app", "app", "batch_size=8", *TABLES.split(), *own.split()
+        run = hosts.command(LINK, "run", "superlink", *words, log="run")
+        hosts.until(lambda: hosts.rounds_done("1") >= 2 or run.poll() is not None)
+        # The restart must use the code as it was submitted.
+        (app / "mine.py").unlink()
+        hosts.services[LINK].terminate()
+        assert hosts.wait(hosts.services[LINK]) == 0
+        hosts.start(LINK, supervised=False)
+        assert hosts.wait(run) == 0
+    lab = Lab(place / "uninterrupted")
+    lab.run("privacy=example privacy.noise=2 rounds=5")
+    assert summary(place / LINK / "1")["epsilon"] == pytest.approx(lab.summary()["epsilon"])
 
 
 def megabytes(hosts, host):

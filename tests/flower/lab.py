@@ -9,16 +9,20 @@ from safetensors.torch import load_file
 
 from fedlocal.data.tables.machines.description import describe
 from fedlocal.data.tables.machines.joining import join
-from fedlocal.flower import handlers
 from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.deploy.folders import create_deployment
+from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.membership import admit_sites, create_site, pin_roster
 from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.inprocess_node import new_context
+from fedlocal.flower.node_build import forget_nodes
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 from fedlocal.report.runs import read_rows
 
 ROWS = {"north": 40, "south": 30, "west": 20}
 NAMES = [*ROWS]
+ADAPTED = "model=own model._target_=tests.adapted.classifier"
 
 
 def write_table(path: Path, rows: int, seed: int) -> None:
@@ -35,12 +39,16 @@ class Lab:
         down: Names of the sites that are not connected.
         events: By a number of completed rounds, a function that is called once they are completed.
         waiting: Called whenever the server looks for its nodes.
+        assigned: Names of the sites in the order in which the server assigns partitions.
+        carry: Returns the messages that arrive in place of a sent one.
         messages: Every message so far, in both directions.
     """
 
     def __init__(self, home: Path) -> None:
         self.home, self.folder = home, home / "runs" / "first"
         self.down, self.events, self.waiting, self.messages = set(), {}, lambda: None, []
+        self.assigned, self.model = NAMES, "model=mlp model.hidden=[3]"
+        self.carry = lambda message: (message,)
         for seed, (name, rows) in enumerate(ROWS.items()):
             (home / name).mkdir(parents=True)
             write_table(self.table(name), rows, seed)
@@ -67,15 +75,31 @@ class Lab:
     def replace_data(self, name: str, rows: int, seed: int = 9) -> None:
         """Give a site other rows, and restart its node."""
         write_table(self.table(name), rows, seed)
-        handlers._job.cache_clear()
-        handlers._node.cache_clear()
+        forget_nodes()
+
+    def pin_keys(self) -> None:
+        """Let each site make its key and pin the roster."""
+        superlink = self.home / "deployment/superlink"
+        create_deployment(superlink.parent, ["127.0.0.1"], None, 8000, 1)
+        for name in NAMES:
+            create_site(self.home / name, name)
+        admit_sites(superlink, [self.home / name / "request.json" for name in NAMES])
+        for name in NAMES:
+            pin_roster(self.home / name, superlink / "roster.json")
+            self.configs[name] |= load_node(self.home / name).node_config
+
+    def share_data(self, data: str) -> None:
+        """Use a dataset that all machines have, in place of the sites' tables."""
+        self.data = data
+        for config in self.configs.values():
+            del config["data"], config["columns"]
 
     def run(self, overrides: str = "", runtime: str = "runtime=flower") -> None:
-        common = "H=2 rounds=6 batch_size=8 dtype=float64 model=mlp model.hidden=[3]"
+        common = f"H=2 rounds=6 batch_size=8 dtype=float64 {self.model}"
         line = f"{self.data} {common} strategy=fedavg {runtime} {overrides}"
-        config = {"overrides": line, "folder": str(self.folder), "sites": " ".join(NAMES)}
+        config = {"overrides": line, "folder": str(self.folder), "sites": " ".join(self.assigned)}
         grid = InProcessGrid(client_app, 3, config, [*self.configs.values()], self._carry)
-        nodes = grid.get_node_ids()
+        self.grid, nodes = grid, grid.get_node_ids()
 
         def connected() -> list[int]:
             self.waiting()
@@ -88,7 +112,7 @@ class Lab:
 
     def _carry(self, message):
         self.messages.append(message)
-        return (message,)
+        return self.carry(message)
 
     def rounds_done(self) -> int:
         file = self.folder / "metrics.csv"

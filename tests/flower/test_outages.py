@@ -146,14 +146,14 @@ def test_a_misconfigured_site_that_connects_first_does_not_decide(lab, count):
 
 
 def test_a_site_that_fails_for_a_while_is_waited_for(lab, monkeypatch):
-    trained, failures = handlers._trained, iter(range(5))
+    trained, failures = handlers._uploads, iter(range(5))
 
     def failing(node, *others):
         if node.clients[0] == 1 and next(failures, None) is not None:
             raise OSError("the disk is full")
         return trained(node, *others)
 
-    monkeypatch.setattr(handlers, "_trained", failing)
+    monkeypatch.setattr(handlers, "_uploads", failing)
     lab.run("strategy=vrl_sgd rounds=2")
     assert lab.answered() == [3, 3] and next(failures, None) is None
 

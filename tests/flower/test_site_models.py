@@ -13,7 +13,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.flower.sites import STOP
-from tests.flower.lab import NAMES
+from tests.flower.lab import ADAPTED, NAMES
 
 
 def weights_at(folder):
@@ -57,6 +57,15 @@ def test_every_site_has_its_personalized_model(lab, strategy):
     assert fedlocal.predict(lab.model_at("north"), lab.table("west"), "north").equals(north)
     with pytest.raises(ValueError, match="holds only the model of site north"):
         fedlocal.predict(lab.model_at("north"), lab.table("west"), "south")
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "flora"])
+def test_every_site_has_the_adapter(lab, strategy):
+    lab.model = ADAPTED
+    lab.run(f"strategy={strategy} rounds=2")
+    folders = lab.folder, lab.model_at("west")
+    adapters = (load_file(one / "adapter/adapter_model.safetensors") for one in folders)
+    torch.testing.assert_close(*adapters, rtol=0, atol=0)
 
 
 def test_a_site_that_is_offline_gets_it_when_the_command_is_repeated(lab, caplog):
@@ -138,9 +147,7 @@ def test_another_run_of_the_same_name_keeps_the_earlier_model(lab):
 
 
 def test_a_node_with_several_personalized_clients_has_a_folder_for_each(lab):
-    lab.data = "K=5"
-    for config in lab.configs.values():
-        del config["data"], config["columns"]
+    lab.share_data("K=5")
     lab.run("strategy=fedper rounds=2 evaluate.clients=true")
     sites = pd.read_csv(lab.folder / "clients.csv")["site"].tolist()
     assert sites == ["north", "north", "south", "south", "west"]

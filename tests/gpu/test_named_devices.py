@@ -13,10 +13,11 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.cli.provenance import load_origin, save_origin
-from fedlocal.flower import handlers, runtime
+from fedlocal.flower import runtime
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import run_app
 from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.node_build import forget_nodes
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.utils.outputs import Notices
 from tests import ragged
@@ -29,8 +30,7 @@ GPU = "gpu:0 (Fake GPU)"
 @pytest.fixture(autouse=True)
 def nodes_forget_their_runs():
     yield
-    handlers._job.cache_clear()
-    handlers._node.cache_clear()
+    forget_nodes()
 
 
 def summary_in(folder):

@@ -69,8 +69,13 @@ def _parser() -> argparse.ArgumentParser:
         required=True,
         help="host names and IP addresses of the SuperLink's machine",
     )
-    sites = init.add_mutually_exclusive_group(required=True)
-    sites.add_argument("--names", nargs="+", metavar="NAME", help="name of each site")
+    sites = init.add_mutually_exclusive_group()
+    sites.add_argument(
+        "--names",
+        nargs="+",
+        metavar="NAME",
+        help="name of each site; without --names and --nodes, the sites make their own keys",
+    )
     sites.add_argument("--nodes", type=int, help="number of sites, which are named 0, 1, ...")
     init.add_argument(
         "--port", type=_port, default=8000, help="port of the SuperLink (default: %(default)s)"
@@ -98,6 +103,12 @@ def _parser() -> argparse.ArgumentParser:
         help="validity of the new certificate in days (default: %(default)s)",
     )
 
+    _add_membership(commands)
+    digest = commands.add_parser("hash", help="print an app's hash, for [allow] in node.toml")
+    digest.add_argument(
+        "app", type=Path, nargs="?", metavar="APP", help="the folder of `run --app`, if any"
+    )
+
     link = commands.add_parser("superlink", help="run the SuperLink and register the nodes' keys")
     link.add_argument(
         "folder", type=Path, metavar="DIR", help="the folder superlink/ that init created"
@@ -122,7 +133,7 @@ def _parser() -> argparse.ArgumentParser:
         "folder",
         type=Path,
         metavar="DIR",
-        help="the folder nodes/NAME that init created for this node",
+        help="the site's folder, which init or request created",
     )
     node.add_argument(
         "--superlink",
@@ -185,6 +196,28 @@ def _parser() -> argparse.ArgumentParser:
         help="skip the checks of TLS and authentication, for programs started with --insecure",
     )
     return parser
+
+
+def _add_membership(commands: Any) -> None:
+    request = commands.add_parser("request", help="at a site: create its key and a public request")
+    request.add_argument("folder", type=Path, metavar="DIR", help="the site's folder to create")
+    request.add_argument("--name", help="the site's name (default: the folder's name)")
+
+    admit = commands.add_parser("admit", help="register sites, and write the roster of all sites")
+    revoke = commands.add_parser("revoke", help="remove sites, and write the roster of the others")
+    for one in (admit, revoke):
+        one.add_argument("superlink", type=Path, metavar="DIR", help="the SuperLink's folder")
+    admit.add_argument("requests", type=Path, nargs="*", metavar="REQUEST", help="a site's request")
+    revoke.add_argument("names", nargs="+", metavar="NAME", help="a site's name")
+
+    pin = commands.add_parser("pin", help="at a site: store the roster, and print its fingerprint")
+    pin.add_argument("folder", type=Path, metavar="DIR", help="the site's folder")
+    pin.add_argument(
+        "roster",
+        type=Path,
+        nargs="?",
+        help="the coordinator's answer (default: show the pinned roster)",
+    )
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:

@@ -86,6 +86,12 @@ def node_key_pair() -> tuple[bytes, bytes]:
     return private, public_key_of(private)
 
 
+def ssh_as_pem(public: bytes) -> bytes:
+    """Convert a public key from OpenSSH format to PEM, in which a SuperLink stores it."""
+    key = ssh.load_ssh_public_key(public)
+    return key.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
 def public_key_of(private: bytes) -> bytes:
     """Return the public key, as in `node_key_pair`, of a node's private key.
 

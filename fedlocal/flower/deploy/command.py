@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from time import monotonic
 
-from fedlocal.flower.deploy import checks, folders
+from fedlocal.flower.deploy import checks, folders, membership_commands
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.arguments import parse
 from fedlocal.flower.deploy.describe import describe
@@ -40,6 +40,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     commands = {
         "init": _init,
         "renew": _renew,
+        "request": membership_commands.request,
+        "admit": membership_commands.admit,
+        "revoke": membership_commands.revoke,
+        "pin": membership_commands.pin,
+        "hash": _hash,
         "superlink": _superlink,
         "supernode": _supernode,
         "describe": describe,
@@ -58,6 +63,14 @@ def _init(options: argparse.Namespace) -> int:
     count = len(names) or options.nodes
     folders.create_deployment(folder, options.host, count, options.port, options.days, names)
     shown, first = visible(str(folder)), names[0] if names else "0"
+    if count is None:
+        print(
+            "each site runs\n    fedlocal-deploy request NAME\n"
+            f"{shown}/superlink goes to {options.host[0]}, which then runs\n"
+            "    fedlocal-deploy admit superlink REQUEST...\n"
+            f"{shown}/ca.key stays here; it is needed again to renew."
+        )
+        return 0
     print(
         f"{shown}/superlink goes to {options.host[0]}, which then runs\n"
         f"    fedlocal-deploy superlink superlink\n"
@@ -77,6 +90,13 @@ def _renew(options: argparse.Namespace) -> int:
     return 0
 
 
+def _hash(options: argparse.Namespace) -> int:
+    from fedlocal.flower.deploy.allow.app_hash import app_hash
+
+    print(app_hash(options.app))
+    return 0
+
+
 def _superlink(options: argparse.Namespace) -> int:
     folder: Path = options.folder
     port = options.port or load_port(folder)
@@ -84,7 +104,8 @@ def _superlink(options: argparse.Namespace) -> int:
     keys = folders.public_keys(folder)
     if not keys and not options.insecure:
         raise ValueError(
-            f"no public keys {folder}/nodes/*.pub; the SuperLink would reject every SuperNode"
+            f"no public keys {folder}/nodes/*.pub; the SuperLink would reject every SuperNode."
+            " `fedlocal-deploy admit` adds sites"
         )
     register = None
     if not options.insecure:

@@ -5,7 +5,7 @@ This uses the client of Flower's own commands, which is not documented
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -44,6 +44,16 @@ class ControlApi:
         with self._client() as client:
             nodes = client.ListNodes(control_pb2.ListNodesRequest()).nodes_info
         return [node.public_key for node in nodes if node.status == "online"]
+
+    def update_nodes(self, admitted: Collection[bytes], revoked: Collection[bytes]) -> None:
+        """Register and unregister public keys in PEM format, unless that is already done."""
+        with self._client() as client:
+            nodes = client.ListNodes(control_pb2.ListNodesRequest()).nodes_info
+            for key in {*admitted} - {node.public_key for node in nodes}:
+                client.RegisterNode(control_pb2.RegisterNodeRequest(public_key=key))
+            for node in nodes:
+                if node.public_key in revoked and node.status != "unregistered":
+                    client.UnregisterNode(control_pb2.UnregisterNodeRequest(node_id=node.node_id))
 
     def runs(self, run_id: int | None = None) -> list[FlowerRun]:
         """Return all runs, or the one with this id; none if the SuperLink does not know it."""

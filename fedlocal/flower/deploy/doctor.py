@@ -6,6 +6,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy import checks, folders, network_checks
 from fedlocal.flower.deploy import superlink_and_supernode as programs
+from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -14,6 +15,7 @@ from fedlocal.flower.deploy.machine_settings import (
     load_port,
 )
 from fedlocal.flower.deploy.proxy import software
+from fedlocal.flower.roster import ROSTER
 
 
 @dataclass(frozen=True)
@@ -48,7 +50,7 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
         return _superlink(folder, insecure)
     if (folder / NODE_SETTINGS).exists():
         return _node(folder, insecure)
-    if folders.node_folders(folder):
+    if folders.node_folders(folder) or (folder / folders.CA_KEY).exists():
         return _deployment(folder)
     raise FileNotFoundError(
         f"{folder} holds neither {SUPERLINK_SETTINGS} nor {NODE_SETTINGS} nor nodes/*/"
@@ -76,6 +78,7 @@ def _superlink_files(folder: Path) -> list[Check]:
 def _node(folder: Path, insecure: bool) -> list[Check]:
     try:
         settings = load_node(folder)
+        load_rules(folder)
     except ValueError as error:
         return [Check("settings", False, str(error))]
     ca = None if insecure else folder / folders.CA
@@ -131,8 +134,12 @@ def _deployment(folder: Path) -> list[Check]:
     found = [
         _check("authority's key", lambda: checks.secret(folder / folders.CA_KEY)),
         *_superlink_files(superlink),
-        _check("partitions", lambda: checks.unique_partitions([load_node(n) for n in nodes])),
     ]
+    # With a roster, the server assigns the partitions.
+    if nodes and not (superlink / ROSTER).exists():
+        found.append(
+            _check("partitions", lambda: checks.unique_partitions([*map(load_node, nodes)]))
+        )
     for node in nodes:
         found.append(_check(f"node {node.name} name", _covered(superlink, node)))
         found += [Check(f"node {node.name} {c.name}", c.ok, c.text) for c in _node_files(node)]

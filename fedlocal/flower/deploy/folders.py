@@ -7,10 +7,9 @@ DIR/                  stays where it was made
   nodes/0/ ...        each goes to one SuperNode's machine
     ca.crt node.key node.toml
 
-Sites with names have them in place of the numbers.
+Sites with names have them in place of the numbers. `membership.py` adds and removes sites.
 """
 
-import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -24,15 +23,16 @@ from fedlocal.flower.deploy.machine_settings import (
     address,
     require_file,
 )
+from fedlocal.flower.roster import NODE_KEY, ROSTER, check_names, load_roster
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import read_toml
 
 CA, CA_KEY = "ca.crt", "ca.key"
-SERVER, SERVER_KEY, NODE_KEY = "server.crt", "server.key", "node.key"
+SERVER, SERVER_KEY = "server.crt", "server.key"
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
 SUPERLINK, NODES = "superlink", "nodes"
 
-_NODE_COMMENT = (
+NODE_COMMENT = (
     "# Every key of node-config reaches the app. Add `data` here for the local data (a\n"
     "# table, a .npz file or a folder of images), and `state` for the folder in which the machine\n"
     "# keeps the client state that must survive a restart.\n"
@@ -42,7 +42,7 @@ _NODE_COMMENT = (
 def create_deployment(
     folder: Path,
     hosts: Sequence[str],
-    num_nodes: int,
+    num_nodes: int | None,
     port: int,
     days: int,
     names: Sequence[str] = (),
@@ -52,7 +52,8 @@ def create_deployment(
     Args:
         folder: New or empty folder.
         hosts: Names and addresses of the SuperLink; the nodes use the first.
-        num_nodes: Number of SuperNodes; node i holds partition i.
+        num_nodes: Number of SuperNodes; node i holds partition i. None leaves it to the sites to
+            make their keys.
         port: Port of the SuperLink.
         days: Validity of its certificate in days.
         names: Name of each node's site; without names, sites are known by their numbers.
@@ -61,9 +62,11 @@ def create_deployment(
         FileExistsError: The folder is not empty.
         ValueError: An invalid host, name, number of nodes or number of days.
     """
-    if num_nodes < 1:
+    if num_nodes is not None and num_nodes < 1:
         raise ValueError(f"a deployment needs at least one node, got {num_nodes}")
-    _check_names(names, num_nodes)
+    if names and len(names) != num_nodes:
+        raise ValueError(f"there are {len(names)} names for {num_nodes} nodes")
+    check_names(names)
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise FileExistsError(f"{folder} exists and is not empty; nothing is overwritten")
     authority = certificates.new_authority()
@@ -79,24 +82,10 @@ def create_deployment(
     named = {"names": [*names]} if names else {}
     _write(folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port} | named))
     (folder / SUPERLINK / NODES).mkdir()
-    for index in range(num_nodes):
+    for index in range(num_nodes or 0):
         config = {"partition-id": index, "num-partitions": num_nodes}
         name, own = (names[index], {"site-name": names[index]}) if names else (str(index), {})
         _create_node(folder, name, ca, NodeSettings(address(hosts[0], port), config | own))
-
-
-def _check_names(names: Sequence[str], num_nodes: int) -> None:
-    if names and len(names) != num_nodes:
-        raise ValueError(f"there are {len(names)} names for {num_nodes} nodes")
-    folded = [name.casefold() for name in names]
-    for name in names:
-        if not re.fullmatch(r"\w[\w.-]{0,49}", name):
-            raise ValueError(
-                f"a site's name has up to 50 letters, digits and the characters _ . -, got"
-                f" {name!r}; separate the names by spaces"
-            )
-        if folded.count(name.casefold()) > 1:
-            raise ValueError(f"two sites have the name {name}")
 
 
 def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
@@ -107,7 +96,7 @@ def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> 
     _write(node / NODE_KEY, private, secret=True)
     _write(folder / SUPERLINK / NODES / f"{name}.pub", public)
     table = {"superlink": settings.superlink, "node-config": settings.node_config}
-    _write(node / NODE_SETTINGS, tomli_w.dumps(table) + _NODE_COMMENT)
+    _write(node / NODE_SETTINGS, tomli_w.dumps(table) + NODE_COMMENT)
 
 
 def renew(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
@@ -164,6 +153,8 @@ def site_names(superlink: Path) -> list[str]:
     Raises:
         ValueError: Its settings are invalid.
     """
+    if (superlink / ROSTER).exists():
+        return [*load_roster(superlink / ROSTER).keys]
     file = require_file(superlink / SUPERLINK_SETTINGS)
     names = read_toml(file).get("names", [key.stem for key in public_keys(superlink)])
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):

@@ -6,13 +6,16 @@ from os import fsencode
 from os.path import abspath
 from pathlib import Path
 
+from fedlocal.flower.roster import ROSTER, Roster, load_private_key, load_roster
 from fedlocal.utils.reading import read_toml
 
 SUPERLINK_SETTINGS, NODE_SETTINGS = "superlink.toml", "node.toml"
+# The public request of a site that has made its own key.
+REQUEST = "request.json"
 Value = str | int | float | bool
 # Keys of a node's configuration that hold paths.
 PATHS = ("data", "state", "classes", "columns", "worker", "site-folder")
-KEYS = ("partition-id", "num-partitions", "site-name", *PATHS)
+KEYS = ("partition-id", "num-partitions", "site-name", "server-assigns", *PATHS)
 # Part that a worker adds to its folder, and bytes of a socket's address that every system accepts.
 _SOCKET, _LONGEST = "socket", 103
 
@@ -53,6 +56,14 @@ def load_node(node: Path) -> NodeSettings:
     file = node / NODE_SETTINGS
     table = read_toml(require_file(file))
     superlink, config = table.get("superlink"), table.get("node-config")
+    if (node / ROSTER).exists() and isinstance(config, dict):
+        roster = load_roster(node / ROSTER)
+        superlink, config = superlink or roster.superlink, config | _place_in(roster, node)
+    elif superlink is None and (node / REQUEST).exists():
+        raise ValueError(
+            f"{node} has pinned no roster; send {node / REQUEST} to the coordinator, and give the"
+            " answer to `fedlocal-deploy pin`"
+        )
     if not isinstance(superlink, str) or not isinstance(config, dict):
         raise ValueError(f'{file}: needs superlink = "HOST:PORT" and a table [node-config]')
     odd = [key for key, value in config.items() if not isinstance(value, Value)]
@@ -61,6 +72,13 @@ def load_node(node: Path) -> NodeSettings:
             f"{file}: node-config takes text, numbers, true and false; {odd[0]} is none of these"
         )
     return NodeSettings(superlink, absolute_paths(config, node))
+
+
+def _place_in(roster: Roster, node: Path) -> dict[str, Value]:
+    """Return a site's name, and its partition in runs for which the server assigns none."""
+    name, names = roster.name_of(load_private_key(node)), [*roster.keys]
+    partition = {"partition-id": names.index(name), "num-partitions": len(names)}
+    return {"site-name": name, "server-assigns": True, **partition}
 
 
 def own_folders(node: Path) -> dict[str, Value]:

@@ -7,9 +7,8 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from cryptography.hazmat.primitives import serialization
-
 from fedlocal.flower.deploy import folders
+from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
 from fedlocal.flower.sites import Site, load_sites
@@ -31,7 +30,9 @@ def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
     for submission in submissions:
         sites = load_sites(Path(submission.folder))
         known |= {site.name: site for site in sites if site.version}
-    keys = {key.stem: _ssh_as_pem(key) for key in folders.public_keys(superlink)}
+    keys = {
+        key.stem: ssh_as_pem(key.read_bytes()).strip() for key in folders.public_keys(superlink)
+    }
     # With --insecure the nodes connect with keys of their own making.
     is_known = online is not None and {*online} <= {*keys.values()}
     return {
@@ -104,9 +105,3 @@ def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  ".join(map(str.ljust, row, widths)).rstrip()
-
-
-def _ssh_as_pem(file: Path) -> bytes:
-    key = serialization.load_ssh_public_key(file.read_bytes())
-    form = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
-    return key.public_bytes(*form).strip()

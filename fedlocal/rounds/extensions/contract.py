@@ -21,7 +21,7 @@ def points_of(sim: Simulation) -> Points:
 
     def method(extension: Extension, point: str) -> Callable[..., Any]:
         call = getattr(extension, point)
-        is_ours = call.__module__.startswith(f"{__package__}.")
+        is_ours = call.__module__.startswith("fedlocal.")
         return call if is_ours else getattr(Checked(extension, point), point)
 
     return Points(

@@ -1,0 +1,154 @@
+"""Add sites that have made their own keys to a deployment, and remove sites from it.
+
+At a site                       In the SuperLink's folder
+  node.key node.toml              nodes/NAME.pub     keys of the admitted sites
+  request.json      -- admit -->  revoked/ID.pub     keys that are never accepted again
+  roster.json ca.crt  <-- pin --  roster.json
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from fedlocal.flower.deploy import certificates, folders
+from fedlocal.flower.deploy.machine_settings import (
+    NODE_SETTINGS,
+    REQUEST,
+    address,
+    host_and_port,
+    load_port,
+    require_file,
+)
+from fedlocal.flower.deploy.submissions import load_submissions
+from fedlocal.flower.roster import (
+    NODE_KEY,
+    ROSTER,
+    Roster,
+    check_names,
+    fingerprint,
+    key_text,
+    load_private_key,
+    load_roster,
+    public_key,
+    save_roster,
+)
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json, read_text
+
+REVOKED = "revoked"
+
+
+def create_site(folder: Path, name: str) -> str:
+    """Write a site's folder with a new key and its request; return the public key.
+
+    Raises:
+        FileExistsError: The folder already belongs to a site.
+        ValueError: The name is invalid.
+    """
+    check_names([name])
+    for file in (folder / one for one in (NODE_KEY, NODE_SETTINGS, REQUEST, ROSTER)):
+        if file.exists():
+            raise FileExistsError(f"{file} exists, and nothing is overwritten; give a new folder")
+    private, public = certificates.node_key_pair()
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_atomically(folder / NODE_KEY, private, 0o600)
+    write_atomically(folder / NODE_SETTINGS, f"[node-config]\n{folders.NODE_COMMENT}", 0o644)
+    request = {"format": FORMAT, "name": name, "key": public.decode().strip()}
+    write_atomically(folder / REQUEST, json.dumps(request, indent=1) + "\n", 0o644)
+    return request["key"]
+
+
+def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
+    """Add the sites of these requests; return the new roster.
+
+    Raises:
+        ValueError: A request is invalid, its name or key is taken, or a run is active.
+    """
+    keys, revoked = _keys(superlink), revoked_keys(superlink)
+    for path in requests:
+        name, key = _read_request(path)
+        if certificates.ssh_as_pem(key.encode()) in revoked:
+            raise ValueError(f"{path}: this key was revoked; the site must make a new request")
+        if keys.setdefault(name, key) != key:
+            raise ValueError(f"{path}: site {name} has another key; revoke that site first")
+    if not keys:
+        raise ValueError("there is no site yet; give the files of `fedlocal-deploy request`")
+    return _change_sites(superlink, keys)
+
+
+def revoke_sites(superlink: Path, names: Sequence[str]) -> Roster:
+    """Remove sites; return the new roster.
+
+    Raises:
+        ValueError: There is no such site, or a run is active.
+    """
+    keys = _keys(superlink)
+    if unknown := [name for name in names if name not in keys]:
+        raise ValueError(f"there is no site {unknown[0]}; the sites are {', '.join(keys)}")
+    return _change_sites(superlink, {name: key for name, key in keys.items() if name not in names})
+
+
+def revoked_keys(superlink: Path) -> list[bytes]:
+    """Return the revoked public keys in PEM format."""
+    return [certificates.ssh_as_pem(key.read_bytes()) for key in superlink.glob(f"{REVOKED}/*.pub")]
+
+
+def pin_roster(site: Path, path: Path) -> Roster:
+    """Store the roster of a file in a site's folder; return the roster.
+
+    Raises:
+        ValueError: The roster is invalid, or lacks the site's key or has it under another name.
+    """
+    if not (site / NODE_KEY).is_file():
+        raise ValueError(f"{site} is not a site's folder; `fedlocal-deploy request` makes one")
+    roster = load_roster(path)
+    name = roster.name_of(load_private_key(site))
+    if (site / REQUEST).exists() and name != (asked := _read_request(site / REQUEST)[0]):
+        raise ValueError(f"{path} has this site's key under the name {name}, and not {asked}")
+    with parsing(path, "a roster"):
+        host_and_port(roster.superlink)
+        certificates.x509.load_pem_x509_certificate(roster.authority.encode())
+    write_atomically(site / folders.CA, roster.authority, 0o644)
+    save_roster(roster, site / ROSTER)
+    return roster
+
+
+def _read_request(path: Path) -> tuple[str, str]:
+    with parsing(path, "a site's request", "`fedlocal-deploy request` writes such a file"):
+        request = read_json(path)
+        check_format(path, request["format"])
+        check_names([request["name"]])
+        return request["name"], key_text(public_key(request["key"]))
+
+
+def _keys(superlink: Path) -> dict[str, str]:
+    """Return the present sites' keys by name; `init` writes keys without a roster."""
+    if (superlink / ROSTER).exists():
+        return dict(load_roster(superlink / ROSTER).keys)
+    files = (superlink / folders.NODES / f"{name}.pub" for name in folders.site_names(superlink))
+    return {file.stem: key_text(public_key(read_text(require_file(file)))) for file in files}
+
+
+def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
+    """Make these the sites; an interrupted change can be repeated."""
+    before = _keys(superlink)
+    if keys != before and (runs := [one for one in load_submissions(superlink) if one.is_active]):
+        raise ValueError(
+            f"sites can change only between runs, and {runs[0].folder} is {runs[0].state}; wait"
+            " for it, or use `fedlocal-deploy stop`"
+        )
+    host = certificates.hosts_of(folders.load_certificate(superlink / folders.SERVER))[0]
+    link = address(host, load_port(superlink)), read_text(superlink / folders.CA)
+    roster = Roster(keys, *link)
+    # After an interruption, `_keys` must still find the keys whose files are removed below.
+    save_roster(Roster(before, *link), superlink / ROSTER)
+    for name in before.keys() - keys.keys():
+        (superlink / REVOKED).mkdir(exist_ok=True)
+        write_atomically(superlink / REVOKED / f"{fingerprint(before[name])}.pub", before[name])
+        (superlink / folders.NODES / f"{name}.pub").unlink(missing_ok=True)
+    (superlink / folders.NODES).mkdir(exist_ok=True)
+    for name, key in keys.items():
+        write_atomically(superlink / folders.NODES / f"{name}.pub", key + "\n", 0o644)
+    save_roster(roster, superlink / ROSTER)
+    return roster

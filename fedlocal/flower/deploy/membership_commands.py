@@ -1,0 +1,63 @@
+"""`fedlocal-deploy request`, `admit`, `revoke` and `pin`."""
+
+from argparse import Namespace
+from pathlib import Path
+
+from fedlocal.flower.deploy import membership
+from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.machine_settings import REQUEST
+from fedlocal.flower.deploy.submissions import SUBMITTED
+from fedlocal.flower.roster import ROSTER, Roster, fingerprint, load_roster
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.folder_lock import is_in_use
+
+
+def request(options: Namespace) -> int:
+    """Create a site's folder."""
+    folder: Path = options.folder
+    name = options.name or folder.resolve().name
+    key = membership.create_site(folder, name)
+    print(f"site {name} has the key {fingerprint(key)}")
+    print(visible(f"send {folder / REQUEST} to the coordinator; the private key stays here"))
+    return 0
+
+
+def admit(options: Namespace) -> int:
+    """Add sites."""
+    return _announce(options.superlink, membership.admit_sites(options.superlink, options.requests))
+
+
+def revoke(options: Namespace) -> int:
+    """Remove sites."""
+    return _announce(options.superlink, membership.revoke_sites(options.superlink, options.names))
+
+
+def pin(options: Namespace) -> int:
+    """Store a roster at a site, or show the stored one."""
+    if options.roster is None:
+        _show(load_roster(options.folder / ROSTER))
+        return 0
+    _show(membership.pin_roster(options.folder, options.roster))
+    print("compare the fingerprint with every other site on this roster, by phone")
+    return 0
+
+
+def _announce(superlink: Path, roster: Roster) -> int:
+    """Tell the operator and a running SuperLink of the new roster."""
+    _show(roster)
+    print(visible(f"send {superlink / ROSTER} to every site, for `fedlocal-deploy pin`"))
+    if is_in_use(superlink / SUBMITTED):
+        from fedlocal.flower.deploy.control_api import ControlApi
+
+        admitted = [ssh_as_pem(key.encode()) for key in roster.keys.values()]
+        try:
+            ControlApi(superlink).update_nodes(admitted, membership.revoked_keys(superlink))
+        except ConnectionError as error:
+            raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
+    return 0
+
+
+def _show(roster: Roster) -> None:
+    for name, key in roster.keys.items():
+        print(f"site {name} has the key {fingerprint(key)}")
+    print(f"fingerprint of the roster: {roster.fingerprint}")

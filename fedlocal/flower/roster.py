@@ -1,0 +1,123 @@
+"""The roster, which lists the names and public keys of a deployment's sites."""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+
+# Files in a site's folder.
+ROSTER, NODE_KEY = "roster.json", "node.key"
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The sites of a deployment, and how they reach its SuperLink.
+
+    Attributes:
+        keys: Public key of each site in OpenSSH format, by name, in the order of the partitions.
+        superlink: Address of the SuperLink, HOST:PORT.
+        authority: The deployment's root certificate in PEM format.
+    """
+
+    keys: Mapping[str, str]
+    superlink: str = ""
+    authority: str = ""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if a name or a key is invalid or occurs twice."""
+        check_names([*self.keys])
+        owners: dict[str, str] = {}
+        for name, key in self.keys.items():
+            if (owner := owners.setdefault(key_text(public_key(key)), name)) != name:
+                raise ValueError(f"the sites {owner} and {name} have the same key")
+
+    @property
+    def fingerprint(self) -> str:
+        """Digest of the names, the keys, their order and the root certificate."""
+        return fingerprint(json.dumps([self.authority, *self.keys.items()]))
+
+    def name_of(self, key: ec.EllipticCurvePrivateKey) -> str:
+        """Return the name of the site with this key; raise ValueError if there is none."""
+        for name, text in self.keys.items():
+            if public_key(text) == key.public_key():
+                return name
+        raise ValueError(
+            f"the roster of the sites {', '.join(self.keys)} does not have this site's key; ask"
+            " the coordinator to admit this site"
+        )
+
+
+def fingerprint(text: str) -> str:
+    """Return 160 bits of a text's SHA-256 digest, in groups that can be read aloud."""
+    return sha256(text.encode()).digest()[:20].hex("-", 2)
+
+
+def check_names(names: Sequence[str]) -> None:
+    """Raise ValueError unless the sites' names are distinct and can name files."""
+    seen = set[str]()
+    for name in names:
+        if not re.fullmatch(r"\w[\w.-]{0,49}", name):
+            raise ValueError(
+                f"a site's name has up to 50 letters, digits and the characters _ . -, got"
+                f" {name!r}; separate the names by spaces"
+            )
+        if name.casefold() in seen:
+            raise ValueError(f"two sites have the name {name}")
+        seen.add(name.casefold())
+
+
+def public_key(text: str) -> ec.EllipticCurvePublicKey:
+    """Parse a site's public key; raise ValueError for any other text."""
+    try:
+        key = serialization.load_ssh_public_key(text.encode())
+    except (ValueError, UnsupportedAlgorithm):
+        key = None
+    if not (isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP384R1)):
+        raise ValueError(f"{text[:40]!r} is not a public key of the type ecdsa-sha2-nistp384")
+    return key
+
+
+def key_text(key: ec.EllipticCurvePublicKey) -> str:
+    """Return a public key in OpenSSH format."""
+    form = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
+    return key.public_bytes(*form).decode()
+
+
+def load_private_key(folder: Path) -> ec.EllipticCurvePrivateKey:
+    """Read the key in a site's folder; raise FileRefused if it is damaged."""
+    with parsing(folder / NODE_KEY, "a site's private key"):
+        key = serialization.load_ssh_private_key((folder / NODE_KEY).read_bytes(), None)
+        if not isinstance(key, ec.EllipticCurvePrivateKey):
+            raise ValueError("it is not an ECDSA key")
+        return key
+
+
+def save_roster(roster: Roster, path: Path) -> None:
+    """Write a roster, which holds nothing secret."""
+    content = {
+        "format": FORMAT,
+        "sites": [{"name": name, "key": key} for name, key in roster.keys.items()],
+        "superlink": roster.superlink,
+        "authority": roster.authority,
+    }
+    write_atomically(path, json.dumps(content, indent=1) + "\n", 0o644)
+
+
+def load_roster(path: Path) -> Roster:
+    """Read a roster; raise FileRefused if it is damaged or a later version has written it."""
+    with parsing(path, "a roster", "copy the file that `fedlocal-deploy admit` has written"):
+        content = read_json(path)
+        check_format(path, content["format"])
+        check_names([site["name"] for site in content["sites"]])
+        keys = {site["name"]: site["key"] for site in content["sites"]}
+        return Roster(keys, str(content["superlink"]), str(content["authority"]))

@@ -1,0 +1,70 @@
+"""Fixed-point numbers in two's complement, whose sums wrap around like the masks.
+
+An array [L, n] holds n numbers of L words of 64 bits, the low word first; L is 1 or 2.
+"""
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.utils.arrays import FloatArray
+
+Words = NDArray[np.uint64]
+WORD = np.dtype("<u8")
+# Bits after the binary point, for each word of a number.
+FRACTION_BITS = 40
+
+
+def largest(words: int) -> float:
+    """Return the bound on magnitudes; a spare bit keeps a rounded mean of such numbers in range.
+
+    >>> largest(1), largest(2)
+    (4194304.0, 70368744177664.0)
+    """
+    return 2.0 ** ((64 - FRACTION_BITS) * words - 2)
+
+
+def check_range(values: FloatArray, words: int) -> None:
+    """Raise OverflowError unless all values are finite and smaller in magnitude than `largest`."""
+    if not -largest(words) < values.min(initial=0) <= values.max(initial=0) < largest(words):
+        raise OverflowError("a number is not finite, or outside the fixed-point range")
+
+
+def encode(values: FloatArray, words: int) -> Words:
+    """Round values [n] that are in range to fixed point, [words, n]."""
+    if words == 1:
+        return np.rint(values * 2.0**FRACTION_BITS).astype(np.int64).view(np.uint64)[None]
+    low, high = np.modf(np.abs(values) * 2.0 ** (2 * FRACTION_BITS - 64))
+    return _negated(np.stack([np.rint(low * 2.0**64), high]).astype(np.uint64), values < 0)
+
+
+def decode(numbers: Words) -> FloatArray:
+    """Return the values [n] of fixed-point numbers.
+
+    >>> [decode(encode(np.array([-1.5, 2.0**-70]), words)).tolist() for words in (1, 2)]
+    [[-1.5, 0.0], [-1.5, 8.470329472543003e-22]]
+    """
+    if len(numbers) == 1:
+        return numbers[0].view(np.int64) * 2.0**-FRACTION_BITS
+    is_negative = numbers[1].view(np.int64) < 0
+    low, high = _negated(numbers, is_negative)
+    return np.where(is_negative, -1, 1) * (high * 2.0**64 + low) * 2.0 ** (-2 * FRACTION_BITS)
+
+
+def add(total: Words, term: Words) -> None:
+    """Add `term` to `total` in place."""
+    total += term
+    if len(total) == 2:
+        total[1] += total[0] < term[0]
+
+
+def subtract(total: Words, term: Words) -> None:
+    """Subtract `term` from `total` in place."""
+    if len(total) == 2:
+        total[1] -= total[0] < term[0]
+    total -= term
+
+
+def _negated(numbers: Words, where: NDArray[np.bool_]) -> Words:
+    negative = np.zeros_like(numbers)
+    subtract(negative, numbers)
+    return np.where(where, negative, numbers)

@@ -1,0 +1,95 @@
+"""Refuse secure aggregation for runs that need more than sums over all clients."""
+
+from collections.abc import Iterator
+
+import numpy as np
+import torch
+
+from fedlocal.flower.secure.masks import FEWEST_SITES
+from fedlocal.flower.secure.only_sums import OnlySum, as_answers, refusal, round_weights
+from fedlocal.flower.secure.summands import OF_ROUND, of_uploads
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.extensions.availability import ComeAndGo
+from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.extensions.faults import Failures
+from fedlocal.rounds.extensions.guard import guard_of
+from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.messages.formats import link_noise
+from fedlocal.rounds.retained import single_update_readers
+from fedlocal.rounds.server import received_of, server_round
+from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.synchronous import plan_round
+from fedlocal.slots import Timing
+from fedlocal.slots.compress import Identity
+from fedlocal.slots.reads_sums import ReadsClippedSum
+from fedlocal.slots.sampling import UniformSampling
+from fedlocal.vectors.rng import Purpose
+
+_PARTIAL = "two sums over different sites can reveal a site's update"
+
+
+def check_maskable(sim: Simulation) -> None:
+    """Raise ConfigError, with the reason, if the run cannot use secure aggregation."""
+    for reason in _obstacles(sim):
+        raise refusal(reason)
+    _try_server_step(sim)
+
+
+def check_sites(sim: Simulation, count: int, min_nodes: int | None) -> None:
+    """Raise ConfigError unless every sum covers all `count` sites, and these are enough."""
+    if count < FEWEST_SITES:
+        raise refusal(
+            f"it needs at least {FEWEST_SITES} sites, got {count}; on Flower's engine, give"
+            f" runtime.supernodes={FEWEST_SITES}"
+        )
+    if len(sim.clients) < count:
+        raise refusal(f"each of the {count} sites needs a client, got K={len(sim.clients)}")
+    if min_nodes is not None and min_nodes < count:
+        raise refusal(f"runtime.min_nodes={min_nodes} can leave sites out, and {_PARTIAL}")
+
+
+def _obstacles(sim: Simulation) -> Iterator[str]:
+    strategy, mixing = sim.strategy, f"mixing={type(sim.strategy.mixing).__name__}"
+    if strategy.timing is Timing.ASYNCHRONOUS:
+        yield "an asynchronous method applies each client's update separately"
+    if sim.messages.shared != 1:
+        yield f"{mixing} keeps a model for each client, cluster or region, and not one for all"
+    if isinstance(strategy.mixing, ReadsClippedSum):
+        yield "the server clips each client's update; for differential privacy use privacy=example"
+    if readers := single_update_readers(sim):
+        yield f"{readers[0]} reads each client's update"
+    if type(strategy.uplink) is not Identity:
+        yield f"uplink={type(strategy.uplink).__name__} compresses updates, but masks are dense"
+    if sim.hooks.reads_losses:
+        yield f"{mixing} reads each client's loss"
+    if has_own_models(sim):
+        yield "the evaluation reads each client's model"
+    if guard_of(sim).factor is not None:
+        yield "guard.factor reads the norm of each client's update"
+    partial = {
+        f"participation={sim.participation:g}": sim.participation < 1,
+        "sampling": type(strategy.sampling) is not UniformSampling,
+        "faults": sim.find(Failures),
+        "availability": sim.find(ComeAndGo),
+        "deadline": deadline_of(sim).seconds,
+        "a quorum": sim.find(AtQuorum),
+    }
+    for setting in filter(partial.get, partial):
+        yield f"{setting} can leave clients out, and {_PARTIAL}"
+
+
+def _try_server_step(sim: Simulation) -> None:
+    """Take a server step on sums of zeros, which raise ConfigError if it reads more than them."""
+    state, strategy, start = initial_state(sim), sim.strategy, sim.start
+    plan = plan_round(sim, state)
+    weights, server = round_weights(sim, state, plan), state.server
+    if strategy.correction.needs_gradient_exchange:
+        gradients = OnlySum(torch.zeros_like(start), weights[OF_ROUND])
+        strategy.correction.combine_gradients(server.correction, gradients, weights[OF_ROUND])  # type: ignore[arg-type]
+    nobody = np.zeros(len(sim.clients), np.bool_)
+    answers = as_answers(sim, of_uploads(sim).filled(0.0, start), weights, nobody)
+    received = received_of(sim, state, plan, answers)
+    assert received is not None
+    ids = torch.as_tensor(plan.members, device=start.device)
+    noise = link_noise(strategy.downlink, Purpose.DOWNLINK, np.arange(1), 0, sim.seed, start)
+    server_round(strategy, server, received.uploads, ids, received.noise, noise, received.info)

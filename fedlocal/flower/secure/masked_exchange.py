@@ -1,0 +1,123 @@
+"""The server's side of a masked sum, which is attempted with new masks until all sites answer."""
+
+import logging
+from dataclasses import dataclass, field
+from itertools import count
+
+import numpy as np
+from flwr.app import RecordDict
+
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask
+from fedlocal.flower.refusals import LOST, OUT_OF_RANGE, cause_of, read_refusal
+from fedlocal.flower.roll_call import LONGEST_PAUSE, RollCall
+from fedlocal.flower.round_requests import Request
+from fedlocal.flower.secure.fixed_point import Words, add
+from fedlocal.flower.secure.messages import (
+    Shapes,
+    Terms,
+    read_masked,
+    with_terms,
+    write_offer_request,
+)
+from fedlocal.utils.arrays import FloatArray
+
+log = logging.getLogger(__name__)
+
+
+class OutOfRange(Exception):
+    """The sites of these `partitions` have a number that cannot be masked, so there is no sum."""
+
+    def __init__(self, partitions: list[int]) -> None:
+        super().__init__()
+        self.partitions = partitions
+
+
+@dataclass(frozen=True, eq=False)
+class MaskedExchange:
+    """The masked sums of a run. Each reply brings its site's offer for the next sum."""
+
+    roll_call: RollCall
+    _offers: dict[int, bytes] = field(default_factory=dict, init=False)
+
+    def sum(
+        self, requests: dict[int, Request], write: Write, weights: FloatArray, shapes: Shapes
+    ) -> list[Words]:
+        """Return the sum of the sites' fixed-point numbers.
+
+        Args:
+            requests: The request to every site, by partition.
+            write: Writes their messages.
+            weights: See `Terms`.
+            shapes: Shapes of the numbers; the last array of every site is zero.
+
+        Raises:
+            OutOfRange: A site cannot mask its numbers.
+            NodesMissing, Stopped: See `fedlocal.flower.quorum.gather`.
+            ConfigError: A site has lost the state of its clients.
+        """
+        roll_call = self.roll_call
+        wait, attempts = Wait(roll_call, len(requests)), count(1)
+        while True:
+            missing = requests.keys() - roll_call.present() or self._collect_offers(requests)
+            longest = LONGEST_PAUSE
+            if not missing:
+                sums = self._attempt(requests, write, weights, shapes)
+                if not (missing := requests.keys() - self._offers.keys()):
+                    roll_call.mark_awaited(())
+                    return sums
+                # Some sites have already applied the change of the global model.
+                requests = {p: one._replace(whole=True) for p, one in requests.items()}
+                longest = LONGEST_RETRY if next(attempts) >= ATTEMPTS else LONGEST_PAUSE
+            wait.pause(missing, longest)
+
+    def _collect_offers(self, requests: dict[int, Request]) -> set[int]:
+        """Ask the sites that have no unused offer; return those that still have none."""
+        asked = {p: one for p, one in requests.items() if p not in self._offers}
+        content = write_offer_request(self.roll_call.run_spec, self.roll_call.token)
+        replies = ask(self.roll_call, "train", asked, dict.fromkeys(asked, content))
+        for partition, reply in replies.items():
+            self._read(partition, reply)
+        return requests.keys() - self._offers.keys()
+
+    def _attempt(
+        self, requests: dict[int, Request], write: Write, weights: FloatArray, shapes: Shapes
+    ) -> list[Words]:
+        """Use up the offers; the sum is valid if every site has a new offer afterwards."""
+        terms = Terms([self._offers.pop(p) for p in sorted(requests)], weights)
+        contents = {p: with_terms(content, terms) for p, content in write(requests).items()}
+        replies = ask(self.roll_call, "train", requests, contents)
+        sums = [np.zeros(shape, np.uint64) for shape in shapes]
+        for partition, reply in replies.items():
+            if (parts := self._read(partition, reply, shapes, terms.to_bytes())) is not None:
+                for total, part in zip(sums, parts, strict=True):
+                    add(total, part)
+        if len(self._offers) == len(requests) and sums[-1].any():
+            log.warning("the masks do not cancel, so the sum is discarded")
+            self._offers.clear()
+        failed = {p for p, reply in replies.items() if cause_of(reply) == OUT_OF_RANGE}
+        if failed and failed | self._offers.keys() == requests.keys():
+            raise OutOfRange(sorted(failed))
+        return sums
+
+    def _read(
+        self, partition: int, reply: RecordDict, shapes: Shapes = (), terms: bytes = b""
+    ) -> list[Words] | None:
+        """Return the numbers of a usable reply, and keep its offer."""
+        site = self.roll_call.sites[partition]
+        if (refused := read_refusal(reply)) is not None:
+            cause, text = refused
+            if cause == LOST:
+                raise ConfigError(
+                    f"the run cannot continue: at site {site.name}, {text}. Restore the node's"
+                    " state folder and repeat the command, or start a new run"
+                )
+            log.warning("site %s cannot take part in the sum: %s", site.name, text)
+            return None
+        try:
+            parts, self._offers[partition] = read_masked(reply, shapes, terms)
+        except ValueError as error:
+            log.warning("the answer of site %s is refused: %s", site.name, error)
+            return None
+        site.note_answer()
+        return parts

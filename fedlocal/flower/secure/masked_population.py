@@ -1,0 +1,81 @@
+"""Clients on Flower's nodes, of which the server sees only sums."""
+
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from math import nan
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.flower.node import partitions_of
+from fedlocal.flower.remote_population import FlowerNodes
+from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.round_requests import RemoteClients, round_requests
+from fedlocal.flower.secure.masked_exchange import MaskedExchange, OutOfRange
+from fedlocal.flower.secure.masked_rounds import MaskedRounds
+from fedlocal.flower.secure.only_sums import as_answers, round_weights
+from fedlocal.flower.secure.summands import Summands, of_gradients, of_uploads
+from fedlocal.rounds.extensions.guard import Guarded, guard_of
+from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.trees import Tree
+
+
+def with_masks(sim: Simulation, roll_call: RollCall) -> Simulation:
+    """Return a run that has passed `check_maskable`, with secure aggregation over these sites."""
+    others = [each for each in sim.extensions if not isinstance(each, Guarded)]
+    extensions = MaskedRounds(guard_of(sim), roll_call.sites), *others
+    return replace(sim, population=MaskedNodes(roll_call), extensions=extensions)
+
+
+@dataclass(frozen=True, eq=False)
+class MaskedNodes(FlowerNodes):
+    """Sites that all take part in every round, and mask what they send."""
+
+    def train(
+        self, sim: Simulation, state: RunState, plan: RoundPlan
+    ) -> tuple[RemoteClients, Answers]:
+        weights = round_weights(sim, state, plan)
+        means, failed = self._means(sim, state, plan, of_uploads(sim), weights)
+        counted = np.full(len(sim.clients), plan.round_index)
+        remote = state.clients._replace(machines=self.roll_call.machines(), counted=counted)
+        return remote, as_answers(sim, means, weights, failed)
+
+    def gradients(
+        self, sim: Simulation, state: RunState, plan: RoundPlan
+    ) -> tuple[IntArray, Tensor]:
+        """Return the weighted mean gradient in place of each member's gradient."""
+        plan, weights = plan._replace(gradients_only=True), round_weights(sim, state, plan)
+        (mean,), failed = self._means(sim, state, plan, of_gradients(sim), weights)
+        if failed.any():
+            # The run ends, and names the clients whose rows are not finite.
+            mean = torch.where(torch.from_numpy(failed), nan, 0.0).to(mean)[:, None]
+        return plan.members, mean.expand(len(plan.members), len(sim.start))
+
+    def _summary(self, sim: Simulation, ledger: Ledger) -> dict[str, Any]:
+        return super()._summary(sim, ledger) | {"secure_aggregation": True}
+
+    @cached_property
+    def _exchange(self) -> MaskedExchange:
+        return MaskedExchange(self.roll_call)
+
+    def _means(
+        self, sim: Simulation, state: RunState, plan: RoundPlan, summands: Summands, weights: Tensor
+    ) -> tuple[Tree, NDArray[np.bool_]]:
+        """Return the means, and which clients are at a site that has made them NaN, [K]."""
+        self.roll_call.check_stop()
+        requests = round_requests(sim, state.clients, plan)
+        write, shares = partial(self.write_requests, sim, state), weights.cpu().double().numpy()
+        shares = shares / shares.sum(1, keepdims=True)
+        try:
+            sums = self._exchange.sum(requests, write, shares, summands.shapes)
+            means, failed = summands.means(sums, sim.start), []
+        except OutOfRange as error:
+            means, failed = summands.filled(nan, sim.start), error.partitions
+        self.roll_call.save()
+        return means, np.isin(partitions_of(len(sim.clients), len(requests)), failed)

@@ -1,0 +1,107 @@
+"""Pairwise masks that cancel in the sum over all sites.
+
+For each sum, a site offers a new X25519 public key, signed with its pinned key. Every two sites
+derive a ChaCha20 key from their offers. One of them adds its stream, and the other subtracts it.
+
+    Bonawitz et al. Practical Secure Aggregation for Privacy-Preserving Machine Learning. 2017.
+
+The paper's secret sharing is left out, so a sum needs every site.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+
+import numpy as np
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, utils
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from fedlocal.flower.refusals import Refused
+from fedlocal.flower.roster import Roster, public_key
+from fedlocal.flower.secure.fixed_point import WORD, Words, add, subtract
+
+# With two sites, each could subtract its own update from the sum.
+FEWEST_SITES = 3
+# An offer is a public key and the two numbers of its signature.
+KEY_BYTES, NUMBER_BYTES = 32, 48
+OFFER_BYTES = KEY_BYTES + 2 * NUMBER_BYTES
+# Numbers that are masked at once.
+BLOCK = 1 << 15
+_ECDSA = ec.ECDSA(hashes.SHA384())
+
+
+@dataclass(frozen=True)
+class Masker:
+    """One site's part in the sums of a run.
+
+    Attributes:
+        roster: The sites that it has pinned.
+        key: Its private key.
+        partition: Its place in the roster.
+        run: The run's token.
+    """
+
+    roster: Roster
+    key: ec.EllipticCurvePrivateKey
+    partition: int
+    run: str
+
+    def new_offer(self) -> tuple[bytes, bytes]:
+        """Return a secret from the operating system's randomness, and its public offer."""
+        secret = X25519PrivateKey.generate()
+        public = secret.public_key().public_bytes_raw()
+        signature = self.key.sign(self._statement(self.partition, public), _ECDSA)
+        numbers = (one.to_bytes(NUMBER_BYTES) for one in utils.decode_dss_signature(signature))
+        return secret.private_bytes_raw(), public + b"".join(numbers)
+
+    def pair_keys(self, secret: bytes, offers: Sequence[bytes], context: bytes) -> dict[int, bytes]:
+        """Return the key that this site shares with each other site, by partition.
+
+        Args:
+            secret: The secret of this site's offer.
+            offers: The offers of all sites in the roster.
+            context: Describes the sum; masks cancel only between sites with the same context.
+
+        Raises:
+            Refused: An offer is not signed with the pinned key of its site.
+        """
+        own, keys = X25519PrivateKey.from_private_bytes(secret), {}
+        info = b"fedlocal mask stream " + sha256(context).digest()
+        for partition, (name, offer) in enumerate(zip(self.roster.keys, offers, strict=True)):
+            if partition != self.partition:
+                shared = own.exchange(self._verified(partition, name, offer))
+                keys[partition] = HKDF(hashes.SHA256(), KEY_BYTES, None, info).derive(shared)
+        return keys
+
+    def mask(self, parts: Sequence[Words], pair_keys: dict[int, bytes]) -> None:
+        """Mask fixed-point numbers in place."""
+        for partition, key in pair_keys.items():
+            # Each key makes one stream, so the nonce can be constant.
+            stream = Cipher(algorithms.ChaCha20(key, bytes(16)), None).encryptor()
+            apply = add if self.partition < partition else subtract
+            for part in parts:
+                for first in range(0, part.shape[1], BLOCK):
+                    block = part[:, first : first + BLOCK]
+                    mask = np.frombuffer(stream.update(bytes(block.nbytes)), WORD)
+                    apply(block, mask.reshape(block.shape))
+
+    def _verified(self, partition: int, name: str, offer: bytes) -> X25519PublicKey:
+        public, r, s = offer[:KEY_BYTES], offer[KEY_BYTES:-NUMBER_BYTES], offer[-NUMBER_BYTES:]
+        signature = utils.encode_dss_signature(int.from_bytes(r), int.from_bytes(s))
+        try:
+            pinned = public_key(self.roster.keys[name])
+            pinned.verify(signature, self._statement(partition, public), _ECDSA)
+        except InvalidSignature:
+            raise Refused(
+                f"the mask key of site {name} is not signed for the roster that this site has"
+                f" pinned, {self.roster.fingerprint}; all sites must pin the same roster"
+            ) from None
+        return X25519PublicKey.from_public_bytes(public)
+
+    def _statement(self, partition: int, public: bytes) -> bytes:
+        about = f"fedlocal mask key {self.roster.fingerprint} {self.run} {partition} "
+        return about.encode() + public

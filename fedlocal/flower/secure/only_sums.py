@@ -1,0 +1,92 @@
+"""Choose the weights of a round's sums, and hand the sums to the server in place of the uploads."""
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower.secure.summands import OF_METHOD, OF_ROUND
+from fedlocal.rounds.messages.summed import SummedMessages
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
+from fedlocal.rounds.server import round_info
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.sum_readers import sum_weights
+from fedlocal.vectors.running_sums import RunningSums, distinct
+from fedlocal.vectors.trees import Tree, tree_map
+
+TWO_WEIGHTINGS = (
+    "the method sums the updates under two weightings, whose difference can reveal a site; give"
+    " all clients the same number of local steps and the method's default weights"
+)
+
+
+def refusal(reason: str) -> ConfigError:
+    """Return the error of a run that cannot be masked."""
+    return ConfigError(f"runtime.secure_aggregation=true is refused: {reason}")
+
+
+class OnlySum(RunningSums):
+    """A stand-in for a stack [K, ...] of which only one weighted mean is known.
+
+    `square` is the mean of the rows' squared norms, if `ReadsMeanSquare` asks for it.
+    """
+
+    def __init__(self, mean: Tensor, weights: Tensor, square: Tree = ()) -> None:
+        self._mean, self._weights, self._square = mean, weights, square
+
+    def __len__(self) -> int:
+        return len(self._weights)
+
+    @property
+    def lengths(self) -> Tensor:  # type: ignore[override]
+        if self._square == ():
+            raise refusal("the method reads the norm of each client's update")
+        return self._square.sqrt().expand(len(self))
+
+    def weighted(self, weights: Tensor) -> Tensor:
+        if weights.any() and len(distinct([self._weights, weights])) > 1:
+            raise refusal(TWO_WEIGHTINGS)
+        return self._mean * weights.sum().to(self._mean.dtype)
+
+    def mean(self, dim: int) -> Tensor:
+        return self.weighted(torch.full_like(self._weights, 1 / len(self)))
+
+
+def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
+    """Return multiples of `Terms.weights`, [2, K].
+
+    Raises:
+        ConfigError: The round leaves a client out, or needs two sums of the same vectors.
+    """
+    left_out = f"round {plan.round_index + 1} leaves out a client, and every sum must cover all"
+    if len(plan.members) < len(sim.clients):
+        raise refusal(left_out)
+    info = round_info(sim, state, plan, plan.members, lazy=True)
+    ids = torch.as_tensor(plan.members, device=sim.start.device)
+    wanted = sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
+    # A round with a learning rate of 0 may have weights that are all 0.
+    of_method, *others = distinct([one for one in wanted if one.any()]) or [info.weights]
+    if others:
+        raise refusal(TWO_WEIGHTINGS)
+    weights = torch.stack([of_method, info.weights])
+    if not (weights > 0).all():
+        raise refusal(left_out)
+    return weights
+
+
+def as_answers(sim: Simulation, means: Tree, weights: Tensor, failed: NDArray[np.bool_]) -> Answers:
+    """Return the answers of all clients, given the means of `summands.of_uploads`.
+
+    `failed` [K] marks the clients of the sites that could not mask their numbers.
+    """
+    (change, square, *reports, buffers, loss), count = means, len(sim.clients)
+    change = OnlySum(change, weights[OF_METHOD], square)
+    correction, inner = tree_map(lambda t: OnlySum(t, weights[OF_METHOD]), (*reports,))
+    # `MaskedRounds` counts the bytes.
+    message = SummedMessages(change, np.zeros(count, np.int64), torch.from_numpy(~failed))
+    buffers = tree_map(lambda t: OnlySum(t, weights[OF_ROUND]), buffers)
+    # The sites have already weighted their gradients by their numbers of targets.
+    targets = sim.start.new_ones(count) if sim.strategy.sends_gradients else ()
+    uploads = Upload(message, inner, correction, loss.expand(count), buffers, targets=targets)
+    return Answers(np.arange(count), np.arange(count), uploads, sim.start.new_zeros(count, 0))

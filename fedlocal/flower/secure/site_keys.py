@@ -1,0 +1,48 @@
+"""Load a site's pinned keys, or create throwaway keys for simulated sites."""
+
+from pathlib import Path
+
+from fedlocal.flower.deploy.certificates import node_key_pair
+from fedlocal.flower.roster import (
+    NODE_KEY,
+    ROSTER,
+    Roster,
+    load_private_key,
+    load_roster,
+    save_roster,
+)
+from fedlocal.flower.secure.masks import FEWEST_SITES, Masker
+from fedlocal.utils.atomic import write_atomically
+
+
+def load_masker(folder: str, partition: int, num_partitions: int, run: str) -> Masker:
+    """Return a site's masker for a run; raise ValueError unless the run has its pinned sites."""
+    if not folder or not Path(folder, ROSTER).exists():
+        raise ValueError(
+            "secure aggregation needs a pinned roster; `fedlocal-deploy admit` writes the roster,"
+            " and each site runs `fedlocal-deploy pin`"
+        )
+    roster, key = load_roster(Path(folder, ROSTER)), load_private_key(Path(folder))
+    names = [*roster.keys]
+    if len(names) < FEWEST_SITES:
+        raise ValueError(
+            f"secure aggregation needs at least {FEWEST_SITES} sites, and it has pinned only"
+            f" {', '.join(names)}"
+        )
+    if (names.index(roster.name_of(key)), len(names)) != (partition, num_partitions):
+        raise ValueError(
+            f"every sum must cover exactly the sites that it has pinned ({', '.join(names)}), and"
+            f" the run has {num_partitions} sites with this one in place {partition + 1}; pin the"
+            " roster of this run"
+        )
+    return Masker(roster, key, partition, run)
+
+
+def write_throwaway_keys(folder: Path, num_sites: int) -> None:
+    """Write a key and the roster into a subfolder for each partition id."""
+    pairs = {str(partition): node_key_pair() for partition in range(num_sites)}
+    roster = Roster({name: public.decode() for name, (_, public) in pairs.items()})
+    for name, (private, _) in pairs.items():
+        (folder / name).mkdir(parents=True)
+        write_atomically(folder / name / NODE_KEY, private, 0o600)
+        save_roster(roster, folder / name / ROSTER)

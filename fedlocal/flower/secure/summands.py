@@ -1,0 +1,132 @@
+"""Convert a site's uploads to weighted fixed-point numbers, and their sums back to means."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.flower.secure.fixed_point import Words, check_range, decode, encode
+from fedlocal.flower.secure.messages import Shapes
+from fedlocal.rounds.run_state import Upload
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.reads_sums import ReadsMeanSquare
+from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.opt_in import opted_in
+from fedlocal.vectors.lengths import length
+from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+
+# Rows of `Terms.weights`.
+OF_METHOD, OF_ROUND = 0, 1
+# Count of a client without any target: negligible, unless no client has a target.
+NO_TARGETS = 2.0**-40
+
+
+class Part(NamedTuple):
+    """One tensor of a client: its shape, words per number, and row of `Terms.weights`."""
+
+    shape: torch.Size
+    words: int
+    weighting: int
+
+
+@dataclass(frozen=True)
+class Summands:
+    """The format of a sum.
+
+    The tensors are followed by their total weight in each weighting, and by a zero, whose sum
+    shows whether the masks have cancelled.
+
+    Attributes:
+        sample: A tree with the structure of one client's tensors.
+        parts: The format of each of its tensors.
+    """
+
+    sample: Tree
+    parts: Sequence[Part]
+
+    @property
+    def shapes(self) -> Shapes:
+        """Shape of each array of fixed-point numbers."""
+        return [*((part.words, part.shape.numel()) for part in self.parts), (2, 2), (2, 1)]
+
+    def encode(self, rows: Tree, weights: FloatArray, targets: Tree = ()) -> list[Words]:
+        """Return the weighted sum over a site's clients.
+
+        Args:
+            rows: Their tensors, each [n, ...].
+            weights: Their weights, [2, n].
+            targets: Their numbers of targets, [n], if gradients are weighted by these too.
+
+        Raises:
+            OverflowError: A number is not finite, or too large.
+        """
+        counts = np.ones(weights.shape[1])
+        if targets != ():
+            counts = np.maximum(_values(targets), NO_TARGETS)
+        check_range(counts, 2)
+        numbers = []
+        for part, tensor in zip(self.parts, leaves(rows), strict=True):
+            total = np.zeros(part.shape.numel())
+            for row, count, weight in zip(tensor, counts, weights[part.weighting], strict=True):
+                # All weights add up to 1, so the sum over all sites is in range too.
+                check_range(values := count * _values(row), part.words)
+                total += np.multiply(values, weight, out=values)
+            numbers.append(encode(total, part.words))
+        return [*numbers, encode(weights @ counts, 2), encode(np.zeros(1), 2)]
+
+    def means(self, sums: Sequence[Words], start: Tensor) -> Tree:
+        """Return the weighted means over all clients, with the dtype and device of `start`."""
+        totals = decode(sums[-2])
+        means = (
+            torch.from_numpy(decode(numbers) / totals[part.weighting]).reshape(part.shape)
+            for part, numbers in zip(self.parts, sums[:-2], strict=True)
+        )
+        return like(self.sample, (mean.to(start.dtype).to(start.device) for mean in means))
+
+    def filled(self, value: float, start: Tensor) -> Tree:
+        """Return means that all have one value."""
+        return tree_map(lambda one: start.new_full((), value).expand(one.shape), self.sample)
+
+
+def summed_part(sim: Simulation, upload: Upload) -> Tree:
+    """Return the tensors of an upload in the order of `of_uploads`."""
+    (change,) = leaves(upload.message)
+    square = length(change).square() if _sums_squares(sim) else ()
+    return change, square, upload.correction, upload.inner, upload.buffers, upload.loss
+
+
+def of_uploads(sim: Simulation) -> Summands:
+    """Return the format of the sum of a round's uploads."""
+    _, (inner, correction, buffers, *_) = sim.messages.upload.sample
+    # Optimizers divide by gradients and by the roots of their states, and variances and losses may
+    # be huge. Only differences of float32 parameters are precise enough in one word.
+    words = 2 if sim.start.dtype == torch.float64 or sim.strategy.sends_gradients else 1
+    return _of(
+        (sim.start, words, OF_METHOD),
+        (sim.start.new_zeros(()) if _sums_squares(sim) else (), 2, OF_METHOD),
+        (correction, 2, OF_METHOD),
+        (inner, 2, OF_METHOD),
+        (buffers, 2, OF_ROUND),
+        (sim.start.new_zeros(()), 2, OF_ROUND),
+    )
+
+
+def of_gradients(sim: Simulation) -> Summands:
+    """Return the format of the sum of full gradients."""
+    return _of((sim.start, 2, OF_ROUND))
+
+
+def _sums_squares(sim: Simulation) -> bool:
+    return opted_in(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
+
+
+def _of(*fields: tuple[Tree, int, int]) -> Summands:
+    parts = [Part(one.shape, words, row) for tree, words, row in fields for one in leaves(tree)]
+    return Summands(tuple(tree for tree, _, _ in fields), parts)
+
+
+def _values(tensor: Tensor) -> FloatArray:
+    return tensor.detach().cpu().double().numpy().reshape(-1)

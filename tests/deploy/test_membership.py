@@ -1,0 +1,127 @@
+"""Sites make their own keys, pin a roster, and are added and revoked."""
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.folders import public_keys, site_names
+from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.manager import Manager
+from fedlocal.flower.deploy.submissions import Submission, place_of, save_submission
+from fedlocal.flower.roster import load_roster
+from fedlocal.flower.sites import Site, save_sites
+from tests.deploy.test_command import called
+
+NAMES = ["west", "north", "south"]
+LINK = Path("d/superlink")
+ROSTER = LINK / "roster.json"
+
+
+@pytest.fixture
+def command(capsys, tmp_path, monkeypatch):
+    """Runs a command in a deployment with three admitted sites, and checks its exit code."""
+
+    def run(line, code=0):
+        found, output = called(capsys, *line.split())
+        assert found == code, output
+        return output
+
+    monkeypatch.chdir(tmp_path)
+    run("init d --host 127.0.0.1 link.example.org --port 8123")
+    for name in NAMES:
+        run(f"request {name}")
+    run(f"admit {LINK} " + " ".join(f"{name}/request.json" for name in NAMES))
+    return run
+
+
+def test_only_public_files_travel_and_all_sites_see_one_fingerprint(command):
+    assert "has pinned no roster" in command("supernode north --dry-run", 2)
+    for partition, name in enumerate(NAMES):
+        assert load_roster(ROSTER).fingerprint in command(f"pin {name} {ROSTER}")
+        assert load_roster(ROSTER).fingerprint in command(f"pin {name}")
+        settings = load_node(Path(name))
+        assert settings.superlink == "127.0.0.1:8123"
+        assert settings.node_config["partition-id"] == partition
+        assert Path(name, "ca.crt").read_bytes() == (LINK / "ca.crt").read_bytes()
+    private = [f for f in Path().rglob("*.*") if "PRIVATE" in f.read_text()]
+    own = {f"{name}/node.key" for name in NAMES}
+    assert {*map(str, private)} == {"d/ca.key", f"{LINK}/server.key", *own}
+    assert {file.stat().st_mode & 0o777 for file in private} == {0o600}
+    assert "site-name" in command("supernode north --dry-run")
+    assert "none failed" in command("doctor d")
+
+
+def test_the_fingerprint_covers_names_keys_order_and_authority(command):
+    roster = json.loads(ROSTER.read_text())
+    a, b, c = roster["sites"]
+    swapped = [a, b | {"key": c["key"]}, c | {"key": b["key"]}]
+    others = [[b, a, c], [a, b], [a, b, c | {"name": "east"}], swapped]
+    found = set()
+    for change in ({}, {"authority": "another"}, *({"sites": sites} for sites in others)):
+        ROSTER.write_text(json.dumps(roster | change))
+        found.add(load_roster(ROSTER).fingerprint)
+    assert len(found) == 6
+    assert "under the name south, and not north" in command(f"pin north {ROSTER}", 2)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"name": "north"}, "site north has another key"),
+        ({"name": "North"}, "two sites have the name North"),
+        ({"name": "../east"}, "a site's name has up to 50"),
+        ({"key": "abc"}, "is not a public key"),
+        ({"key": None}, "as a site's request"),
+    ],
+)
+def test_a_bad_request_changes_nothing(command, change, message):
+    command("request east")
+    file, before = Path("east/request.json"), ROSTER.read_text()
+    file.write_text(json.dumps(json.loads(file.read_text()) | change))
+    assert message in command(f"admit {LINK} {file}", 2)
+    assert ROSTER.read_text() == before and len(public_keys(LINK)) == 3
+    assert "does not have this site's key" in command(f"pin east {ROSTER}", 2)
+
+
+def test_a_key_is_neither_overwritten_nor_shared(command):
+    assert "nothing is overwritten" in command("request north", 2)
+    command(f"admit {LINK} north/request.json")
+    Path("copy.json").write_text(Path("north/request.json").read_text().replace("north", "east"))
+    assert "north and east have the same key" in command(f"admit {LINK} copy.json", 2)
+    assert site_names(LINK) == NAMES
+
+
+def test_a_revoked_key_is_unregistered_when_the_superlink_starts(command):
+    key, calls = (LINK / "nodes/west.pub").read_bytes(), []
+    command(f"revoke {LINK} west")
+    assert site_names(LINK) == [file.stem for file in public_keys(LINK)] == NAMES[1:]
+    assert "this key was revoked" in command(f"admit {LINK} west/request.json", 2)
+    assert "there is no site west" in command(f"revoke {LINK} west", 2)
+    Manager(LINK, SimpleNamespace(update_nodes=lambda *keys: calls.append(keys))).look()
+    assert calls == [([], [ssh_as_pem(key)])]
+    command("request again --name west")
+    command(f"admit {LINK} again/request.json")
+    assert site_names(LINK) == ["north", "south", "west"]
+
+
+def test_sites_change_only_between_runs_and_a_run_keeps_its_sites(command, tmp_path):
+    place_of(LINK, "run").mkdir(parents=True)
+    save_submission(LINK, Submission("run", [], ""))
+    assert "only between runs" in command(f"revoke {LINK} west", 2)
+    save_submission(LINK, Submission("run", [], "", "stopped"))
+    command(f"revoke {LINK} west")
+    save_sites(tmp_path, [*map(Site, NAMES)])
+    assert Manager(LINK, None)._sites_of(tmp_path) == NAMES[1:]
+    (tmp_path / "metrics.csv").write_text("round\n1\n")
+    assert Manager(LINK, None)._sites_of(tmp_path) == NAMES
+
+
+def test_a_deployment_of_init_gains_a_site(command, deployment):
+    command(f"admit {deployment}/superlink north/request.json")
+    command(f"pin {deployment}/nodes/1 {deployment}/superlink/roster.json")
+    config = load_node(deployment / "nodes/1").node_config
+    assert [config[key] for key in ("site-name", "partition-id", "num-partitions")] == ["1", 1, 3]
+    assert "none failed" in command(f"doctor {deployment}")

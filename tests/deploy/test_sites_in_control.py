@@ -1,0 +1,82 @@
+"""Own keys, rules and secure aggregation together, on test hosts with TLS."""
+
+import json
+import shutil
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from tests.deploy.hosts import ADDRESS, LINK, deployed_hosts
+from tests.deploy.test_unattended import TABLES, summary
+from tests.flower.lab import NAMES, Lab
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+RUN = "strategy=scaffold rounds=8 batch_size=8 dtype=float32"
+SECURE = "runtime.secure_aggregation=true"
+
+
+def typed(hosts, host, line):
+    assert hosts.wait(hosts.command(host, *line.split(), log="setup")) == 0
+    return hosts.log("setup").splitlines()[-1]
+
+
+def set_up_with_own_keys(hosts):
+    """Do the steps of docs/site-keys.md and docs/site-rules.md; west joins a running SuperLink."""
+    link = hosts.home / LINK
+    shutil.rmtree(link / "superlink")
+    typed(hosts, LINK, f"init deployment --host {ADDRESS}")
+    shutil.move(link / "deployment/superlink", link)
+    for name in NAMES:
+        shutil.rmtree(hosts.home / name / name)
+        typed(hosts, name, f"request {name}")
+        shutil.copy(hosts.home / name / name / "request.json", link / f"{name}.json")
+    typed(hosts, LINK, "admit superlink north.json south.json")
+    hosts.start(LINK)
+    hosts.until(lambda: "node south: registered" in hosts.log(LINK))
+    typed(hosts, LINK, "admit superlink west.json")
+    app = typed(hosts, "north", "hash")
+    for name in NAMES:
+        shutil.copy(link / "superlink/roster.json", hosts.home / name)
+        typed(hosts, name, f"pin {name} roster.json")
+    # South has no rules, and runs Flower's own launcher.
+    for name, required in (("north", "true"), ("west", "false")):
+        with (hosts.home / name / name / "node.toml").open("a") as file:
+            file.write(f'[allow]\napps = ["{app}"]\nsecure_aggregation = {required}\n')
+    hosts.start(*NAMES)
+
+
+def test_a_secure_run_survives_kills_and_a_site_is_revoked(place):
+    with deployed_hosts(place, has_tables=True) as hosts:
+        set_up_with_own_keys(hosts)
+        words = f"run superlink --folder 1 {TABLES} {RUN} {SECURE}".split()
+        run = hosts.command(LINK, *words, log="run")
+        for done, host in ((2, "west"), (5, LINK)):
+            hosts.until(lambda done=done: hosts.rounds_done("1") >= done or run.poll())
+            assert run.poll() is None
+            hosts.kill(host, spared=run.pid)
+        assert hosts.wait(run) == 0 and "resuming after round" in hosts.log("run")
+
+        plain = f"run superlink --folder 2 {TABLES} rounds=1".split()
+        code, output = hosts.call(*plain)
+        assert code == 1 and "site north" in output and "allow.secure_aggregation" in output
+        hosts.supervised.remove("north")
+        typed(hosts, LINK, "revoke superlink north")
+        assert hosts.wait(hosts.services["north"], 180) != 0
+        status = json.loads(hosts.call("status", "superlink", "--json")[1])
+        assert [(s["name"], s["connected"]) for s in status["sites"]] == [
+            (n, True) for n in NAMES[1:]
+        ]
+        assert hosts.call(*plain, "K=2")[0] == 0
+        assert [one["rows"] for one in summary(place / LINK / "2")["sites"]] == [30, 20]
+
+    (lab := Lab(place / "undisturbed")).pin_keys()
+    lab.run(f"{RUN} {SECURE} device=cpu")
+    assert summary(place / LINK / "1")["params_sha256"] == lab.summary()["params_sha256"]
+    lab.folder = place / "plain"
+    lab.run(f"{RUN} device=cpu")
+    models = (
+        load_file(one / "model.safetensors") for one in (lab.folder, place / "west/west/models/1")
+    )
+    torch.testing.assert_close(*models, rtol=0, atol=1e-6)

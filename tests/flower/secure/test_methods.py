@@ -1,0 +1,125 @@
+"""Every method either gives the numbers of the plain run, or is refused with a reason."""
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower import FedLocal
+from fedlocal.flower.secure.maskable import check_maskable
+from fedlocal.report.runs import read_rows
+from tests.cli.conftest import cli, here  # noqa: F401
+from tests.flower.lab import ADAPTED
+from tests.flower.secure.traffic import SECURE, masked_payloads, run
+from tests.strategies_in_conf import FILES, OF_ADAPTERS
+
+# These run in CI; the other supported methods send messages of the same kinds.
+FIRST = """fedavg fedprox fedopt scaffold vrl_sgd diloco adamw anytime_minibatch des_loc fedexp
+    fedper fedsmoo local_adam mime""".split()
+OTHERS = """adacomm apfl bmuf ditto fedacg fedadagrad fedadam fedala fedams fedasam fedavgm fedbn
+    fedcm feddyn fedlesam fedlin fednova fedrep fedsam fedspeed fedyogi fine_tuned lg_fedavg
+    local_sgd minibatch_sgd mofedsam moon one_shot per_fedavg pfedme post_local_sgd ri_sgd scaffnew
+    slowmo""".split()
+NEEDS = {"fedbn": "model.batch_norm=true", "fedrep": "H=8"}
+# `pooled` has one client.
+REFUSED = sorted({*FILES} - {*FIRST, *OTHERS, *OF_ADAPTERS, "own", "pooled"})
+
+
+def assert_as_plain(lab, overrides, tolerance):
+    """Compare the model that a site receives, and the losses."""
+    found = []
+    for secure in (False, True):
+        run(lab, overrides, f"{secure}-{tolerance}", secure)
+        files = sorted(lab.model_at("north").rglob("*.safetensors"))
+        tensors = [one.ravel() for file in files for _, one in sorted(load_file(file).items())]
+        losses = [row["local_loss"] for row in read_rows(lab.folder)]
+        found.append(np.concatenate([*tensors, losses]))
+    assert files and masked_payloads(lab)
+    np.testing.assert_allclose(*found, rtol=0, atol=tolerance, equal_nan=False)
+
+
+@pytest.mark.parametrize(
+    "name", [*FIRST, *(pytest.param(name, marks=pytest.mark.slow) for name in OTHERS)]
+)
+def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name):
+    lab.share_data("K=4 evaluate.clients=false")
+    overrides = f"strategy={name} {NEEDS.get(name, '')}"
+    assert_as_plain(lab, f"{overrides} rounds=1 dtype=float32", 1e-6)
+    # The states of the server act only in later rounds.
+    assert_as_plain(lab, f"{overrides} rounds=4", 1e-10)
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        "strategy=fednova period=epochs model.batch_norm=true",
+        "strategy=scaffold strategy.option=I strategy.weights=examples",
+        "strategy=adamw batch_size=0 clip_norm=0.01",
+        "downlink=qsgd",
+        "privacy=example privacy.noise=2",
+    ],
+)
+def test_sites_of_unequal_sizes_with_options(lab, overrides):
+    assert_as_plain(lab, f"{overrides} rounds=3", 1e-10)
+
+
+def test_adapters_are_masked_if_the_server_averages_their_factors(lab):
+    lab.model = ADAPTED
+    assert_as_plain(lab, "strategy=ffa_lora rounds=1 dtype=float32", 1e-6)
+    for name in ("flex_lora", "flora"):
+        with pytest.raises(ConfigError, match="reads each client's update"):
+            run(lab, f"strategy={name}")
+
+
+def test_gradients_are_weighted_by_their_numbers_of_targets(lab):
+    """A loss that ignores one class counts fewer targets in some batches, or none."""
+    loss = "loss=own loss._target_=torch.nn.CrossEntropyLoss +loss.ignore_index=1"
+    assert_as_plain(lab, f"strategy=adamw H=1 batch_size=2 rounds=8 {loss}", 1e-10)
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+def test_flowers_engine_masks_with_throwaway_keys(cli, here):  # noqa: F811
+    words = "strategy=vrl_sgd K=4 rounds=2 device=cpu".split()
+    engine = "runtime=flower", SECURE, "runtime.cpus=2"
+    assert "runtime.supernodes=3" in cli(*words, *engine).err
+    assert cli(*words, *engine, "runtime.supernodes=3", "hydra.run.dir=masked").code == 0
+    assert cli(*words, "hydra.run.dir=plain").code == 0
+    masked, plain = (load_file(here / one / "model.safetensors") for one in ("masked", "plain"))
+    assert max(np.abs(masked[key] - plain[key]).max() for key in plain) < 1e-6
+    assert '"secure_aggregation": true' in (here / "masked/summary.json").read_text()
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_the_other_methods_are_refused(name):
+    sim = build(compose(f"strategy={name} K=4 dataset=synthetic").cfg).simulation
+    with pytest.raises(ConfigError, match=r"is refused: .*(each client|compresses updates)"):
+        check_maskable(sim)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "reason"),
+    [
+        ("participation=0.5", "participation=0.5 can leave clients out"),
+        ("runtime.min_nodes=2", "min_nodes=2 can leave sites out"),
+        ("sampling=oort", "sampling can leave clients out"),
+        ("deadline.seconds=1", "deadline can leave clients out"),
+        ("mixing=median", "mixing=Median reads each client's update"),
+        ("guard=skip", "guard=skip reads each client's update"),
+        ("guard.factor=10", "guard.factor reads the norm"),
+        ("diagnostics=true", "diagnostics reads each client's update"),
+        ("privacy=client privacy.noise=1", "the server clips each client's update"),
+        ("strategy=scaffold period=epochs", "under two weightings"),
+    ],
+)
+def test_settings_that_could_reveal_a_site_are_refused(lab, overrides, reason):
+    with pytest.raises(ConfigError, match=reason):
+        run(lab, overrides)
+    assert not masked_payloads(lab)
+
+
+def test_a_flower_strategy_does_not_run_unmasked_instead():
+    with pytest.raises(ConfigError, match="which secure aggregation needs"):
+        FedLocal(f"runtime=flower {SECURE}")
