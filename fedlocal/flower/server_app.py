@@ -1,6 +1,7 @@
 """The ServerApp, which runs jobs whose clients are on Flower's nodes."""
 
 import logging
+import os
 import shlex
 from contextlib import chdir, suppress
 from pathlib import Path
@@ -12,6 +13,8 @@ from flwr.serverapp import Grid, ServerApp
 from fedlocal.cli.kept_settings import former_version
 from fedlocal.cli.legacy_recipes import with_legacy_recipes
 from fedlocal.config.errors import ConfigError
+from fedlocal.flower.deploy.processes import MARK
+from fedlocal.flower.message_memory import keep_freeing_messages
 from fedlocal.flower.server_run import Place, serve
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
@@ -24,6 +27,9 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Run every line of overrides, one after the other, each in its own folder."""
     _show_warnings()
+    # Elsewhere the process may belong to a user's program.
+    if MARK in os.environ:
+        keep_freeing_messages()
     logging.getLogger("flwr").addFilter(_in_one_line)
     try:
         # Relative paths are those of the operator's command.

@@ -11,9 +11,10 @@ import psutil
 # glibc raises its mmap threshold to the largest freed block, up to 32 MiB: smaller blocks are no
 # longer mapped separately, and up to twice that size of free memory is kept.
 LARGEST_BLOCK = 31 << 20
+_ARENA_MAX = -8
 # Settings of glibc's mallopt that keep larger blocks: M_TRIM_THRESHOLD, up to 2 GiB stay at the end
 # of the heap; M_MMAP_MAX, no block is mapped by itself; M_ARENA_MAX, threads share that heap.
-_KEEPING = {-1: 2**31 - 1, -4: 0, -8: 1}
+_KEEPING = {-1: 2**31 - 1, -4: 0, _ARENA_MAX: 1}
 # Control groups, by which containers and schedulers limit memory: the list of its own; their
 # folder; in both versions the names of the limit, the use and the cache in it.
 _OWN_GROUPS = Path("/proc/self/cgroup")
@@ -45,6 +46,12 @@ def keep_large_blocks() -> None:
     if libc_ver()[0] == "glibc":
         for setting, value in _KEEPING.items():
             ctypes.CDLL(None).mallopt(setting, value)
+
+
+def use_one_heap() -> None:
+    """Make glibc create no more heaps for threads; `return_freed` shrinks only the main heap."""
+    if libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(_ARENA_MAX, 1)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -25,6 +25,8 @@ from pathlib import Path
 
 import psutil
 
+from fedlocal.flower.message_memory import keep_freeing_messages
+
 _PROXIES = ("--proxy", "--open-proxy")
 _LAUNCHER = "fedlocal.flower.deploy.allow.launcher"
 # A server that is asked to stop ends its SuperExec, and then has this long to end itself.
@@ -37,6 +39,7 @@ _PARENT = "FEDLOCAL_PARENT"
 
 def main() -> None:
     """Run the given program until it ends or has ceased to work."""
+    keep_freeing_messages()
     proxy = None
     if sys.argv[1] in _PROXIES:
         is_open = sys.argv.pop(1) == "--open-proxy"
