@@ -64,7 +64,7 @@ def fingerprint(text: str) -> str:
 
 def check_names(names: Sequence[str]) -> None:
     """Raise ValueError unless the sites' names are distinct and can name files."""
-    seen = set[str]()
+    seen: dict[str, str] = {}
     for name in names:
         if not re.fullmatch(r"\w[\w.-]{0,49}", name):
             raise ValueError(
@@ -72,8 +72,8 @@ def check_names(names: Sequence[str]) -> None:
                 f" {name!r}; separate the names by spaces"
             )
         if name.casefold() in seen:
-            raise ValueError(f"two sites have the name {name}")
-        seen.add(name.casefold())
+            raise ValueError(f"two sites have the name {seen[name.casefold()]}")
+        seen[name.casefold()] = name
 
 
 def public_key(text: str) -> ec.EllipticCurvePublicKey:

@@ -172,7 +172,8 @@ class _ServerRun:
         """Describe the run; one that began without `runtime=flower` may resume with it."""
         described, folder = about(self.composed._replace(cfg=cfg)), self.place.folder
         inner = described["config"]["runtime"].get("inner")
-        if inner is not None and (folder / FILE).exists() and self.roll_call.folder is not None:
+        is_plain = inner is not None and not is_masked(self.job)
+        if is_plain and (folder / FILE).exists() and self.roll_call.folder is not None:
             if load_origin(folder).config["runtime"] == inner:
                 described["config"]["runtime"] = inner
         return described

@@ -87,7 +87,8 @@ def test_only_a_node_with_rules_gets_the_launcher(deployment):
         ("[Allow]", "Allow has no effect"),
         ("[alow]", "alow has no effect"),
         ("[policy]\napps = []", "policy.apps has no effect"),
-        ("[node-config]\nsecure-aggregation = true", "secure-aggregation has no effect"),
+        ("[node-config]\nsecure-aggregation = true\n[allow]\napps = []", "tion has no effect"),
+        ("[node-config]\napps = []", "apps has no effect"),
         ("secure_aggregation = true\n[allow]\napps = []", "secure_aggregation has no effect"),
     ],
 )
@@ -95,6 +96,11 @@ def test_invalid_rules(tmp_path, text, error):
     (tmp_path / "node.toml").write_text(text)
     with pytest.raises(ValueError, match=f"node.toml: .*{re.escape(error)}"):
         load_rules(tmp_path)
+
+
+def test_an_apps_own_setting_may_be_named_like_a_rule(tmp_path, capsys):
+    (tmp_path / "node.toml").write_text("[node-config]\nsecure-aggregation = true")
+    assert load_rules(tmp_path) is None and "has no effect as a rule" in capsys.readouterr().err
 
 
 def test_the_default_app_keeps_its_hash():

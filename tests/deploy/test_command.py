@@ -161,7 +161,7 @@ def test_what_is_supervised(capsys, deployment, monkeypatch):
     [
         (["init", "{}", "--host", "a", "--nodes", "1"], "nothing is overwritten"),
         (["init", "{}/x", "--host", "a b", "--nodes", "1"], "neither an IP address nor"),
-        (["init", "{}/x", "--host", "a"], "--nodes"),
+        (["init", "{}/x", "--host", "a", "--nodes", "2", "--names", "b"], "--nodes"),
         (
             ["init", "{}/x", "--host", "a", "--nodes", "1", "--port", "0"],
             "a port must be 1 to 65535",

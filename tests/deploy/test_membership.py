@@ -71,7 +71,7 @@ def test_the_fingerprint_covers_names_keys_order_and_authority(command):
     ("change", "message"),
     [
         ({"name": "north"}, "site north has another key"),
-        ({"name": "North"}, "two sites have the name North"),
+        ({"name": "North"}, "two sites have the name north"),
         ({"name": "../east"}, "a site's name has up to 50"),
         ({"key": "abc"}, "is not a public key"),
         ({"key": None}, "as a site's request"),

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.flower.deploy import run_commands, status
+from fedlocal.flower.deploy import run_commands
+from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.control_api import FlowerRun
 from fedlocal.flower.deploy.manager import MOST_STARTS, RAISED, Manager
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, place_of
@@ -189,7 +190,7 @@ def test_status_shows_the_run_and_every_site(link, capsys):
     sites = [Site("0", version="0.5.0", last_answer="2027-01-02T03:04:05+00:00"), Site("1")]
     sites[1].is_awaited = True
     save_sites(link.folder, sites)
-    link.online = [status._ssh_as_pem(link.superlink / "nodes/0.pub")]
+    link.online = [ssh_as_pem((link.superlink / "nodes/0.pub").read_bytes())]
     assert called(capsys, "status", link.superlink)[1].splitlines()[-7:] == [
         f"run {link.folder}: running, 2 of 7 rounds done",
         "  test_loss 0.5",

@@ -101,21 +101,19 @@ def _superlink(options: argparse.Namespace) -> int:
     folder: Path = options.folder
     port = options.port or load_port(folder)
     listen = options.listen or ("127.0.0.1" if folders.is_local(folder) else "0.0.0.0")
-    keys = folders.public_keys(folder)
-    if not keys and not options.insecure:
+    if not folders.public_keys(folder) and not options.insecure:
         raise ValueError(
             f"no public keys {folder}/nodes/*.pub; the SuperLink would reject every SuperNode."
             " `fedlocal-deploy admit` adds sites"
         )
-    register = None
-    if not options.insecure:
-        register = programs.register_program(folder, port, listen, keys)
 
     def start() -> int:
         program = programs.superlink_program(
             folder, port, listen, insecure=options.insecure, is_open=options.open
         )
-        return _run(folder, program, register, options.dry_run)
+        # Sites may have been admitted or revoked since the last start.
+        register = programs.register_program(folder, port, listen, folders.public_keys(folder))
+        return _run(folder, program, None if options.insecure else register, options.dry_run)
 
     command = shlex.join(["fedlocal-deploy", "run", str(folder), "--folder", "DIR", "SETTINGS"])
     print(visible(f"start runs here with: {command}"))

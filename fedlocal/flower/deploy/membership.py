@@ -4,6 +4,7 @@ At a site                       In the SuperLink's folder
   node.key node.toml              nodes/NAME.pub     keys of the admitted sites
   request.json      -- admit -->  revoked/ID.pub     keys that are never accepted again
   roster.json ca.crt  <-- pin --  roster.json
+                                  rosters/ID.json    every roster so far, for unfinished secure runs
 """
 
 import json
@@ -36,7 +37,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json, read_text
 
-REVOKED = "revoked"
+REVOKED, ROSTERS = "revoked", "rosters"
 
 
 def create_site(folder: Path, name: str) -> str:
@@ -150,5 +151,7 @@ def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
     (superlink / folders.NODES).mkdir(exist_ok=True)
     for name, key in keys.items():
         write_atomically(superlink / folders.NODES / f"{name}.pub", key + "\n", 0o644)
+    (superlink / ROSTERS).mkdir(exist_ok=True)
+    save_roster(roster, superlink / ROSTERS / f"{roster.fingerprint}.json")
     save_roster(roster, superlink / ROSTER)
     return roster

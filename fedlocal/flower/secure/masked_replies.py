@@ -35,7 +35,8 @@ def masker_of(node: Node, request: NodeRequest, site: OwnSite) -> Masker | None:
                 "its rule allow.secure_aggregation requires runtime.secure_aggregation=true"
             )
         return None
-    if node.sim.client_test is not None and not site.allows_scores:
+    is_asked = request.content.config_records["pact"].get("scores")
+    if (is_asked or node.sim.client_test is not None) and not site.allows_scores:
         raise Refused(
             "the run would send its scores unmasked; give evaluate.clients=false, or set scores ="
             " true under [allow] in its node.toml"

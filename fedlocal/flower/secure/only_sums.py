@@ -13,7 +13,7 @@ from fedlocal.rounds.server import round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import sum_weights
 from fedlocal.vectors.running_sums import RunningSums, distinct
-from fedlocal.vectors.trees import Tree, tree_map
+from fedlocal.vectors.trees import Tree, leaves, tree_map
 
 TWO_WEIGHTINGS = (
     "the method sums the updates under two weightings, whose difference can reveal a site; give"
@@ -67,7 +67,12 @@ def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     wanted = sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
     # A round with a learning rate of 0 may have weights that are all 0.
     of_method, *others = distinct([one for one in wanted if one.any()]) or [info.weights]
-    if others:
+    # An update is about a gradient times the number of steps, which acts as a second weighting.
+    _, (inner, correction, *_) = sim.messages.upload.sample
+    has_gradients = [
+        *leaves((inner, correction))
+    ] or sim.strategy.correction.needs_gradient_exchange
+    if others or (has_gradients and np.ptp(plan.steps)):
         raise refusal(TWO_WEIGHTINGS)
     weights = torch.stack([of_method, info.weights])
     if not (weights > 0).all():

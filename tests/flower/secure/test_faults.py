@@ -117,7 +117,14 @@ def test_changed_data_stop_the_run(lab):
 def test_a_lost_state_stops_the_run(lab):
     lab.events[1] = lambda: shutil.rmtree(lab.home / "west/state")
     with pytest.raises(ConfigError, match="at site west, this node has lost the state"):
-        run(lab, "strategy=diloco")
+        run(lab, "strategy=fedavg")
+
+
+@pytest.mark.parametrize("runtime", ["", "runtime=flower"])
+def test_a_plain_run_does_not_continue_as_a_secure_one(lab, runtime):
+    lab.run("rounds=1", runtime)
+    with pytest.raises(ConfigError, match="holds another run"):
+        run(lab, "rounds=2", lab.folder.name)
 
 
 @pytest.mark.parametrize(("value", "guard"), [(nan, "stop"), (5e6, "stop"), (-5e6, "off")])

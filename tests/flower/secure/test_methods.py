@@ -16,12 +16,11 @@ from tests.flower.secure.traffic import SECURE, masked_payloads, run
 from tests.strategies_in_conf import FILES, OF_ADAPTERS
 
 # These run in CI; the other supported methods send messages of the same kinds.
-FIRST = """fedavg fedprox fedopt scaffold vrl_sgd diloco adamw anytime_minibatch des_loc fedexp
-    fedper fedsmoo local_adam mime""".split()
-OTHERS = """adacomm apfl bmuf ditto fedacg fedadagrad fedadam fedala fedams fedasam fedavgm fedbn
-    fedcm feddyn fedlesam fedlin fednova fedrep fedsam fedspeed fedyogi fine_tuned lg_fedavg
-    local_sgd minibatch_sgd mofedsam moon one_shot per_fedavg pfedme post_local_sgd ri_sgd scaffnew
-    slowmo""".split()
+FIRST = "fedavg fedprox fedopt scaffold vrl_sgd diloco adamw des_loc fedexp fedper mime".split()
+OTHERS = """adacomm anytime_minibatch apfl bmuf ditto fedacg fedadagrad fedadam fedala fedams
+    fedasam fedavgm fedbn fedcm feddyn fedlesam fedlin fednova fedrep fedsam fedsmoo fedspeed
+    fedyogi fine_tuned lg_fedavg local_adam local_sgd minibatch_sgd mofedsam moon one_shot
+    per_fedavg pfedme post_local_sgd ri_sgd scaffnew slowmo""".split()
 NEEDS = {"fedbn": "model.batch_norm=true", "fedrep": "H=8"}
 # `pooled` has one client.
 REFUSED = sorted({*FILES} - {*FIRST, *OTHERS, *OF_ADAPTERS, "own", "pooled"})
@@ -112,6 +111,8 @@ def test_the_other_methods_are_refused(name):
         ("diagnostics=true", "diagnostics reads each client's update"),
         ("privacy=client privacy.noise=1", "the server clips each client's update"),
         ("strategy=scaffold period=epochs", "under two weightings"),
+        ("strategy=scaffold strategy.option=I period=epochs", "under two weightings"),
+        ("strategy=mime period=epochs", "under two weightings"),
     ],
 )
 def test_settings_that_could_reveal_a_site_are_refused(lab, overrides, reason):

@@ -1,13 +1,16 @@
 """The rules of a site: the section [allow] of its node.toml."""
 
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS
+from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, Value
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
 SECTION = "allow"
@@ -53,8 +56,13 @@ def load_rules(node_folder: Path) -> Rules | None:
     table = read_toml(file) if file.exists() else {}
     section = table.pop(SECTION, None)
     try:
-        if stray := next(_misplaced(table), None):
-            raise ValueError(f"{stray} has no effect; rules belong in a section named [{SECTION}]")
+        for stray in _misplaced(table):
+            text = f"{stray} has no effect as a rule; rules belong in a section named [{SECTION}]"
+            # Every plain value of [node-config] is also a valid setting for a user's app.
+            value = flatten(table).get(stray)
+            if section or not (stray.startswith("node-config.") and isinstance(value, Value)):
+                raise ValueError(text)
+            print(visible(f"{file}: {text}"), file=sys.stderr)
         return None if section is None else _parse(section)
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None
