@@ -10,8 +10,8 @@ from uuid import uuid4
 
 from flwr.serverapp import Grid
 
-from fedlocal.data.tables.machines.agreement import check_alike
 from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
+from fedlocal.flower.objections import objection_to
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.sites import RESUMABLE, STOP, Site, Stopped, named, save_sites
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
@@ -209,7 +209,8 @@ class RollCall:
         # Admit the most common outline first, so that a site that differs is the one left out.
         outlines = Counter(one.machine.outline for one in greetings)
         for greeting in sorted(greetings, key=lambda one: -outlines[one.machine.outline]):
-            if (objection := self._objection_to(greeting)) is None:
+            known = self.sites, self.greetings, self.outline, self._claims is None
+            if (objection := objection_to(greeting, *known)) is None:
                 self._admit(greeting)
             else:
                 objection = objection._replace(site=greeting.name, version=greeting.version)
@@ -220,33 +221,6 @@ class RollCall:
         if count != len(self.sites):
             names = self.names if len(self.names) == count else map(str, range(count))
             self.sites, self.greetings, self._left_out = [*map(Site, names)], {}, {}
-
-    def _objection_to(self, greeting: Greeting) -> Objection | None:
-        machine = greeting.machine
-        if machine.num_partitions != len(self.sites):
-            counts = f"{machine.num_partitions}, and the run has {len(self.sites)} sites"
-            return Objection(f"it was started with num-partitions = {counts}", is_lasting=True)
-        if (holder := self.greetings.get(machine.partition)) is not None:
-            return Objection(
-                f"partition {machine.partition} already belongs to site {holder.name} on node"
-                f" {holder.machine.node}; give every SuperNode a partition-id of its own"
-            )
-        before = self.sites[machine.partition]
-        is_renamed = str(machine.partition) in (before.name, greeting.name)
-        if self._claims is None and before.name != greeting.name and not is_renamed:
-            return Objection(f"its partition {machine.partition} belongs to site {before.name}")
-        if machine.outline in ("", *(site.outline for site in self.sites)):
-            return None
-        outlines = {
-            f"site {site.name}{' before' * (p == machine.partition)}": site.outline
-            for p, site in enumerate(self.sites)
-        }
-        try:
-            own = {f"site {greeting.name}": machine.outline}
-            check_alike({"the server": self.outline} | outlines | own)
-        except ValueError as error:
-            return Objection(str(error), is_lasting=True)
-        return None
 
     def _admit(self, greeting: Greeting) -> None:
         machine = greeting.machine

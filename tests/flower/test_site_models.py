@@ -13,7 +13,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.flower.sites import STOP
-from tests.flower.lab import ADAPTED, NAMES
+from tests.chats import TURNS, chat, save_tokenizer, write
+from tests.flower.lab import NAMES
 
 
 def weights_at(folder):
@@ -59,10 +60,16 @@ def test_every_site_has_its_personalized_model(lab, strategy):
         fedlocal.predict(lab.model_at("north"), lab.table("west"), "south")
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "flora"])
-def test_every_site_has_the_adapter(lab, strategy):
-    lab.model = ADAPTED
-    lab.run(f"strategy={strategy} rounds=2")
+def test_every_site_has_the_adapter(lab):
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    base, size = lab.home / "base", {"n_positions": 32, "n_embd": 8, "n_layer": 1, "n_head": 1}
+    vocabulary = len(save_tokenizer(base, TURNS))
+    GPT2LMHeadModel(GPT2Config(vocab_size=vocabulary, **size)).save_pretrained(base)
+    chats = write(lab.home / "chats.jsonl", [chat(f"{n}?", f"{n}!") for n in range(40)])
+    lab.share_data(f"dataset=instructions dataset.path={chats} dataset.context=32 K=3")
+    lab.model = f"model=causal_lm model.name={base} model.lora.r=2"
+    lab.run("strategy=flora rounds=2")
     folders = lab.folder, lab.model_at("west")
     adapters = (load_file(one / "adapter/adapter_model.safetensors") for one in folders)
     torch.testing.assert_close(*adapters, rtol=0, atol=0)

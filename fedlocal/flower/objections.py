@@ -1,0 +1,50 @@
+"""Decide whether a node that has answered the handshake fits the run's other sites."""
+
+from collections.abc import Mapping, Sequence
+
+from fedlocal.data.tables.machines.agreement import check_alike
+from fedlocal.flower.handshake import Greeting, Objection
+from fedlocal.flower.sites import Site
+
+
+def objection_to(
+    greeting: Greeting,
+    sites: Sequence[Site],
+    greetings: Mapping[int, Greeting],
+    outline: str,
+    has_begun: bool,
+) -> Objection | None:
+    """Return why a node cannot take part; None if it can.
+
+    Args:
+        greeting: The node's handshake.
+        sites: The run's sites, by partition id.
+        greetings: The handshakes of the connected sites, by partition id.
+        outline: How the server reads tables.
+        has_begun: Whether the run has settled which site holds which partition.
+    """
+    machine = greeting.machine
+    if machine.num_partitions != len(sites):
+        counts = f"{machine.num_partitions}, and the run has {len(sites)} sites"
+        return Objection(f"it was started with num-partitions = {counts}", is_lasting=True)
+    if (holder := greetings.get(machine.partition)) is not None:
+        return Objection(
+            f"partition {machine.partition} already belongs to site {holder.name} on node"
+            f" {holder.machine.node}; give every SuperNode a partition-id of its own"
+        )
+    before = sites[machine.partition]
+    is_number = str(machine.partition) in (before.name, greeting.name)
+    if has_begun and before.last_answer and before.name != greeting.name and not is_number:
+        return Objection(f"its partition {machine.partition} belongs to site {before.name}")
+    if machine.outline in ("", *(site.outline for site in sites)):
+        return None
+    outlines = {
+        f"site {site.name}{' before' * (p == machine.partition)}": site.outline
+        for p, site in enumerate(sites)
+    }
+    try:
+        own = {f"site {greeting.name}": machine.outline}
+        check_alike({"the server": outline} | outlines | own)
+    except ValueError as error:
+        return Objection(str(error), is_lasting=True)
+    return None
