@@ -15,6 +15,8 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
 
+# With two sites, each could subtract its own update from a masked sum.
+FEWEST_SITES = 3
 # Files in a site's folder.
 ROSTER, NODE_KEY = "roster.json", "node.key"
 
@@ -117,6 +119,8 @@ def load_roster(path: Path) -> Roster:
     """Read a roster; raise FileRefused if it is damaged or a later version has written it."""
     with parsing(path, "a roster", "copy the file that `fedlocal-deploy admit` has written"):
         content = read_json(path)
+        if "sites" not in content:
+            raise ValueError("it lists no sites")
         check_format(path, content["format"])
         check_names([site["name"] for site in content["sites"]])
         keys = {site["name"]: site["key"] for site in content["sites"]}

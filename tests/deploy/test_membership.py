@@ -86,6 +86,38 @@ def test_a_bad_request_changes_nothing(command, change, message):
     assert "does not have this site's key" in command(f"pin east {ROSTER}", 2)
 
 
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("admit d north/request.json", "give the folder named superlink"),
+        (f"admit {LINK} {ROSTER}", "it lacks a name or a key"),
+        ("pin north north/request.json", "it lists no sites"),
+        ("describe north/request.json west/request.json", "it describes no columns"),
+        ("hash north", "north is not an app's folder"),
+    ],
+)
+def test_the_wrong_file_or_folder_is_named(command, line, message):
+    assert message in command(line, 2)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_that_windows_has_saved(command, encoding):
+    expected = load_roster(ROSTER).fingerprint
+    for file, line in ((ROSTER, "pin north"), (Path("west/request.json"), f"admit {LINK}")):
+        Path("saved").write_text(file.read_text(), encoding, newline="\r\n")
+        assert expected in command(f"{line} saved")
+
+
+def test_a_node_says_which_rules_it_has(command):
+    command(f"pin north {ROSTER}")
+    assert "any app may run" in command("supernode north --dry-run")
+    rules = f"apps = ['{'a' * 64}']\nsecure_aggregation = true"
+    Path("north/node.toml").write_text(f"[node-config]\n{rules}")
+    assert "rules follow a line [allow]" in command("supernode north --dry-run", 2)
+    Path("north/node.toml").write_text(f"[node-config]\n[allow]\n{rules}")
+    assert "aaaa; secure aggregation required" in command("supernode north --dry-run")
+
+
 def test_a_key_is_neither_overwritten_nor_shared(command):
     assert "nothing is overwritten" in command("request north", 2)
     command(f"admit {LINK} north/request.json")
@@ -96,7 +128,8 @@ def test_a_key_is_neither_overwritten_nor_shared(command):
 
 def test_a_revoked_key_is_unregistered_when_the_superlink_starts(command):
     key, calls = (LINK / "nodes/west.pub").read_bytes(), []
-    command(f"revoke {LINK} west")
+    output = command(f"revoke {LINK} west")
+    assert "no SuperLink is running" in output and "needs at least 3 sites" in output
     assert site_names(LINK) == [file.stem for file in public_keys(LINK)] == NAMES[1:]
     assert "this key was revoked" in command(f"admit {LINK} west/request.json", 2)
     assert "there is no site west" in command(f"revoke {LINK} west", 2)

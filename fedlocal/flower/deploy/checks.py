@@ -130,7 +130,9 @@ def check_covered(folder: Path, node: NodeSettings) -> str:
 def data(config: Mapping[str, Value]) -> str:
     """Check that the machine's own data can be read."""
     if "data" not in config:
-        return "no local data, so dataset=on_nodes cannot run here; see `data` in node.toml"
+        return (
+            "no local data in node.toml; dataset=on_nodes needs `data` there, or supernode --data"
+        )
     from fedlocal.data.loaders.nodes.local_files import read_local
     from fedlocal.data.tables.columns import listed
 

@@ -10,6 +10,7 @@ from time import monotonic
 
 from fedlocal.flower.deploy import checks, folders, membership_commands
 from fedlocal.flower.deploy import superlink_and_supernode as programs
+from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.deploy.arguments import parse
 from fedlocal.flower.deploy.describe import describe
 from fedlocal.flower.deploy.doctor import examine
@@ -93,7 +94,10 @@ def _renew(options: argparse.Namespace) -> int:
 def _hash(options: argparse.Namespace) -> int:
     from fedlocal.flower.deploy.allow.app_hash import app_hash
 
-    print(app_hash(options.app))
+    app: Path | None = options.app
+    if app is not None and (not app.is_dir() or (app / folders.NODE_KEY).exists()):
+        raise ValueError(f"{app} is not an app's folder; for runs without --app, give no folder")
+    print(app_hash(app))
     return 0
 
 
@@ -143,6 +147,7 @@ def _supernode(options: argparse.Namespace) -> int:
     settings = replace(
         settings, superlink=options.superlink or settings.superlink, node_config=config
     )
+    print(f"rules of this site: {load_rules(folder) or 'none, so any app may run'}")
     port = options.port or free_port()
     program = programs.supernode_program(folder, settings, port, insecure=options.insecure)
     return _run(folder, program, None, options.dry_run)

@@ -15,7 +15,7 @@ from fedlocal.flower.deploy.machine_settings import (
     load_port,
 )
 from fedlocal.flower.deploy.proxy import software
-from fedlocal.flower.roster import ROSTER
+from fedlocal.flower.roster import ROSTER, load_roster
 
 
 @dataclass(frozen=True)
@@ -77,8 +77,7 @@ def _superlink_files(folder: Path) -> list[Check]:
 
 def _node(folder: Path, insecure: bool) -> list[Check]:
     try:
-        settings = load_node(folder)
-        load_rules(folder)
+        settings, rules = load_node(folder), load_rules(folder)
     except ValueError as error:
         return [Check("settings", False, str(error))]
     ca = None if insecure else folder / folders.CA
@@ -86,12 +85,15 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
         _check("programs", _installed),
         *([] if insecure else _node_files(folder)),
         *_node_settings(settings),
+        *([] if rules is None else [Check("rules", True, str(rules))]),
         *_connection(settings.superlink, ca),
     ]
 
 
 def _node_files(folder: Path) -> list[Check]:
+    pinned = _check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
     return [
+        *([pinned] if (folder / ROSTER).exists() else []),
         _check("authority", lambda: checks.authority(folder / folders.CA)),
         _check("private key", lambda: checks.secret(folder / folders.NODE_KEY)),
         _check("key", lambda: checks.node_key(folder)),

@@ -70,6 +70,7 @@ def load_node(node: Path) -> NodeSettings:
     if odd:
         raise ValueError(
             f"{file}: node-config takes text, numbers, true and false; {odd[0]} is none of these"
+            + ("; rules follow a line [allow]" if odd[0] in ("apps", "settings") else "")
         )
     return NodeSettings(superlink, absolute_paths(config, node))
 
@@ -118,5 +119,9 @@ def host_and_port(superlink: str) -> tuple[str, int]:
 def require_file(path: Path) -> Path:
     """Return the path; raise FileNotFoundError if no file is there."""
     if not path.is_file():
+        if path.name == SUPERLINK_SETTINGS and path.parent.is_dir():
+            raise FileNotFoundError(
+                f"no file {path}; give the folder named superlink that `fedlocal-deploy init` made"
+            )
         raise FileNotFoundError(f"no file {path}; `fedlocal-deploy init DIR` makes such folders")
     return path

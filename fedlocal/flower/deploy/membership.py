@@ -118,6 +118,8 @@ def pin_roster(site: Path, path: Path) -> Roster:
 def _read_request(path: Path) -> tuple[str, str]:
     with parsing(path, "a site's request", "`fedlocal-deploy request` writes such a file"):
         request = read_json(path)
+        if not {"name", "key"} <= {*request}:
+            raise ValueError("it lacks a name or a key")
         check_format(path, request["format"])
         check_names([request["name"]])
         return request["name"], key_text(public_key(request["key"]))

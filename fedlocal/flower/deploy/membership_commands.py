@@ -7,7 +7,7 @@ from fedlocal.flower.deploy import membership
 from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.machine_settings import REQUEST
 from fedlocal.flower.deploy.submissions import SUBMITTED
-from fedlocal.flower.roster import ROSTER, Roster, fingerprint, load_roster
+from fedlocal.flower.roster import FEWEST_SITES, ROSTER, Roster, fingerprint, load_roster
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 
@@ -29,7 +29,9 @@ def admit(options: Namespace) -> int:
 
 def revoke(options: Namespace) -> int:
     """Remove sites."""
-    return _announce(options.superlink, membership.revoke_sites(options.superlink, options.names))
+    roster = membership.revoke_sites(options.superlink, options.names)
+    print(f"revoked: {', '.join(options.names)}")
+    return _announce(options.superlink, roster)
 
 
 def pin(options: Namespace) -> int:
@@ -54,6 +56,10 @@ def _announce(superlink: Path, roster: Roster) -> int:
             ControlApi(superlink).update_nodes(admitted, membership.revoked_keys(superlink))
         except ConnectionError as error:
             raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
+    else:
+        print(
+            visible(f"no SuperLink is running with {superlink}; it applies the roster at its start")
+        )
     return 0
 
 
@@ -61,3 +67,5 @@ def _show(roster: Roster) -> None:
     for name, key in roster.keys.items():
         print(f"site {name} has the key {fingerprint(key)}")
     print(f"fingerprint of the roster: {roster.fingerprint}")
+    if len(roster.keys) < FEWEST_SITES:
+        print(f"secure aggregation needs at least {FEWEST_SITES} sites")

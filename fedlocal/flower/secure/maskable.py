@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import numpy as np
 import torch
 
-from fedlocal.flower.secure.masks import FEWEST_SITES
+from fedlocal.flower.roster import FEWEST_SITES
 from fedlocal.flower.secure.only_sums import OnlySum, as_answers, refusal, round_weights
 from fedlocal.flower.secure.summands import OF_ROUND, of_uploads
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models

@@ -24,8 +24,6 @@ from fedlocal.flower.refusals import Refused
 from fedlocal.flower.roster import Roster, public_key
 from fedlocal.flower.secure.fixed_point import WORD, Words, add, subtract
 
-# With two sites, each could subtract its own update from the sum.
-FEWEST_SITES = 3
 # An offer is a public key and the two numbers of its signature.
 KEY_BYTES, NUMBER_BYTES = 32, 48
 OFFER_BYTES = KEY_BYTES + 2 * NUMBER_BYTES

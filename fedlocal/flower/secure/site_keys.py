@@ -4,6 +4,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy.certificates import node_key_pair
 from fedlocal.flower.roster import (
+    FEWEST_SITES,
     NODE_KEY,
     ROSTER,
     Roster,
@@ -11,7 +12,7 @@ from fedlocal.flower.roster import (
     load_roster,
     save_roster,
 )
-from fedlocal.flower.secure.masks import FEWEST_SITES, Masker
+from fedlocal.flower.secure.masks import Masker
 from fedlocal.utils.atomic import write_atomically
 
 

@@ -178,6 +178,8 @@ def read_description(path: Path) -> dict[str, Any]:
     stored = read_json(path)
     with parsing(path, "the description of a table", "`fedlocal-deploy describe TABLE` makes one"):
         check_format(path, stored["format"])
+        if "columns" not in stored:
+            raise ValueError("it describes no columns")
         if "rows" not in stored:
             raise ValueError("it is already the result of joining descriptions")
         for part in (stored["target"], *stored["columns"]):

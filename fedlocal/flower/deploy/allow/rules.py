@@ -37,6 +37,12 @@ class Rules:
     scores: bool = False
     settings: frozenset[str] = frozenset()
 
+    def __str__(self) -> str:
+        apps = ", ".join(app[:12] for app in sorted(self.apps)) or "none"
+        masks = "required" if self.secure_aggregation else "not required"
+        scores = "allowed" if self.scores else "refused"
+        return f"apps {apps}; secure aggregation {masks}; scores in secure runs {scores}"
+
 
 class NotAllowed(Exception):
     """A task may not run. The message names the rule, and is sent to the server."""
