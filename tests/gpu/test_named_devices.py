@@ -6,6 +6,7 @@ import shlex
 import tomllib
 
 import pytest
+import torch
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 from torch import nn
@@ -21,6 +22,7 @@ from fedlocal.flower.node_build import forget_nodes
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.utils.outputs import Notices
 from tests import ragged
+from tests.flower.lab import Lab
 from tests.flower.rig import Rig
 
 QUICK = "dataset=synthetic", "model=logistic", "K=2", "H=1", "rounds=2"
@@ -43,6 +45,14 @@ def test_a_run(gpu, cli, here):
     summary = summary_in(here / "run")
     assert (summary["device"], summary["device_name"]) == ("gpu:0", "Fake GPU")
     assert "node_devices" not in summary
+
+
+def test_masked_sums_of_updates_and_gradients(gpu, tmp_path):
+    (lab := Lab(tmp_path)).pin_keys()
+    lab.run("strategy=mime rounds=2 device=gpu runtime.secure_aggregation=true")
+    assert lab.summary()["node_devices"] == [GPU] * 3
+    plain = lab.undisturbed("strategy=mime rounds=2 device=cpu")
+    torch.testing.assert_close(lab.weights(), plain, rtol=0, atol=1e-10)
 
 
 def test_a_sweep_names_each_device_once(gpu, cli):

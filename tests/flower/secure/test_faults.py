@@ -91,6 +91,17 @@ def test_a_killed_server_resumes_with_new_masks(lab, expected, step):
     assert_masks_are_fresh(before + masked_payloads(lab))
 
 
+def test_a_private_run_resumes_and_is_charged_for_the_repeated_round(lab):
+    private = "privacy=example privacy.noise=2"
+    disturb(lab, "masked reply", "server killed")
+    with pytest.raises(Killed):
+        run(lab, f"{private} rounds=2")
+    run(lab, f"{private} rounds=2")
+    epsilon = lab.summary()["epsilon"]
+    run(lab, f"{private} rounds=3", "plain", secure=False)
+    assert epsilon == pytest.approx(lab.summary()["epsilon"])
+
+
 def test_masks_that_do_not_cancel_are_noticed(lab, expected, monkeypatch, caplog):
     pair_keys, wrong = Masker.pair_keys, iter([b"another model"])
     monkeypatch.setattr(Masker, "pair_keys", lambda *a: pair_keys(*a[:-1], next(wrong, a[-1])))

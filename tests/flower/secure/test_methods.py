@@ -57,6 +57,7 @@ def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name):
         "strategy=scaffold strategy.option=I strategy.weights=examples",
         "strategy=adamw batch_size=0 clip_norm=0.01",
         "downlink=qsgd",
+        "strategy=scaffold rate=cosine rate.rounds=1 rate.last=0",
         "privacy=example privacy.noise=2",
     ],
 )
@@ -106,6 +107,7 @@ def test_the_other_methods_are_refused(name):
         ("sampling=oort", "sampling can leave clients out"),
         ("deadline.seconds=1", "deadline can leave clients out"),
         ("mixing=median", "mixing=Median reads each client's update"),
+        ("strategy=local_sgd strategy.average_shift=1", "reads each client's model"),
         ("guard=skip", "guard=skip reads each client's update"),
         ("guard.factor=10", "guard.factor reads the norm"),
         ("diagnostics=true", "diagnostics reads each client's update"),

@@ -19,7 +19,7 @@ _OF_SERVER, _OF_SIMULATION = (*submitted_app.KEYS, "sweep"), ("nodes", "keys")
 
 
 class Task(NamedTuple):
-    """What the server asks a node to run for one message.
+    """The app and settings that the server asks a node to run for one message.
 
     Attributes:
         kind: Flower's type of the task.

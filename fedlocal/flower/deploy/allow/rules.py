@@ -23,7 +23,7 @@ _SETTING = re.compile(
 
 @dataclass(frozen=True)
 class Rules:
-    """What may run at a node.
+    """The apps and settings that may run at a node.
 
     Attributes:
         apps: SHA-256 hashes of the allowed apps, in lowercase hexadecimal.
