@@ -45,6 +45,10 @@ def main() -> None:
         is_open = sys.argv.pop(1) == "--open-proxy"
         proxy = _start_proxy(sys.argv.pop(1), is_open, sys.argv[2:])
     sys.argv = sys.argv[1:]
+    if Path(sys.argv[0]).name == "flower-supernode":
+        from fedlocal.flower.deploy.message_download import download_messages_first
+
+        download_messages_first()
     if sys.argv[-2:-1] == ["--launcher"]:
         *sys.argv, _, folder = sys.argv
         launcher = _start_launcher(folder, sys.argv)

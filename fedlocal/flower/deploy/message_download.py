@@ -1,0 +1,63 @@
+"""Make a SuperNode download a whole message before it creates the task that answers it.
+
+Flower creates the task first. If the download then fails, as it does when the run ends or the
+SuperLink restarts, that task remains. It either waits for content that never arrives, or gives a
+reply that the node takes for the reply to its next message, so that all later replies are one
+message late. This module uses undocumented parts of Flower (docs/decisions/0012-private-apis.md).
+"""
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from flwr.app import Message
+from flwr.supercore.inflatable.inflatable_object import iterate_object_tree
+from flwr.supercore.inflatable.inflatable_utils import pull_objects
+from flwr.supernode import start_client_internal
+
+# A message without its content, and the tree of the objects that make up the content.
+_Received = tuple[Message, Any] | None
+
+
+def download_messages_first() -> None:
+    """Change the main loop of the SuperNode that this process is about to run."""
+    store = start_client_internal._pull_and_store_message
+    start_client_internal._pull_and_store_message = partial(_download_and_store, store)
+
+
+def _download_and_store(
+    store: Callable[..., int | None],
+    *,
+    receive: Callable[[], _Received],
+    pull_object: Callable[[int, str], bytes],
+    confirm_message_received: Callable[[int, str], None],
+    **others: Any,
+) -> int | None:
+    contents: dict[str, bytes] = {}
+
+    def receive_whole() -> _Received:
+        if (received := receive()) is None:
+            return None
+        message, tree = received
+        run, message_id = message.metadata.run_id, message.metadata.message_id
+        objects = dict.fromkeys(part.object_id for part in iterate_object_tree(tree))
+        try:
+            contents.update(pull_objects([*objects], partial(pull_object, run)))
+            confirm_message_received(run, message_id)
+        # The end of the run is not an `Exception`; Flower catches and reports it.
+        except Exception as error:
+            print(f"failed to receive message {message_id}: {error}", file=sys.stderr, flush=True)
+            return None
+        return received
+
+    try:
+        return store(
+            receive=receive_whole,
+            pull_object=lambda _, object_id: contents[object_id],
+            confirm_message_received=lambda *_: None,
+            **others,
+        )
+    finally:
+        # Flower's threads may keep the callbacks until the next garbage collection.
+        contents.clear()
