@@ -20,10 +20,10 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.flower.client_app import app
 from fedlocal.flower.inprocess import InProcessGrid
-from fedlocal.flower.remote_population import FlowerNodes
-from fedlocal.flower.run_start import meet_sites, new_roll_call
-from fedlocal.flower.secure.masked_population import with_masks
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
+from fedlocal.flower.server.masked_population import with_masks
+from fedlocal.flower.server.remote_population import FlowerNodes
+from fedlocal.flower.server.run_start import meet_sites, new_roll_call
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
 

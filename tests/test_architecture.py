@@ -141,6 +141,14 @@ def test_data_has_few_files_at_its_own_level():
     assert len([*(ROOT / "fedlocal/data").glob("*.py")]) <= 15
 
 
+def test_the_server_and_the_client_do_not_import_each_other():
+    others = {"server": ["client"], "client": ["server"], "secure": ["client", "server"]}
+    for folder, names in others.items():
+        forbidden = tuple(f"fedlocal.flower.{name}." for name in names)
+        for path in (ROOT / "fedlocal/flower" / folder).glob("*.py"):
+            assert not any(name.startswith(forbidden) for name in imported(path)), path
+
+
 def test_no_two_files_import_each_other_around_a_circle():
     modules = {
         file.removesuffix(".py").replace("/", ".").removesuffix(".__init__"): path

@@ -3,14 +3,14 @@
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedlocal.flower.node_request import node_request, own_site, worker_folder
+from fedlocal.flower.client.node_request import node_request, own_site, worker_folder
+from fedlocal.flower.client.worker import call, log_shown
 from fedlocal.flower.refusals import BROKEN, Refused, with_sender, write_refusal
-from fedlocal.flower.worker import call, log_shown
 
 app = ClientApp()
 
 # Imported where it runs: in this process, or in the node's worker.
-ANSWER = "fedlocal.flower.handlers:answer"
+ANSWER = "fedlocal.flower.client.handlers:answer"
 
 
 @app.query()

@@ -15,7 +15,7 @@ from fedlocal.cli.legacy_recipes import with_legacy_recipes
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
 from fedlocal.flower.message_memory import keep_freeing_messages
-from fedlocal.flower.server_run import Place, serve
+from fedlocal.flower.server.server_run import Place, serve
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.escaping import visible

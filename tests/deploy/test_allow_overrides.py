@@ -15,7 +15,7 @@ from fedlocal.flower.deploy.allow.literals import REMOVED, parse_settings
 from fedlocal.flower.deploy.allow.overrides import OPTIONS, check_overrides
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.flower.deploy.allow.targets import is_defined
-from fedlocal.flower.node_overrides import with_preparation
+from fedlocal.flower.server.node_overrides import with_preparation
 from fedlocal.utils.flat_config import flatten
 
 ROOT = Path(__file__).parents[2]

@@ -18,13 +18,13 @@ import numpy as np
 import psutil
 import pytest
 
+from fedlocal.flower.client.worker import PROC
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.doctor import examine
 from fedlocal.flower.deploy.folders import create_deployment, renew
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.processes import MARK, find_marked
 from fedlocal.flower.isolation import free_port
-from fedlocal.flower.worker import PROC
 from tests.deploy.loopback import LocalDeployment
 from tests.flower import parity
 

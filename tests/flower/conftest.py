@@ -5,7 +5,8 @@ import time
 import pytest
 
 from fedlocal.cli import run_files
-from fedlocal.flower import quorum, roll_call, transport
+from fedlocal.flower import transport
+from fedlocal.flower.server import quorum, roll_call
 from tests.flower.lab import Lab
 
 

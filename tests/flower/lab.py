@@ -9,13 +9,13 @@ from safetensors.torch import load_file
 
 from fedlocal.data.tables.machines.description import describe
 from fedlocal.data.tables.machines.joining import join
+from fedlocal.flower.client.node_build import forget_nodes
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.membership import admit_sites, create_site, pin_roster
 from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.inprocess_node import new_context
-from fedlocal.flower.node_build import forget_nodes
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 from fedlocal.report.runs import read_rows

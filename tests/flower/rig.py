@@ -6,13 +6,13 @@ from dataclasses import dataclass, field, replace
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedlocal.flower.handlers import answer_as
+from fedlocal.flower.client.handlers import answer_as
+from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.inprocess import InProcessGrid, faultless
 from fedlocal.flower.node import Node, clients_of
-from fedlocal.flower.node_request import NodeRequest, OwnSite
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.remote_population import FlowerNodes
-from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.server.remote_population import FlowerNodes
+from fedlocal.flower.server.roll_call import RollCall
 from fedlocal.rounds.checkpoints.fingerprint import run_digest
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_messages

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower import handlers
+from fedlocal.flower.client import handlers
 from fedlocal.flower.refusals import DIFFERENT, with_sender, write_refusal
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing

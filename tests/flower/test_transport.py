@@ -7,11 +7,12 @@ import pytest
 from flwr.app import ConfigRecord, RecordDict
 from flwr.common import constant
 
-from fedlocal.flower import roll_call, server_app
+from fedlocal.flower import server_app
 from fedlocal.flower.flower_internals import server_identity
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import BROKEN, DIFFERENT, with_sender, write_refusal
-from fedlocal.flower.roll_call import RollCall
+from fedlocal.flower.server import roll_call
+from fedlocal.flower.server.roll_call import RollCall
 from fedlocal.flower.transport import NodesMissing, exchange
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
 

@@ -17,7 +17,7 @@ from time import monotonic, sleep
 
 import pytest
 
-from fedlocal.flower.worker import (
+from fedlocal.flower.client.worker import (
     PROC,
     PROGRAMS,
     Process,
@@ -60,7 +60,7 @@ def meet(folder, name):
 CALLER = """
 import signal, sys
 from pathlib import Path
-from fedlocal.flower.worker import call, process
+from fedlocal.flower.client.worker import call, process
 print(call(Path(sys.argv[1]), "os:getpid", node=process(int(sys.argv[2]))), flush=True)
 signal.pause() if sys.argv[3:] else None
 """
@@ -280,7 +280,7 @@ def test_folders_that_do_not_do(tmp_path):
 
 def test_caller_imports_the_standard_library_alone():
     script = (
-        "import sys; import fedlocal.flower.worker;"
+        "import sys; import fedlocal.flower.client.worker;"
         " print({'torch', 'numpy', 'flwr'} & set(sys.modules))"
     )
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
@@ -289,7 +289,7 @@ def test_caller_imports_the_standard_library_alone():
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_node_process_is_found_above_the_caller(tmp_path, name):
-    inner = "from fedlocal.flower.worker import node_process as n; print(*n())"
+    inner = "from fedlocal.flower.client.worker import node_process as n; print(*n())"
     between = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {inner!r}])"
     program = tmp_path / name
     program.write_text(
@@ -302,7 +302,7 @@ def test_node_process_is_found_above_the_caller(tmp_path, name):
 
 
 def test_node_process_is_the_parent_where_there_is_no_flower():
-    script = "from fedlocal.flower.worker import node_process as n; print(*n())"
+    script = "from fedlocal.flower.client.worker import node_process as n; print(*n())"
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
     assert int(ran.stdout.split()[0]) == os.getpid()
 

@@ -15,10 +15,10 @@ import fedlocal
 import strategies
 from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.flower import runtime
+from fedlocal.flower.client.node_build import forget_nodes
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import run_app
 from fedlocal.flower.inprocess import run_in_process
-from fedlocal.flower.node_build import forget_nodes
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.utils.outputs import Notices
 from tests import ragged

@@ -7,7 +7,7 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal.flower.handlers import _stored_state
+from fedlocal.flower.client.handlers import _stored_state
 from fedlocal.flower.node import Node
 from fedlocal.flower.records import write_state
 from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint

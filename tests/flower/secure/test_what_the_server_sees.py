@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from fedlocal.flower import node_build
+from fedlocal.flower.client import node_build
 from fedlocal.flower.node import Node
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.rounds.ledger import load_ledger

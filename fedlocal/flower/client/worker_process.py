@@ -1,4 +1,4 @@
-"""The worker process: `python -m fedlocal.flower.worker_process FOLDER TICKET READY`."""
+"""The worker process: `python -m fedlocal.flower.client.worker_process FOLDER TICKET READY`."""
 
 import faulthandler
 import json
@@ -15,7 +15,7 @@ from threading import Event, Thread
 from time import monotonic
 from traceback import format_exc
 
-from fedlocal.flower.worker import GONE, KEY, SOCKET, Process, alive
+from fedlocal.flower.client.worker import GONE, KEY, SOCKET, Process, alive
 
 WATCH_SECONDS = 0.5
 

@@ -224,7 +224,7 @@ def _started(folder: Path, worker: Worker) -> Connection:
 
 def _launch(folder: Path, worker: Worker) -> None:
     """Start the process and wait until it listens or has ended."""
-    module = "fedlocal.flower.worker_process"
+    module = "fedlocal.flower.client.worker_process"
     ready, tell = os.pipe()
     with open(ready, "rb") as answer:
         try:

@@ -7,9 +7,9 @@ import numpy as np
 from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
+from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.handshake import read_token
 from fedlocal.flower.node import Node, StaleError
-from fedlocal.flower.node_request import NodeRequest, OwnSite
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import OUT_OF_RANGE, Refused, write_refusal
 from fedlocal.flower.secure.masks import Masker

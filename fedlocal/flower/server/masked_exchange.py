@@ -8,10 +8,7 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask
 from fedlocal.flower.refusals import LOST, OUT_OF_RANGE, cause_of, read_refusal
-from fedlocal.flower.roll_call import LONGEST_PAUSE, RollCall
-from fedlocal.flower.round_requests import Request
 from fedlocal.flower.secure.fixed_point import Words, add
 from fedlocal.flower.secure.messages import (
     Shapes,
@@ -20,6 +17,9 @@ from fedlocal.flower.secure.messages import (
     with_terms,
     write_offer_request,
 )
+from fedlocal.flower.server.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask
+from fedlocal.flower.server.roll_call import LONGEST_PAUSE, RollCall
+from fedlocal.flower.server.round_requests import Request
 from fedlocal.utils.arrays import FloatArray
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ class MaskedExchange:
 
         Raises:
             OutOfRange: A site cannot mask its numbers.
-            NodesMissing, Stopped: See `fedlocal.flower.quorum.gather`.
+            NodesMissing, Stopped: See `fedlocal.flower.server.quorum.gather`.
             ConfigError: A site has lost the state of its clients.
         """
         roll_call = self.roll_call

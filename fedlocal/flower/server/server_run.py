@@ -17,14 +17,19 @@ from fedlocal.cli.run import remove_checkpoint, run_job
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import Composed, about, compose
 from fedlocal.config.unused_settings import with_lengths
-from fedlocal.flower.attendance import attendance_lines, site_entries
-from fedlocal.flower.model_delivery import deliver_models, is_personalized
-from fedlocal.flower.remote_population import FlowerNodes
-from fedlocal.flower.roll_call import RollCall
-from fedlocal.flower.run_start import meet_sites, new_roll_call, restore_sites
 from fedlocal.flower.runtime import FlowerEngine, is_masked
-from fedlocal.flower.secure.masked_population import with_masks
-from fedlocal.flower.site_data import DataChanged, adopt_data, build_with_counts, check_changes
+from fedlocal.flower.server.attendance import attendance_lines, site_entries
+from fedlocal.flower.server.masked_population import with_masks
+from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
+from fedlocal.flower.server.remote_population import FlowerNodes
+from fedlocal.flower.server.roll_call import RollCall
+from fedlocal.flower.server.run_start import meet_sites, new_roll_call, restore_sites
+from fedlocal.flower.server.site_data import (
+    DataChanged,
+    adopt_data,
+    build_with_counts,
+    check_changes,
+)
 from fedlocal.flower.sites import SITES, STOP, Stopped
 from fedlocal.rounds.checkpoints.checkpoint import (
     Checkpoint,

@@ -10,14 +10,14 @@ from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import outline
-from fedlocal.flower.node_overrides import with_preparation
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.remote_population import needs_all_sites
-from fedlocal.flower.roll_call import RollCall
-from fedlocal.flower.round_requests import RemoteClients
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
-from fedlocal.flower.site_data import adopt_data, needs_all_counts
+from fedlocal.flower.server.node_overrides import with_preparation
+from fedlocal.flower.server.remote_population import needs_all_sites
+from fedlocal.flower.server.roll_call import RollCall
+from fedlocal.flower.server.round_requests import RemoteClients
+from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
 from fedlocal.flower.sites import Site, load_sites, named
 from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import shared_digest

@@ -12,8 +12,8 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.nodes.on_nodes import OwnTableError
 from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.node import Node, clients_of
-from fedlocal.flower.node_request import NodeRequest
 from fedlocal.flower.records import read_run_spec
 from fedlocal.flower.refusals import Refused, kept_at_site
 from fedlocal.flower.runtime import is_masked

@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.flower.node import partitions_of
-from fedlocal.flower.remote_population import FlowerNodes
-from fedlocal.flower.roll_call import RollCall
-from fedlocal.flower.round_requests import RemoteClients, round_requests
-from fedlocal.flower.secure.masked_exchange import MaskedExchange, OutOfRange
-from fedlocal.flower.secure.masked_rounds import MaskedRounds
 from fedlocal.flower.secure.only_sums import as_answers, round_weights
 from fedlocal.flower.secure.summands import Summands, of_gradients, of_uploads
+from fedlocal.flower.server.masked_exchange import MaskedExchange, OutOfRange
+from fedlocal.flower.server.masked_rounds import MaskedRounds
+from fedlocal.flower.server.remote_population import FlowerNodes
+from fedlocal.flower.server.roll_call import RollCall
+from fedlocal.flower.server.round_requests import RemoteClients, round_requests
 from fedlocal.rounds.extensions.guard import Guarded, guard_of
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState

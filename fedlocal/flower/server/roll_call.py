@@ -11,8 +11,8 @@ from uuid import uuid4
 from flwr.serverapp import Grid
 
 from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
-from fedlocal.flower.objections import objection_to
 from fedlocal.flower.records import RunSpec
+from fedlocal.flower.server.objections import objection_to
 from fedlocal.flower.sites import RESUMABLE, STOP, Site, Stopped, named, save_sites
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
 from fedlocal.rounds.results.result_files import SUMMARY

@@ -5,13 +5,14 @@ from pathlib import Path
 from flwr.app import RecordDict
 from torch import Tensor
 
+from fedlocal.flower.client.masked_replies import agree, masker_of, new_offer
+from fedlocal.flower.client.node_build import node_of, restarted
+from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.handshake import read_token, write_greeting
 from fedlocal.flower.node import LostError, Node, NodeState, StaleError
-from fedlocal.flower.node_build import node_of, restarted
 from fedlocal.flower.node_data import DATA, data_version, expected_data
 from fedlocal.flower.node_file import load_records, save_records
 from fedlocal.flower.node_models import CLOSING, keep_models
-from fedlocal.flower.node_request import NodeRequest, OwnSite
 from fedlocal.flower.records import (
     TrainRequest,
     read_restart_seed,
@@ -33,7 +34,6 @@ from fedlocal.flower.refusals import (
     with_sender,
     write_refusal,
 )
-from fedlocal.flower.secure.masked_replies import agree, masker_of, new_offer
 from fedlocal.flower.secure.messages import NEW_OFFER, write_masked
 from fedlocal.flower.transport import Machine
 from fedlocal.rounds.messages.packing import Header

@@ -9,12 +9,12 @@ import torch
 from flwr.app import RecordDict
 from torch import Tensor
 
-from fedlocal.flower.attendance import site_entries
 from fedlocal.flower.node import FRESH, partitions_of
-from fedlocal.flower.quorum import gather
 from fedlocal.flower.records import read_score
-from fedlocal.flower.roll_call import RollCall
-from fedlocal.flower.round_requests import (
+from fedlocal.flower.server.attendance import site_entries
+from fedlocal.flower.server.quorum import gather
+from fedlocal.flower.server.roll_call import RollCall
+from fedlocal.flower.server.round_requests import (
     Read,
     RemoteClients,
     Request,
@@ -23,7 +23,7 @@ from fedlocal.flower.round_requests import (
     round_requests,
     upload_reader,
 )
-from fedlocal.flower.site_data import DataChanged, unadopted
+from fedlocal.flower.server.site_data import DataChanged, unadopted
 from fedlocal.flower.sites import are_numbered
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import client_metrics
@@ -160,7 +160,7 @@ class FlowerNodes(OnSites):
         read: Read,
         least: int | None,
     ) -> tuple[dict[int, Any], IntArray]:
-        """See `fedlocal.flower.quorum.gather`."""
+        """See `fedlocal.flower.server.quorum.gather`."""
         requests, write = (
             round_requests(sim, state.clients, plan),
             partial(self.write_requests, sim, state),

@@ -1,0 +1,1 @@
+"""The code behind the ServerApp: find the sites, request each round, and deliver the model."""
