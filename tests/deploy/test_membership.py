@@ -1,6 +1,7 @@
 """Sites make their own keys, pin a roster, and are added and revoked."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -138,6 +139,25 @@ def test_a_revoked_key_is_unregistered_when_the_superlink_starts(command):
     command("request again --name west")
     command(f"admit {LINK} again/request.json")
     assert site_names(LINK) == ["north", "south", "west"]
+
+
+def test_a_superlink_that_restarts_itself_registers_the_present_sites(command, monkeypatch):
+    registered = []
+
+    def supervise(program, register):
+        registered.append([Path(word).stem for word in register.command if word.endswith(".pub")])
+        if len(registered) > 1:
+            return 0
+        command(f"revoke {LINK} west")
+        place_of(LINK, "run").mkdir(parents=True)
+        save_submission(LINK, Submission("run", [], ""))
+        return 1
+
+    monkeypatch.setattr("fedlocal.flower.deploy.command.supervise", supervise)
+    monkeypatch.setattr("fedlocal.flower.deploy.command._STARTING_SECONDS", 0)
+    monkeypatch.setattr("fedlocal.flower.deploy.manager.managed", nullcontext)
+    assert "starts again" in command(f"superlink {LINK}")
+    assert [*map(set, registered)] == [{*NAMES}, {"north", "south"}]
 
 
 def test_sites_change_only_between_runs_and_a_run_keeps_its_sites(command, tmp_path):

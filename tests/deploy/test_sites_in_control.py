@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import sqlite3
+from contextlib import closing
 
 import pytest
 import torch
@@ -10,11 +12,18 @@ from safetensors.torch import load_file
 from tests.deploy.hosts import ADDRESS, LINK, deployed_hosts
 from tests.deploy.test_unattended import TABLES, summary
 from tests.flower.lab import NAMES, Lab
+from tests.flower.secure.site_numbers import find_numbers, record_numbers
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 RUN = "strategy=scaffold rounds=8 batch_size=8 dtype=float32"
 SECURE = "runtime.secure_aggregation=true"
+# The SuperLink deletes the content of a message after its delivery. This keeps a copy.
+RECORDER = """
+CREATE TABLE recorded (content BLOB);
+CREATE TRIGGER recorder AFTER UPDATE OF content ON objects
+BEGIN INSERT INTO recorded VALUES (NEW.content); END;
+"""
 
 
 def typed(hosts, host, line):
@@ -22,7 +31,7 @@ def typed(hosts, host, line):
     return hosts.log("setup").splitlines()[-1]
 
 
-def set_up_with_own_keys(hosts):
+def set_up_with_own_keys(hosts, requires_masks):
     """Do the steps of docs/site-keys.md and docs/site-rules.md; west joins a running SuperLink."""
     link = hosts.home / LINK
     shutil.rmtree(link / "superlink")
@@ -41,7 +50,8 @@ def set_up_with_own_keys(hosts):
         shutil.copy(link / "superlink/roster.json", hosts.home / name)
         typed(hosts, name, f"pin {name} roster.json")
     # South has no rules, and runs Flower's own launcher.
-    for name, required in (("north", "true"), ("west", "false")):
+    for name in ("north", "west"):
+        required = json.dumps(name == requires_masks)
         with (hosts.home / name / name / "node.toml").open("a") as file:
             file.write(f'[allow]\napps = ["{app}"]\nsecure_aggregation = {required}\n')
     hosts.start(*NAMES)
@@ -49,7 +59,7 @@ def set_up_with_own_keys(hosts):
 
 def test_a_secure_run_survives_kills_and_a_site_is_revoked(place):
     with deployed_hosts(place, has_tables=True) as hosts:
-        set_up_with_own_keys(hosts)
+        set_up_with_own_keys(hosts, requires_masks="north")
         words = f"run superlink --folder 1 {TABLES} {RUN} {SECURE}".split()
         run = hosts.command(LINK, *words, log="run")
         for done, host in ((2, "west"), (5, LINK)):
@@ -80,3 +90,30 @@ def test_a_secure_run_survives_kills_and_a_site_is_revoked(place):
         load_file(one / "model.safetensors") for one in (lab.folder, place / "west/west/models/1")
     )
     torch.testing.assert_close(*models, rtol=0, atol=1e-6)
+
+
+def test_the_superlink_stores_no_number_of_a_single_site(place, monkeypatch):
+    (lab := Lab(place / "twin")).pin_keys()
+    numbers = record_numbers(monkeypatch)
+
+    def share_found(folder, masks):
+        """Run on the hosts, and search for the numbers of the same run in this process."""
+        line = f"strategy=scaffold rounds=2 batch_size=8 dtype=float64 device=cpu {masks}"
+        assert hosts.call(*f"run superlink --folder {folder} {TABLES} {line}".split())[0] == 0
+        numbers.clear()
+        lab.folder = lab.home / folder
+        lab.run(line)
+        assert summary(place / LINK / folder)["params_sha256"] == lab.summary()["params_sha256"]
+        assert len(numbers) > 50
+        with closing(sqlite3.connect(database, timeout=60)) as connection:
+            pieces = [content for (content,) in connection.execute("SELECT * FROM recorded")]
+        pieces.append(hosts.log(LINK).encode())
+        return len(find_numbers(numbers, place / LINK, pieces)) / len(numbers)
+
+    with deployed_hosts(place, has_tables=True) as hosts:
+        set_up_with_own_keys(hosts, requires_masks=None)
+        database = place / LINK / "superlink/state.db"
+        with closing(sqlite3.connect(database, timeout=60)) as connection:
+            connection.executescript(RECORDER)
+        assert share_found("masked", SECURE) == 0
+        assert share_found("plain", "") > 0.9

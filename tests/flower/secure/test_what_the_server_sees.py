@@ -9,7 +9,7 @@ from fedlocal.flower.client import node_build
 from fedlocal.flower.node import Node
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.vectors.trees import leaves
+from tests.flower.secure.site_numbers import find_numbers, record_numbers
 from tests.flower.secure.traffic import masked_payloads, payload, run, site_of, step_of
 
 GREETING = {
@@ -22,42 +22,16 @@ GREETING = {
 ANSWER = {"uploads": {"payloads"}, "about": {"version", "sizes"}}
 
 
-@pytest.fixture
-def own_numbers(monkeypatch):
-    """The numbers in the uploads and gradients of single sites."""
-    numbers, train, gradients = [], Node.train, Node.gradients
-
-    def noted(tree):
-        for tensor in leaves(tree):
-            # Zeros and counters say nothing about a site.
-            numbers.extend(x for x in tensor.ravel().tolist() if abs(x - round(x)) > 1e-9)
-        return tree
-
-    def trained(*arguments):
-        state, uploads = train(*arguments)
-        return state, noted(uploads)
-
-    monkeypatch.setattr(Node, "train", trained)
-    monkeypatch.setattr(Node, "gradients", lambda *arguments: noted(gradients(*arguments)))
-    return numbers
-
-
 def replies(lab):
     return [one for one in lab.messages if one.metadata.reply_to_message_id]
 
 
 def found_at_server(lab, numbers, printed):
-    """Return those of the numbers that are in a reply, a file or the log, as bytes or as text."""
+    """Return those of the numbers that are in a reply, a file or the log."""
     pieces = [printed.encode()]
     for reply in replies(lab):
         pieces += [payload(reply) if "uploads" in reply.content else str(reply.content).encode()]
-    for file in filter(lambda path: path.is_file(), lab.folder.rglob("*")):
-        pieces.append(file.read_bytes())
-        if file.suffix == ".npz":
-            with np.load(file) as arrays:
-                pieces += [array.tobytes() for array in arrays.values()]
-    seen = b"".join(pieces)
-    return [x for x in numbers if np.float64(x).tobytes() in seen or repr(x)[:13].encode() in seen]
+    return find_numbers(numbers, lab.folder, pieces)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +42,8 @@ def found_at_server(lab, numbers, printed):
         "strategy=local_adam",
     ],
 )
-def test_no_number_of_a_single_site_reaches_the_server(lab, own_numbers, method, capsys, caplog):
+def test_no_number_of_a_single_site_reaches_the_server(lab, monkeypatch, method, capsys, caplog):
+    own_numbers = record_numbers(monkeypatch)
     run(lab, f"{method} rounds=3 checkpoint.keep=true")
     assert len(own_numbers) > 200
     assert not found_at_server(lab, own_numbers, capsys.readouterr().out + caplog.text)

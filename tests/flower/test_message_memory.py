@@ -1,0 +1,26 @@
+"""A long-lived process frees large objects that only reference cycles keep."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import gc, threading, weakref
+from fedlocal.flower.message_memory import keep_freeing_messages
+
+class Message:
+    def __init__(self, size):
+        self.cycle, self.content = self, b"x" * size
+
+gc.disable()
+keep_freeing_messages()
+for size in (20_000_000, 60_000_000):
+    freed = threading.Event()
+    weakref.finalize(Message(size), freed.set)
+    assert freed.wait(60)
+    # Let the collecting thread measure the process without a message.
+    threading.Event().wait(2)
+"""
+
+
+def test_messages_are_freed_without_automatic_collections():
+    assert subprocess.run([sys.executable, "-c", PROGRAM], check=False).returncode == 0
