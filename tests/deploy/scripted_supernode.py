@@ -23,7 +23,7 @@ from flwr.supernode.cli import flower_supernode
 from fedlocal.flower.flower_internals import server_identity
 
 NODE = 9
-APP = Path("app.fab").read_bytes()
+APP = Path("app.fab")
 FAILURES = {"ended": RunNotRunningException, "error": RuntimeError}
 waiting, objects = [1, 2], {}
 
@@ -49,13 +49,13 @@ def send(reply, tree, seconds):
 
 def get_run(run_id):
     run = Run.create_empty(run_id)
-    run.fab_hash, run.series_id = sha256(APP).hexdigest(), run_id
-    run.fab_id, run.fab_version = get_fab_metadata(APP)
+    run.fab_hash, run.series_id = sha256(APP.read_bytes()).hexdigest(), run_id
+    run.fab_id, run.fab_version = get_fab_metadata(APP.read_bytes())
     return run
 
 
 def get_app(digest, run):
-    return Fab(digest, APP, {})
+    return Fab(digest, APP.read_bytes(), {})
 
 
 def fail(call, run):
@@ -74,6 +74,7 @@ def confirm(run, name):
     fail("confirm", run)
 
 
-calls = NODE, receive, send, get_run, get_app, pull, lambda *_: None, confirm
-start_client_internal._init_connection = lambda **_: nullcontext(calls)
-flower_supernode()
+if __name__ == "__main__":
+    calls = NODE, receive, send, get_run, get_app, pull, lambda *_: None, confirm
+    start_client_internal._init_connection = lambda **_: nullcontext(calls)
+    flower_supernode()
