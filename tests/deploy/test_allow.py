@@ -17,7 +17,7 @@ from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.superlink_and_supernode import supernode_program
 from fedlocal.flower.flower_internals import server_identity
-from fedlocal.flower.refusals import DIFFERENT, read_refusal
+from fedlocal.flower.refusals import DIFFERENT, STALE, read_refusal, write_refusal
 
 ECHO = """
 from flwr.app import ConfigRecord, Message, RecordDict
@@ -165,6 +165,16 @@ def test_the_log_has_a_line_for_each_change(site):
     assert [(entry["overrides"], int(entry["run"])) for entry in entries] == asked
     assert entries[0]["app"] == site.bundle.hash and entries[0]["time"].endswith("+00:00")
     assert site.log.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(("cause", "logged"), [(DIFFERENT, [None, "no scores"]), (STALE, [None])])
+def test_the_log_has_the_refusals_of_an_allowed_app(site, monkeypatch, cause, logged):
+    def refusing(message, context):
+        return Message(write_refusal(cause, "no scores"), reply_to=message)
+
+    monkeypatch.setattr(Bundle, "load", lambda *_: refusing)
+    assert read_refusal(site.ask("K=2").content) == (cause, "no scores")
+    assert [json.loads(line)["refusal"] for line in site.log.read_text().splitlines()] == logged
 
 
 def test_the_log_continues_after_a_cut_line(site):

@@ -71,6 +71,9 @@ def test_a_secure_run_survives_kills_and_a_site_is_revoked(place):
         plain = f"run superlink --folder 2 {TABLES} rounds=1".split()
         code, output = hosts.call(*plain)
         assert code == 1 and "site north" in output and "allow.secure_aggregation" in output
+        code, output = hosts.call(*plain, SECURE, "evaluate.clients=true")
+        entry = json.loads((place / "west/west/audit.jsonl").read_text().splitlines()[-1])
+        assert code == 1 and "allow.scores" in output and "allow.scores" in entry["refusal"]
         hosts.supervised.remove("north")
         typed(hosts, LINK, "revoke superlink north")
         assert hosts.wait(hosts.services["north"], 180) != 0

@@ -38,8 +38,8 @@ def masker_of(node: Node, request: NodeRequest, site: OwnSite) -> Masker | None:
     is_asked = request.content.config_records["pact"].get("scores")
     if (is_asked or node.sim.client_test is not None) and not site.allows_scores:
         raise Refused(
-            "the run would send its scores unmasked; give evaluate.clients=false, or set scores ="
-            " true under [allow] in its node.toml"
+            "the run would send its scores unmasked, which its rule allow.scores forbids; give"
+            " evaluate.clients=false, or set scores = true under [allow] in its node.toml"
         )
     run = read_token(request.content)
     try:

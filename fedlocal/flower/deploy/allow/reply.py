@@ -10,7 +10,7 @@ from fedlocal.flower.deploy.allow.admission import Task, check_task
 from fedlocal.flower.deploy.allow.audit_log import log_task
 from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
-from fedlocal.flower.refusals import DIFFERENT, with_sender, write_refusal
+from fedlocal.flower.refusals import DIFFERENT, read_refusal, with_sender, write_refusal
 from fedlocal.flower.wire_numbers import ErrorCode
 from fedlocal.utils.escaping import visible
 
@@ -32,15 +32,26 @@ def reply_to(
     """
     task = Task(kind, message.metadata.run_id, Bundle(app), context.run_config, _overrides(message))
     decision = _decide(node_folder, task)
-    try:
-        log_task(node_folder, task, str(decision) if isinstance(decision, NotAllowed) else None)
-    except OSError as error:
-        decision = _failure("the audit log cannot be written", error)
+    refusal = str(decision) if isinstance(decision, NotAllowed) else None
+    decision = _log(node_folder, task, refusal) or decision
     if isinstance(decision, NotAllowed):
         return _refuse(str(decision), task, message, context)
     context.node_config["requires-secure-aggregation"] = decision.secure_aggregation
     context.node_config["allows-scores"] = decision.scores
-    return _run(task.bundle, node_folder / APPS, message, context)
+    reply = _run(task.bundle, node_folder / APPS, message, context)
+    # The ClientApp applies the rules that need the built run: scores, the roster and the sums.
+    if reply.has_content() and (refused := read_refusal(reply.content)) and refused[0] == DIFFERENT:
+        _log(node_folder, task, refused[1])
+    return reply
+
+
+def _log(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | None:
+    """Log a decision; return a refusal if that fails."""
+    try:
+        log_task(node_folder, task, refusal)
+    except OSError as error:
+        return _failure("the audit log cannot be written", error)
+    return None
 
 
 def _overrides(message: Message) -> str | None:
