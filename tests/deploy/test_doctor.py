@@ -216,7 +216,7 @@ def test_data_and_state(deployment, superlink_like, tmp_path):
             "1 examples [1], regression targets [1, 1]; the target is y, the inputs are a"
         )
         assert "cannot be written" in found["state"].text
-        assert found["keys"].text == "all known"
+        assert found["keys"].text == "no unknown key in node.toml"
         set_node(node, data="none.csv", state=str(tmp_path))
         found = failures(node)
         assert f"no local data at {node}/none.csv" in found.pop("data")

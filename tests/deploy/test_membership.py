@@ -11,9 +11,17 @@ from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.folders import public_keys, site_names
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.manager import Manager
-from fedlocal.flower.deploy.submissions import Submission, place_of, save_submission
+from fedlocal.flower.deploy.run_sites import sites_of
+from fedlocal.flower.deploy.submissions import (
+    SUBMITTED,
+    Submission,
+    load_submissions,
+    place_of,
+    save_submission,
+)
 from fedlocal.flower.roster import load_roster
 from fedlocal.flower.sites import Site, save_sites
+from fedlocal.utils.folder_lock import lock_folder
 from tests.deploy.test_command import called
 
 NAMES = ["west", "north", "south"]
@@ -167,9 +175,46 @@ def test_sites_change_only_between_runs_and_a_run_keeps_its_sites(command, tmp_p
     save_submission(LINK, Submission("run", [], "", "stopped"))
     command(f"revoke {LINK} west")
     save_sites(tmp_path, [*map(Site, NAMES)])
-    assert Manager(LINK, None)._sites_of(tmp_path) == NAMES[1:]
+    assert sites_of(LINK, tmp_path) == NAMES[1:]
     (tmp_path / "metrics.csv").write_text("round\n1\n")
-    assert Manager(LINK, None)._sites_of(tmp_path) == NAMES
+    assert sites_of(LINK, tmp_path) == NAMES
+
+
+def test_the_operator_learns_which_roster_a_secure_run_needs(command):
+    def submit(settings, state="stopped", code=0):
+        with lock_folder(LINK / SUBMITTED):
+            output = command(f"run {LINK} --folder r --detach {settings}", code)
+        (submission,) = load_submissions(LINK)
+        assert submission.is_active == (code == 0)
+        submission.state = state
+        save_submission(LINK, submission)
+        return output
+
+    secure, first = "runtime.secure_aggregation=true", load_roster(ROSTER).fingerprint
+    (LINK / SUBMITTED).mkdir()
+    assert "pinned" not in submit(secure)
+    save_sites(Path("r"), [*map(Site, NAMES)])
+    Path("r/metrics.csv").write_text("round\n1\n")
+    command("request east")
+    advice = f"sites west, north, south have pinned {LINK}/rosters/{first}.json"
+    assert advice in command(f"admit {LINK} east/request.json") and advice in submit(secure)
+    lost = "cannot continue after the revocation of site south"
+    assert lost in command(f"revoke {LINK} south") and lost in submit(secure, "finished", code=2)
+    assert lost not in submit(secure, "finished")
+    assert lost in submit(f"{secure} rounds=9", code=2)
+    assert lost not in submit("rounds=9")
+
+
+def test_a_site_sees_which_keys_a_new_roster_changes(command):
+    assert "last pinned" not in command(f"pin north {ROSTER}") + command(f"pin north {ROSTER}")
+    command(f"revoke {LINK} west south")
+    command("request again --name west")
+    command(f"admit {LINK} again/request.json")
+    output = command(f"pin north {ROSTER}")
+    assert "added since the last pinned roster: west\n" in output
+    assert "removed since the last pinned roster: west, south\n" in output
+    Path("north/roster.json").write_text("{")
+    assert load_roster(ROSTER).fingerprint in command(f"pin north {ROSTER}")
 
 
 def test_a_deployment_of_init_gains_a_site(command, deployment):

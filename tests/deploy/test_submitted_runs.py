@@ -230,3 +230,11 @@ def test_an_app_is_stored_without_environments_and_data(tmp_path):
     (tmp_path / "app/large.json").write_bytes(bytes(11 << 20))
     with pytest.raises(ValueError, match="more than 10 MB"):
         store_app(tmp_path / "app", stored)
+
+
+def test_a_refused_run_does_not_hide_the_last_answer_of_a_site(link, capsys):
+    save_sites(link.folder, [Site("0", version="1", last_answer="2026-01-02T03:04:05+00:00")])
+    called(capsys, "run", link.superlink, "--folder", "refused", "--detach")
+    save_sites(Path("refused"), [Site("0", version="2")])
+    site = json.loads(called(capsys, "status", link.superlink, "--json")[1])["sites"][0]
+    assert (site["last_answer"], site["version"]) == ("2026-01-02T03:04:05+00:00", "2")

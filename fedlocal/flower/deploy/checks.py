@@ -100,7 +100,9 @@ def keys(config: Mapping[str, Value]) -> str:
     for key in others:
         if near := did_you_mean(key, KEYS):
             raise ValueError(f"unknown key node-config.{key}{near}; see node.toml")
-    return f"left to your own apps: {', '.join(others)}" if others else "all known"
+    return (
+        f"left to your own apps: {', '.join(others)}" if others else "no unknown key in node.toml"
+    )
 
 
 def unique_partitions(nodes: Sequence[NodeSettings]) -> str:

@@ -31,7 +31,8 @@ _STARTING_SECONDS = 30.0
 _ENDED = (
     "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason. If"
     " all checks pass, wait: after a node or its SuperLink was killed, the node can reconnect"
-    " after one minute."
+    " after one minute. If a node still gets code 2004 then, its key was revoked or never admitted;"
+    " ask the coordinator."
 )
 
 
@@ -96,7 +97,10 @@ def _hash(options: argparse.Namespace) -> int:
 
     app: Path | None = options.app
     if app is not None and (not app.is_dir() or (app / folders.NODE_KEY).exists()):
-        raise ValueError(f"{app} is not an app's folder; for runs without --app, give no folder")
+        raise ValueError(
+            f"{app} is not an app's folder; for runs without --app, give no folder, and for a .fab"
+            " file use sha256sum"
+        )
     print(app_hash(app))
     return 0
 

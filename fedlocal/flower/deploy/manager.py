@@ -14,8 +14,8 @@ import tomli_w
 
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.control_api import ControlApi, FlowerRun
-from fedlocal.flower.deploy.folders import site_names
 from fedlocal.flower.deploy.membership import revoked_keys
+from fedlocal.flower.deploy.run_sites import sites_of
 from fedlocal.flower.deploy.status import last_row
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
@@ -26,11 +26,11 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
     warn_once,
 )
-from fedlocal.flower.sites import RESUMABLE, STOP, SUPERLINK_FAILED, load_sites
+from fedlocal.flower.sites import RESUMABLE, STOP, SUPERLINK_FAILED
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use, lock_folder
-from fedlocal.utils.reading import FileRefused, read_json
+from fedlocal.utils.reading import read_json
 
 # Seconds between two looks at the submissions, and for `flwr run`.
 PAUSE_SECONDS, START_SECONDS = 2.0, 300.0
@@ -149,7 +149,7 @@ class Manager:
             "overrides": shlex.join(submission.overrides),
             "folder": submission.folder,
             "directory": submission.directory,
-            "sites": " ".join(self._sites_of(Path(submission.folder))),
+            "sites": " ".join(sites_of(self._superlink, Path(submission.folder))),
         }
         write_atomically(file := place / "run-config.toml", tomli_w.dumps(config))
         command = [programs.flower("flwr"), "run", str(place / "app"), programs.CONNECTION]
@@ -169,15 +169,6 @@ class Manager:
         with suppress(ValueError, KeyError):
             reason = json.loads(done.stdout)["error-message"]
         raise RuntimeError(f"flwr run failed: {' '.join(reason.split())[-500:]}")
-
-    def _sites_of(self, folder: Path) -> list[str]:
-        """Assign a run's partitions; a run that has begun keeps its sites."""
-        has_begun = last_row(folder) or (folder / "checkpoint").exists()
-        # The run itself reports a damaged file.
-        with suppress(FileRefused):
-            if has_begun and (sites := load_sites(folder)):
-                return [site.name for site in sites]
-        return site_names(self._superlink)
 
     def _set(
         self, submission: Submission, state: State, message: str = "", resumes: bool = False

@@ -1,12 +1,13 @@
 """`fedlocal-deploy request`, `admit`, `revoke` and `pin`."""
 
 from argparse import Namespace
+from contextlib import suppress
 from pathlib import Path
 
 from fedlocal.flower.deploy import membership
 from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.machine_settings import REQUEST
-from fedlocal.flower.deploy.submissions import SUBMITTED
+from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions
 from fedlocal.flower.roster import FEWEST_SITES, ROSTER, Roster, fingerprint, load_roster
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
@@ -39,7 +40,15 @@ def pin(options: Namespace) -> int:
     if options.roster is None:
         _show(load_roster(options.folder / ROSTER))
         return 0
-    _show(membership.pin_roster(options.folder, options.roster))
+    before = None
+    # Pinning also replaces a damaged roster.
+    with suppress(OSError, ValueError):
+        before = load_roster(options.folder / ROSTER)
+    _show(roster := membership.pin_roster(options.folder, options.roster))
+    if before is not None:
+        for change, one, other in (("added", roster, before), ("removed", before, roster)):
+            if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
+                print(f"keys {change} since the last pinned roster: {', '.join(names)}")
     print("compare the fingerprint with every other site on this roster, by phone")
     return 0
 
@@ -60,7 +69,20 @@ def _announce(superlink: Path, roster: Roster) -> int:
         print(
             visible(f"no SuperLink is running with {superlink}; it applies the roster at its start")
         )
+    _show_unfinished_runs(superlink)
     return 0
+
+
+def _show_unfinished_runs(superlink: Path) -> None:
+    # This imports Flower, which the commands of a site need not wait for.
+    from fedlocal.flower.deploy.run_sites import SiteRevoked, roster_advice
+
+    for submission in load_submissions(superlink):
+        try:
+            if submission.state != "finished" and (advice := roster_advice(superlink, submission)):
+                print(visible(advice))
+        except SiteRevoked as error:
+            print(visible(str(error)))
 
 
 def _show(roster: Roster) -> None:

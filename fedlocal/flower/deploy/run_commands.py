@@ -12,6 +12,7 @@ from time import monotonic, sleep, strftime
 
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.machine_settings import load_port
+from fedlocal.flower.deploy.run_sites import roster_advice
 from fedlocal.flower.deploy.status import last_row, status_lines, status_of
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
@@ -45,7 +46,8 @@ def run(
     """Submit a run, and follow it unless `detach`; return 0 only if it has finished or is detached.
 
     Raises:
-        ValueError: The SuperLink is not running, or the folder is in use by another run.
+        ValueError: The SuperLink is not running, the folder is in use by another run, or a secure
+            run needs a revoked site.
     """
     _check_running(superlink)
     path = os.path.abspath((folder or Path(strftime("outputs/%Y-%m-%d/%H-%M-%S"))).expanduser())
@@ -55,6 +57,10 @@ def run(
     wanted = Submission(path, [*["runtime=flower"] * (not has_runtime), *overrides], os.getcwd())
     before = load_submission(superlink, path)
     if before is None or not before.is_active:
+        # Repeating a finished run only delivers its model, which does not need all sites.
+        is_done = before and before.state == "finished" and before.overrides == wanted.overrides
+        if not is_done and (advice := roster_advice(superlink, wanted)):
+            _say(advice)
         _submit(superlink, wanted, app)
     elif before.overrides != wanted.overrides:
         raise ValueError(

@@ -11,7 +11,7 @@ from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
-from fedlocal.flower.sites import Site, load_sites
+from fedlocal.flower.sites import load_sites
 from fedlocal.utils.reading import read_json
 
 # Endings of the names of the metrics that the text shows; the JSON has all.
@@ -26,10 +26,9 @@ def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
         online = [key.strip() for key in api.online_keys()]
     except ConnectionError:
         online = None
-    known: dict[str, Site] = {}
-    for submission in submissions:
-        sites = load_sites(Path(submission.folder))
-        known |= {site.name: site for site in sites if site.version}
+    sites = [site for one in submissions for site in load_sites(Path(one.folder))]
+    versions = {site.name: site.version for site in sites if site.version}
+    answers = dict(sorted((site.name, site.last_answer) for site in sites))
     keys = {
         key.stem: ssh_as_pem(key.read_bytes()).strip() for key in folders.public_keys(superlink)
     }
@@ -42,8 +41,8 @@ def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
             {
                 "name": name,
                 "connected": keys.get(name) in (online or ()) if is_known else None,
-                "last_answer": (name in known and known[name].last_answer) or None,
-                "version": known[name].version if name in known else None,
+                "last_answer": answers.get(name) or None,
+                "version": versions.get(name),
             }
             for name in folders.site_names(superlink)
         ],

@@ -31,7 +31,7 @@ _PARTIAL = "two sums over different sites can reveal a site's update"
 def check_maskable(sim: Simulation) -> None:
     """Raise ConfigError, with the reason, if the run cannot use secure aggregation."""
     for reason in _obstacles(sim):
-        raise refusal(reason)
+        raise refusal(f"{reason}. docs/secure-aggregation.md lists the supported methods")
     _try_server_step(sim)
 
 

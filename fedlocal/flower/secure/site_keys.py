@@ -33,8 +33,9 @@ def load_masker(folder: str, partition: int, num_partitions: int, run: str) -> M
     if (names.index(roster.name_of(key)), len(names)) != (partition, num_partitions):
         raise ValueError(
             f"every sum must cover exactly the sites that it has pinned ({', '.join(names)}), and"
-            f" the run has {num_partitions} sites with this one in place {partition + 1}; pin the"
-            " roster of this run"
+            f" the run's {num_partitions} sites differ. For a new run, pin the coordinator's"
+            " current roster (and restart the node before `flwr run`); for a resumed run, pin the"
+            " roster with which it began"
         )
     return Masker(roster, key, partition, run)
 

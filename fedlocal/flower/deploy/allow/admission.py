@@ -41,7 +41,8 @@ def check_task(task: Task, rules: Rules) -> None:
     if task.kind != CLIENT_TASK:
         raise NotAllowed("apps", f"only ClientApps may run, and this task is a {task.kind}")
     if task.bundle.hash not in rules.apps:
-        raise NotAllowed("apps", f"the app {task.bundle.hash} is not listed")
+        advice = "the site can review it, and add the output of `fedlocal-deploy hash` to its rules"
+        raise NotAllowed("apps", f"the app {task.bundle.hash} is not listed; {advice}")
     _check_run_config(task, rules)
     settings = parse_settings(task.overrides or "")
     check_overrides(settings, rules.settings, task.bundle.files)
