@@ -54,8 +54,8 @@ class Roster:
             if public_key(text) == key.public_key():
                 return name
         raise ValueError(
-            f"the roster of the sites {', '.join(self.keys)} does not have this site's key; ask"
-            " the coordinator to admit this site"
+            f"the roster of the sites {', '.join(self.keys)} does not have this site's key; a"
+            " site can pin only a roster from after the coordinator has admitted it"
         )
 
 

@@ -10,7 +10,7 @@ from time import monotonic
 
 from fedlocal.flower.deploy import checks, folders, membership_commands
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.allow.rules import load_rules
+from fedlocal.flower.deploy.allow.rules import NO_RULES, load_rules
 from fedlocal.flower.deploy.arguments import parse
 from fedlocal.flower.deploy.describe import describe
 from fedlocal.flower.deploy.doctor import examine
@@ -151,7 +151,7 @@ def _supernode(options: argparse.Namespace) -> int:
     settings = replace(
         settings, superlink=options.superlink or settings.superlink, node_config=config
     )
-    print(f"rules of this site: {load_rules(folder) or 'none, so any app may run'}")
+    print(f"rules of this site: {load_rules(folder) or NO_RULES}")
     port = options.port or free_port()
     program = programs.supernode_program(folder, settings, port, insecure=options.insecure)
     return _run(folder, program, None, options.dry_run)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy import checks, folders, network_checks
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.allow.rules import load_rules
+from fedlocal.flower.deploy.allow.rules import NO_RULES, load_rules
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -85,7 +85,7 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
         _check("programs", _installed),
         *([] if insecure else _node_files(folder)),
         *_node_settings(settings),
-        *([] if rules is None else [Check("rules", True, str(rules))]),
+        Check("rules", True, str(rules or NO_RULES)),
         *_connection(settings.superlink, ca),
     ]
 

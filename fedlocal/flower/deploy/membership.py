@@ -50,7 +50,10 @@ def create_site(folder: Path, name: str) -> str:
     check_names([name])
     for file in (folder / one for one in (NODE_KEY, NODE_SETTINGS, REQUEST, ROSTER)):
         if file.exists():
-            raise FileExistsError(f"{file} exists, and nothing is overwritten; give a new folder")
+            raise FileExistsError(
+                f"{file} exists, and nothing is overwritten; give a new folder. To replace a key,"
+                f" also give --name, and then copy {NODE_SETTINGS} with the site's rules there"
+            )
     private, public = certificates.node_key_pair()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(folder / NODE_KEY, private, 0o600)

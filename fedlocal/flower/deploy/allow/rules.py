@@ -19,6 +19,7 @@ KEYS = ("apps", "secure_aggregation", "scores", "settings")
 _SETTING = re.compile(
     r"(?!(hydra|per_strategy)\b)[A-Za-z][\w-]*(\.[A-Za-z0-9][\w-]*)*((\._target_)?=.+)?"
 )
+NO_RULES = "none, so any app may run"
 
 
 @dataclass(frozen=True)
