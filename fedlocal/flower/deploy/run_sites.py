@@ -34,7 +34,7 @@ def roster_advice(superlink: Path, submission: Submission) -> str:
     Raises:
         SiteRevoked: The run cannot continue with any roster.
     """
-    settings = dict(one.lstrip("+").partition("=")[::2] for one in submission.overrides)
+    settings = dict(one.lstrip("+").split("=", 1) for one in submission.overrides if "=" in one)
     if settings.get("runtime.secure_aggregation", "").lower() != "true":
         return ""
     if (names := sites_of(superlink, Path(submission.folder))) == site_names(superlink):
