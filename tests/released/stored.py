@@ -82,6 +82,26 @@ INTERRUPTED_RUNS = {
         " strategy=fedavg"
     ),
 }
+# Runs with settings of 0.5, and on files that later versions read differently.
+INTERRUPTED_RUNS_SINCE_0_5 = {
+    "client_adam": f"{_SYNTHETIC} strategy=fedadam inner=adam participation=0.5",
+    "rotated_images": (
+        "dataset=npz dataset.path=text/images.npz model=logistic augment=crop_flip"
+        " augment.padding=1 augment.rotation=20 strategy=fedavg"
+    ),
+    "byte_tokens": f"{_TOKENS} dataset.path=text/bytes.bin",
+    "json_lines_as_text": f"{_TOKENS} dataset.path=text/chats.jsonl",
+    "chinese_reviews": (
+        "dataset=text_csv dataset.path=text/reviews.csv dataset.length=5 K=2 partition=iid"
+        " model.embedding=2 model.filters=2"
+    ),
+    "class_lists": "dataset=huggingface dataset.path=text/shards model=logistic K=2 partition=iid",
+}
+# A sweep whose baselines 0.5 trains with SGD at the learning rate of Adam.
+BASELINES = (
+    "dataset=synthetic model=logistic K=4 H=3 steps=60 dtype=float64 device=cpu evaluate.every=60"
+    " checkpoint.every=1 strategy=fedavg inner=adam lr=0.01 baselines=true"
+).split()
 INTERRUPTED_LENGTH = (
     "H=2 batch_size=4 rounds=16 dtype=float64 device=cpu evaluate.every=16 checkpoint.every=1"
 )
@@ -191,6 +211,8 @@ def store(target: Path, tree: Path) -> None:
         shutil.rmtree(here / "files")
         if (tree / "conf/dataset/tokens.yaml").exists():
             ends |= store_interrupted_runs(tree, here)
+        if (tree / "conf/inner").exists():
+            ends |= store_baselines(tree, here)
         if (tree / "conf/privacy").exists():
             store_private_runs(tree, here)
         (here / "ends.json").write_text(json.dumps(ends, indent=1) + "\n")
@@ -230,13 +252,27 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
     """Store `INTERRUPTED_RUNS` with their data, and return the ends of uninterrupted runs."""
     write_token_files(here / "text")
     write_chats_and_model(here / "text")
-    ends = {}
-    for name, settings in INTERRUPTED_RUNS.items():
+    ends, runs = {}, INTERRUPTED_RUNS
+    if (tree / "conf/inner").exists():
+        write_files_since_0_5(here / "text")
+        runs = runs | INTERRUPTED_RUNS_SINCE_0_5
+    for name, settings in runs.items():
         run, folder = f"{settings} {INTERRUPTED_LENGTH}".split(), f"unfinished/{name}"
         _finish(_start(tree, here, *run, "hydra.run.dir=whole"))
         ends[folder] = end_of(here / "whole", (*ENDS, *EXACT_ENDS))
         shutil.rmtree(here / "whole")
         _interrupt(_start(tree, here, *run, f"hydra.run.dir={folder}"), here / folder)
+    return ends
+
+
+def store_baselines(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
+    """Store `BASELINES`, interrupted in its second job, and return the ends of all its jobs."""
+    _finish(_start(tree, here, "-m", *BASELINES, "hydra.sweep.dir=whole"))
+    jobs = sorted(path.parent for path in here.glob("whole/*/summary.json"))
+    ends = {f"baselines/{job.name}": end_of(job) for job in jobs}
+    shutil.rmtree(here / "whole")
+    sweep = _start(tree, here, "-m", *BASELINES, "hydra.sweep.dir=baselines")
+    _interrupt(sweep, here / "baselines/1")
     return ends
 
 
@@ -310,6 +346,24 @@ def write_token_files(folder: Path) -> None:
     # The alphabet includes the characters beyond `max_tokens`, which shift the others' numbers.
     text = "the sea sees the shore. " * 10 + "A QUIZ!"
     (folder / "input.txt").write_text(text, encoding="utf-8")
+
+
+def write_files_since_0_5(folder: Path) -> None:
+    """Write the data of `INTERRUPTED_RUNS_SINCE_0_5`."""
+    from datasets import ClassLabel, Dataset
+
+    rng, y = np.random.default_rng(3), np.arange(24) % 2
+    x = (rng.random((24, 1, 6, 6)) * 100 + 90 * y[:, None, None, None]).astype(np.uint8)
+    np.savez(folder / "images.npz", x_train=x, y_train=y, client_ids=np.arange(24) // 8)
+    rng.integers(0, 2, 800).astype(np.uint8).tofile(folder / "bytes.bin")
+    phrases = ("很好吃", "太慢了", "味道不错", "不好吃", "送得很快")
+    reviews = (f"{1 + i % 2},{phrases[i % 5]} {phrases[i % 2]}\n" for i in range(40))
+    (folder / "reviews.csv").write_text("".join(reviews), encoding="utf-8")
+    for number, names in enumerate((["cat", "dog", "fox"], ["dog", "fox"])):
+        labels = np.arange(18) % len(names)
+        columns = {"x": (rng.random((18, 2)) + labels[:, None]).tolist(), "label": labels}
+        shard = Dataset.from_dict(columns).cast_column("label", ClassLabel(names=names))
+        shard.to_parquet(folder / f"shards/data/train-0000{number}-of-00002.parquet")
 
 
 def write_chats_and_model(folder: Path) -> None:

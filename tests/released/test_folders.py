@@ -94,6 +94,17 @@ def test_a_sweep_goes_on(stored, cli):  # noqa: F811
     assert digests(stored / "sweep/0") == before
 
 
+def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):  # noqa: F811
+    folders = Path(__file__).parent / "409c62e/folders"
+    shutil.copytree(folders / "baselines", here / "baselines")
+    assert cli("resume=baselines").code == 0
+    ends = json.loads((folders / "ends.json").read_text())
+    jobs = [f"baselines/{path.name}" for path in sorted(here.glob("baselines/[0-9]*"))]
+    assert jobs == [name for name in ends if name.startswith("baselines/")]
+    for job in jobs:
+        assert end_of(here / job) == pytest.approx(ends[job], rel=1e-10)
+
+
 def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):  # noqa: F811
     before = digests(stored)
     assert "(finished before)" in cli("resume=finished").out
