@@ -4,6 +4,7 @@ from fedlocal.data.clients import LARGE_POOL
 from fedlocal.rounds.checkpoints.fingerprint import Identity
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import PowerOfChoice
+from fedlocal.utils.formats import parse_release
 
 
 def changed_draws(saved: Identity, sim: Simulation) -> str:
@@ -14,7 +15,7 @@ def changed_draws(saved: Identity, sim: Simulation) -> str:
     among those with equal losses.
     """
     sizes, affected = sim.clients.sizes, list[str]()
-    began = tuple(map(int, saved.version.split(".")[:2]))
+    began = parse_release(saved.version)
     if began < (0, 3) and sizes.max() >= LARGE_POOL:
         affected.append(
             f"that hold {LARGE_POOL:,} examples or more, and use few of them in a round,"

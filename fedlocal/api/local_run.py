@@ -13,7 +13,7 @@ from fedlocal.api.private_calls import from_checkpoint, mark_killed, without_che
 from fedlocal.rounds.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.rounds.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
 from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.rounds.checkpoints.fingerprint import has_same_settings, identity_of
 from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.privacy.checks import why_not_resumed
@@ -95,7 +95,9 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
     now = identity_of(sim, saved.identity)
     if difference := saved.identity.difference(now):
         other = saved.identity.version != now.version
-        hint = "; loaders of fedlocal.data may need reading=1, 2 or 3, see docs/formats.md" * other
+        hint = (
+            "; loaders of fedlocal.data may need an earlier reading=, see docs/formats.md" * other
+        )
         if sim.account is not None and not other:
             hint = (
                 "; with a target epsilon the noise depends on the number of rounds: set"
@@ -116,7 +118,9 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
     progress = continued(sim, saved.progress)
     if saved.identity.version == now.version:
         return progress
-    compared = "its method and settings are not compared"
+    compared = "but its method and settings cannot be shown to be"
+    if has_same_settings(saved.identity, sim):
+        compared = "and so are its method and settings"
     if sim.account is not None:
         progress = from_checkpoint(sim, saved._replace(progress=progress), place, every)
         compared = "and so are its method and privacy settings"

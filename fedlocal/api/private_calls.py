@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, has_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import settings_digest
+from fedlocal.rounds.checkpoints.fingerprint import has_same_settings
 from fedlocal.rounds.checkpoints.lost_rounds import (
     latest_next_checkpoint,
     next_checkpoint,
@@ -49,7 +49,7 @@ def from_checkpoint(sim: Simulation, saved: Checkpoint, place: Path, every: int)
         ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
     identity, progress = saved
-    if identity.run != settings_digest(sim, identity.version):
+    if not has_same_settings(identity, sim):
         raise ValueError(
             f"resume={place.parent}: fedlocal {identity.version} began this run, and its privacy,"
             " method, model or seed cannot be shown to be the same, so its rounds cannot be"

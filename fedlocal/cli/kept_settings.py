@@ -19,8 +19,16 @@ from fedlocal.config.own_clients import TABLE
 from fedlocal.config.protocol import record_changes
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import BROUGHT, FORMAT, READING, with_former_settings
+from fedlocal.utils.formats import (
+    BROUGHT,
+    FORMAT,
+    READING,
+    find_lacking_settings,
+    parse_release,
+    with_former_settings,
+)
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.source_code import hash_own_sources
 from fedlocal.utils.version import __version__
 
 log = logging.getLogger(__name__)
@@ -34,7 +42,7 @@ REPORTED = ("dataset.sizes", "dataset.tested", "dataset.learnt")
 ON_NODES = "fedlocal.data.on_nodes"
 # Hydra's record of a sweep, in its folder.
 SWEEP = "multirun.yaml"
-# The version that began a sweep, in its folder, if that is before 0.5.
+# The version that began a sweep, in its folder, if other code has resumed the sweep.
 BEGAN = "began.json"
 
 
@@ -54,14 +62,16 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     """
     before = _origin(folder) if (folder / FILE).is_file() else None
     is_job = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
-    began = former_version(folder.parent) if is_job else None
+    began = record_first_version(folder.parent) if is_job else None
     if before is None or not is_same_command(before, cfg, overrides):
         first = before or (_first_job(folder.parent) if is_job else None)
         return [] if first is None else _keep_data(cfg, overrides, folder, first, began)
     clients = _keep_clients(cfg, flatten(before.config))
     kept = {
         key: value
-        for key, value in _defaults(before, overrides).items()
+        for key, value in (
+            _defaults(before, overrides) | _complete_settings(before, cfg, overrides)
+        ).items()
         if not has_value(cfg, key, value) and _is_own(cfg, key)
     }
     own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
@@ -105,11 +115,13 @@ def _keep_data(
         overrides: Its overrides, whose settings stay.
         folder: Folder of the run.
         first: Origin of the run in the folder, or else of the first job of its sweep.
-        began: Version before 0.5 that began the sweep, if one did.
+        began: Version that began the sweep, if other code of fedlocal did.
     """
-    if (version := began or first.versions["fedlocal"]) == __version__:
+    if began is None and not _has_other_code(first):
         return []
-    clients = _keep_clients(cfg, {}) if began or _is_former(first) else []
+    version = began or first.versions["fedlocal"]
+    is_former = _is_former(version) or _is_former(first.versions["fedlocal"])
+    clients = _keep_clients(cfg, {}) if is_former else []
     reading = None if READING in map(override_key, overrides) else _reading(cfg, first, version)
     if reading in (None, OmegaConf.select(cfg, READING)):
         return clients
@@ -139,23 +151,34 @@ def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
 
 
 def former_version(sweep: Path) -> str | None:
-    """Return the version that began a sweep if it is before 0.5; otherwise None.
+    """Return the version that began a sweep if it is before 0.5; otherwise None."""
+    version = record_first_version(sweep)
+    return version if version is not None and _is_former(version) else None
 
-    A job that resumes stores the present version, so the sweep's folder keeps the former one.
+
+def record_first_version(sweep: Path) -> str | None:
+    """Return the version that began a sweep; None if the present code of fedlocal began it.
+
+    A job that resumes stores the present version, so the sweep's folder keeps the first one.
     """
     if (sweep / BEGAN).is_file():
         with parsing(sweep / BEGAN, "the version that began a sweep"):
             return str(read_json(sweep / BEGAN)["fedlocal"])
-    if (first := _first_job(sweep)) is None or not _is_former(first):
+    if (first := _first_job(sweep)) is None or not _has_other_code(first):
         return None
     version = first.versions["fedlocal"]
     write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
     return version
 
 
-def _is_former(origin: Origin) -> bool:
-    """Return whether a version before 0.5 wrote an origin."""
-    return tuple(map(int, origin.versions["fedlocal"].split(".")[:2])) < (0, 5)
+def _is_former(version: str) -> bool:
+    return parse_release(version) < (0, 5)
+
+
+def _has_other_code(origin: Origin) -> bool:
+    """Return whether another version, or other code in the package `fedlocal`, wrote an origin."""
+    ours = {name: sha for name, sha in hash_own_sources().items() if name.startswith("fedlocal/")}
+    return origin.versions["fedlocal"] != __version__ or not ours.items() <= origin.code.items()
 
 
 def _first_job(sweep: Path) -> Origin | None:
@@ -202,6 +225,21 @@ def _defaults(before: Origin, overrides: Sequence[str]) -> dict[str, Any]:
     }
 
 
+def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the earlier behavior of each setting that an option has gained since a run began.
+
+    The run's version does not tell: the setting may have come with a later commit of that version.
+    """
+    if not _has_other_code(before):
+        return {}
+    present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
+    return {key: x for key, x in find_lacking_settings(before.config).items() if key in present}
+
+
+def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
+    return flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
+
+
 def _length(overrides: Sequence[str]) -> dict[str, str]:
     return {override_key(one): one for one in overrides if override_key(one) in LENGTH}
 
@@ -211,6 +249,6 @@ def _is_own(cfg: DictConfig, key: str) -> bool:
 
     A user's own option may lack a setting that a later version brought.
     """
-    own = flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
+    own = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")
     return key in own or (name in BROUGHT and any(one.startswith(f"{group}.") for one in own))

@@ -1,12 +1,11 @@
 """The BibTeX entry of fedlocal itself, with the commit and the URL if they are known."""
 
 import json
-import subprocess
-import tomllib
 from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
 from fedlocal._compat.package_shadowing import HOME
+from fedlocal.utils.source_code import is_project, run_git
 from fedlocal.utils.version import __version__
 
 PROJECT = """\
@@ -21,8 +20,9 @@ PROJECT = """\
 def own_entry(home: Path = HOME, installed: Distribution | None = None) -> str:
     """Return the entry for the code in the folder `home`, which was installed as `installed`."""
     installed = installed or distribution("fedlocal")
-    if _is_source(home):
-        commit, file = _head(home), home / "CITATION.cff"
+    if is_project(home):
+        options = "--always", "--abbrev=40", "--exclude=*", "--dirty= with changes"
+        commit, file = run_git(home, "describe", *options).strip(), home / "CITATION.cff"
         about = file.read_text(encoding="utf-8") if file.is_file() else None
     else:
         origin = json.loads(installed.read_text("direct_url.json") or "{}")
@@ -33,26 +33,6 @@ def own_entry(home: Path = HOME, installed: Distribution | None = None) -> str:
         version=__version__ + (commit and f", commit {commit}"),
         url=address and f"\n  url = {{{address}}},",
     )
-
-
-def _is_source(home: Path) -> bool:
-    """Return whether the folder is fedlocal's project, and not one that it was installed into."""
-    try:
-        settings = tomllib.loads((home / "pyproject.toml").read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return False
-    return settings.get("project", {}).get("name") == "fedlocal"
-
-
-def _head(home: Path) -> str:
-    """Return the commit of a clone, marked if its files have changed; "" if it is unknown."""
-    # The repository is named, so that git takes none around the folder.
-    git = ["git", "--git-dir=.git", "describe", "--always", "--abbrev=40", "--exclude=*"]
-    try:
-        done = subprocess.run([*git, "--dirty= with changes"], cwd=home, capture_output=True)
-    except OSError:
-        return ""
-    return done.stdout.decode().strip()
 
 
 def _address(citation_file: str) -> str:

@@ -34,6 +34,7 @@ from fedlocal.rounds.run_loop import Progress, initial_progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.tracking.tensorboard import last_logged_round
 from fedlocal.utils.reading import read_json
+from fedlocal.utils.source_code import identify_code
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +64,8 @@ def first_progress(folder: Path, job: Job, origin: Origin, unread: Collection[st
             folder,
         )
         return progress
-    return charged_progress(folder, job, before, origin, progress, before.versions["fedlocal"])
+    version = before.versions["fedlocal"] if is_upgrade(before, origin) else identify_code()
+    return charged_progress(folder, job, before, origin, progress, version)
 
 
 def _is_private(origin: Origin) -> bool:
@@ -82,12 +84,13 @@ def charged_progress(
         before: Origin of the interrupted command.
         now: Origin of the job.
         progress: Progress of the checkpoint.
-        version: Version of fedlocal that computed the rounds after the checkpoint.
+        version: Code of fedlocal that computed the rounds after the checkpoint; see
+            `identify_code`.
 
     Raises:
         ConfigError: The rounds cannot be accounted for.
     """
-    sim, present = job.simulation, now.versions["fedlocal"]
+    sim, present = job.simulation, identify_code()
     if sim.account is None or (version == present and not is_on_nodes(sim)):
         return progress
     if reason := why_not_resumed(sim, version, present, can_restart(sim)):

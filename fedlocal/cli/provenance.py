@@ -12,7 +12,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from fedlocal._compat.package_shadowing import HOME, full_name, users_own
+from fedlocal._compat.package_shadowing import full_name, users_own
 from fedlocal._compat.recipes_v4 import as_legacy
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
@@ -21,6 +21,12 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import FORMAT, check_format, with_former_settings, writing_version
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.source_code import (
+    OWN_PACKAGES,
+    hash_own_sources,
+    hash_sources,
+    list_edited_files,
+)
 from fedlocal.utils.version import __version__
 
 FILE = "origin.json"
@@ -37,7 +43,6 @@ BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_ste
 WAITING = ("runtime.timeout_seconds", "runtime.patience_seconds", "runtime.min_nodes")
 # Keys of `dataset=on_nodes` that the server sets from the sites' answers.
 OF_SITES = ("dataset.sizes", "dataset.tested", "dataset.learnt")
-OURS = ("fedlocal", "strategies", "partitions")
 # Number of differences that an error lists.
 SHOWN = 8
 TARGET = "_target_"
@@ -61,20 +66,18 @@ class Origin(NamedTuple):
 def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
     """Return the origin of a run with this configuration in this process."""
     theirs = sorted({*_target_modules(config)})
-    code, versions = _own_code()
-    code = code | {name: digest for module in theirs for name, digest in _files(module)}
+    code = {**hash_own_sources(), **dict(pair for module in theirs for pair in _files(module))}
     plain = json.loads(json.dumps(dict(config)))
     weights = plain.get("model", {}).get("initial_weights")
     files = {weights: hashlib.sha256(Path(weights).read_bytes()).hexdigest()} if weights else {}
-    return Origin(list(overrides), plain, code, dict(versions), files)
+    return Origin(list(overrides), plain, code, dict(_read_versions()), files)
 
 
-@cache  # all jobs of a process run the code that it started with
-def _own_code() -> tuple[dict[str, str], dict[str, str]]:
-    """Return the digest of each of fedlocal's files, and the versions of the packages."""
-    code = {name: digest for package in OURS for name, digest in _digests(HOME / package)}
+@cache
+def _read_versions() -> dict[str, str]:
+    """Return the versions of fedlocal, Python and the packages that numbers depend on."""
     versions = {"fedlocal": __version__} | {name: version(name) for name in PACKAGES}
-    return code, versions | {"python": platform.python_version()}
+    return versions | {"python": platform.python_version()}
 
 
 def save_origin(folder: Path, origin: Origin) -> None:
@@ -157,25 +160,43 @@ def check_same(
 
 
 def is_upgrade(before: Origin, now: Origin) -> bool:
-    """Return whether another version of fedlocal began the run."""
-    return before.versions.get("fedlocal") != now.versions["fedlocal"]
+    """Return whether fedlocal's version, or any of its source files, has changed since `before`."""
+    if before.versions.get("fedlocal") != now.versions["fedlocal"]:
+        return True
+    changed = {name for name, _, _ in _changes(before.code, now.code) if _is_in_own_package(name)}
+    return bool(changed - _find_shadowing_files(now))
+
+
+def _is_in_own_package(name: str) -> bool:
+    return name.split("/")[0] in OWN_PACKAGES
+
+
+def _find_shadowing_files(now: Origin) -> set[str]:
+    """Return the files of a user's own package that is named `strategies` or `partitions`."""
+    ours = hash_own_sources()
+    return {
+        name for name in filter(_is_in_own_package, now.code) if now.code[name] != ours.get(name)
+    }
 
 
 def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
-    """Return what two versions of fedlocal have in common.
+    """Return the parts of two origins that must agree across an upgrade.
 
-    A setting that the earlier version lacked counts only if it is given: its default is what was
-    done without it. Of the code, the user's own files count.
+    A setting that the earlier code lacked counts only if it is given: otherwise it has the value
+    that gives the earlier behavior. Of the code, the user's own files count, and within one version
+    also the uncommitted edits of fedlocal's files.
     """
     known = flatten(before.config).keys() | set(map(override_key, now.overrides))
     config = {key: value for key, value in flatten(now.config).items() if key in known}
+    is_same_version = before.versions.get("fedlocal") == now.versions["fedlocal"]
+    edited = list_edited_files() | _find_shadowing_files(now) if is_same_version else set()
 
-    def own(code: Mapping[str, str]) -> dict[str, str]:
-        return {name: sha for name, sha in code.items() if name.split("/")[0] not in OURS}
+    def select(code: Mapping[str, str]) -> dict[str, str]:
+        return {name: code[name] for name in code if name in edited or not _is_in_own_package(name)}
 
     return (
-        before._replace(code=own(before.code), versions={}),
-        now._replace(config=config, code=own(now.code), versions={}),
+        before._replace(code=select(before.code), versions={}),
+        now._replace(config=config, code=select(now.code), versions={}),
     )
 
 
@@ -254,14 +275,7 @@ def _target_modules(value: Any) -> Iterator[str]:
 
 def _files(module: str) -> Iterator[tuple[str, str]]:
     """Yield name and digest of each source file of a user's package; nothing for others."""
-    spec = None if module in OURS and users_own(module) is None else find_spec(module)
+    spec = None if module in OWN_PACKAGES and users_own(module) is None else find_spec(module)
     if spec is not None and spec.origin and "site-packages" not in Path(spec.origin).parts:
         file = Path(spec.origin)
-        yield from _digests(file.parent if spec.submodule_search_locations else file)
-
-
-def _digests(place: Path) -> Iterator[tuple[str, str]]:
-    """Yield name and digest of a source file, or of each in a package's folder."""
-    for path in sorted(place.rglob("*.py")) if place.is_dir() else [place]:
-        name = path.relative_to(place.parent).as_posix()
-        yield name, hashlib.sha256(path.read_bytes()).hexdigest()
+        yield from hash_sources(file.parent if spec.submodule_search_locations else file)

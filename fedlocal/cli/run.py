@@ -36,7 +36,7 @@ from fedlocal.rounds.callbacks.progress_checks import (
     snapshot_keepers,
 )
 from fedlocal.rounds.checkpoints.checkpoint import copied_to, has_checkpoint, load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.rounds.checkpoints.fingerprint import has_same_settings, identity_of
 from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
@@ -248,11 +248,11 @@ def resumable_progress(
     progress = continued(job.simulation, saved.progress)
     progress = charged_progress(folder, job, before, origin, progress, saved.identity.version)
     if saved.identity.version != now.version:
-        unknown = (
-            ""
-            if saved.identity.data
-            else "; whether both versions read the same examples is unknown"
-        )
+        unknown = ""
+        if not saved.identity.data:
+            unknown = "; whether both versions read the same examples is unknown"
+        elif not has_same_settings(saved.identity, job.simulation):
+            unknown = "; files that the model reads, if any, cannot be shown to be unchanged"
         print(
             f"fedlocal: {visible(str(folder))} was started with fedlocal {saved.identity.version}"
             " and is resumed with"

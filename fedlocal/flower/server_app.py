@@ -10,7 +10,7 @@ from time import strftime
 from flwr.app import Context, UserConfig
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.cli.kept_settings import former_version
+from fedlocal.cli.kept_settings import record_first_version
 from fedlocal.cli.legacy_recipes import with_legacy_recipes
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
@@ -49,7 +49,7 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
     print(visible(f"run folder: {folder}"), flush=True)
     if len(lines) > 1:
         # Marks the folder of an earlier version as a sweep, whose new lines read their data alike.
-        former_version(folder)
+        record_first_version(folder)
     for index, line in enumerate(lines):
         own, name = folder, folder.name
         if len(lines) > 1:

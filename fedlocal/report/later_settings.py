@@ -1,4 +1,4 @@
-"""Give the runs of earlier releases the settings that were added since, so that they group alike.
+"""Give the runs of earlier code the settings that were added since, so that they group alike.
 
 The default of an added setting is what runs did without it. The exceptions are `FORMER_SETTINGS`.
 """
@@ -10,17 +10,19 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal.utils.formats import BROUGHT, FORMAT, LATER_DEFAULTS
+from fedlocal.utils.formats import BROUGHT, LATER_DEFAULTS
 
 
 def with_later_settings(config: dict[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:
     """Return the stored configuration of a run with the defaults of the settings that it lacks."""
     added = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
-    is_earlier = summary.get("format", 0) < FORMAT
-    for group, option in summary.get("choices", {}).items() if is_earlier else ():
+    removed = {str(one).partition("=")[0] for one in summary.get("overrides", ())}
+    for group, option in summary.get("choices", {}).items():
         stored, defaults = config.get(group), _defaults(str(group), str(option))
         if isinstance(stored, dict) and stored.get("_target_", "") == defaults.get("_target_"):
-            added[group] = stored | {key: x for key, x in defaults.items() if key not in stored}
+            lacking = (key for key in defaults if key not in stored)
+            later = {key: defaults[key] for key in lacking if f"~{group}.{key}" not in removed}
+            added[group] = stored | later
     return config | added
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from fedlocal.utils.version import __version__
+from fedlocal.utils.source_code import identify_code
 
 try:
     import fcntl
@@ -18,8 +18,6 @@ except ImportError:
 log = logging.getLogger(__name__)
 
 FILE = ".running"
-# End of the text in the file; versions before 0.5 did not write it.
-_VERSION = f" (fedlocal {__version__})"
 
 
 @contextmanager
@@ -44,7 +42,8 @@ def lock_folder(folder: Path) -> Iterator[None]:
         return
     try:
         os.truncate(file, 0)
-        os.write(file, f"process {os.getpid()} on {socket.gethostname()}{_VERSION}".encode())
+        owner = f"process {os.getpid()} on {socket.gethostname()}{_describe_code()}"
+        os.write(file, owner.encode())
         yield
     finally:
         path.unlink(missing_ok=True)
@@ -52,12 +51,17 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 
 def has_lock_of_other_version(folder: Path) -> bool:
-    """Return whether another version of fedlocal holds the lock, or was killed while it did."""
+    """Return whether other code of fedlocal holds the lock, or was killed while it did."""
     try:
         owner = (folder / FILE).read_bytes()
     except FileNotFoundError:
         return False
-    return owner != b"" and not owner.endswith(_VERSION.encode())
+    return owner != b"" and not owner.endswith(_describe_code().encode())
+
+
+def _describe_code() -> str:
+    """Return the end of the text in the lock file; versions before 0.5 did not write it."""
+    return f" (fedlocal {identify_code()})"
 
 
 def is_in_use(folder: Path) -> bool:

@@ -261,14 +261,12 @@ def test_other_code_is_refused_unless_it_is_welcome(cli, here, dying):
         cli(*QUICK, "hydra.run.dir=run")
     dying(-1)
     origin = load_origin(here / "run")
-    old = origin.code | {"strategies/local_sgd.py": "0"}
+    old = origin.code | {"mine.py": "0"}
     save_origin(here / "run", origin._replace(code=old, versions=origin.versions | {"torch": "1"}))
     outcome = cli("resume=run")
     assert outcome.code == 2 and "checkpoint.strict=false to resume it anyway" in outcome.err
-    assert "other code: code of strategies/local_sgd.py; torch 1 -> " in outcome.err
-    with pytest.warns(
-        UserWarning, match=r"resumed with changed code: code of strategies/local_sgd"
-    ):
+    assert "other code: code of mine.py; torch 1 -> " in outcome.err
+    with pytest.warns(UserWarning, match=r"resumed with changed code: code of mine"):
         assert cli("resume=run", "checkpoint.strict=false").code == 0
     assert len(read_rows(here / "run")) == 8
 

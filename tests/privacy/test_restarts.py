@@ -227,6 +227,19 @@ def test_a_second_interruption_repeats_rounds_exactly_and_costs_nothing(resume, 
         assert summary[key] == once[key]
 
 
+@pytest.mark.parametrize("name", [*PRIVATE_RUNS, "python"])
+def test_the_private_runs_of_release_0_5_restart(here, cli, name):  # noqa: F811
+    shutil.copytree(STORED.parents[2] / "409c62e/folders/private" / name, here / name)
+    if name == "python":
+        exec(SIMULATE_PRIVATE, space := {})
+        report = space["simulate"](name).privacy
+    else:
+        assert cli(f"resume={name}").code == 0
+        report = json.loads(Path(name, "summary.json").read_text())["privacy"]
+    charged = [(each["after_round"], each["charged_until"]) for each in report["restarts"]]
+    assert charged == [(0, 4) if name == "early" else (4, 8)]
+
+
 def test_a_second_upgrade_is_charged_too(resume, monkeypatch):
     kill_after(9, monkeypatch, lambda: resume("early"))
     lost = read_rows(Path("early"))[8]["train_loss"]

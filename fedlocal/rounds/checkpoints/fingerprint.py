@@ -18,6 +18,7 @@ from fedlocal.data.windows.scan_cache import cached
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.source_code import identify_code, list_edited_files, strip_digest
 from fedlocal.utils.version import __version__
 from fedlocal.vectors.trees import leaves
 
@@ -42,10 +43,11 @@ class Identity(NamedTuple):
     """Digests of everything that determines the numbers of a run.
 
     run: Digest of model, method, loss, cohorts, clock and extensions, which only the
-        same version gives again.
+        same code is sure to give again.
     data: Digest of all examples; "" for none.
     threads: Number of threads, on which the rounding of some products depends.
-    version: Version of fedlocal; checkpoints without one are of 0.1.0.
+    version: Version of fedlocal, since 0.6 with the digest of its code; checkpoints without a
+        version are of 0.1.0.
     """
 
     run: str
@@ -55,9 +57,24 @@ class Identity(NamedTuple):
 
     def difference(self, other: "Identity") -> str:
         """Return what differs in another run, apart from the threads; "" if nothing does."""
-        if self.version == other.version and self.run != other.run:
+        if self.run != other.run and _describe_runs_alike(self.version, other.version):
             return "an extension, the model, the loss, the method or its settings"
         return "the data" if self.data and self.data != other.data else ""
+
+
+def _describe_runs_alike(before: str, now: str) -> bool:
+    """Return whether unequal `Identity.run` digests of two versions mean unequal runs.
+
+    A later commit may describe the same run differently. Uncommitted edits get no such allowance.
+    """
+    return before == now or (
+        strip_digest(before) == strip_digest(now) and bool(list_edited_files())
+    )
+
+
+def has_same_settings(saved: Identity, sim: Simulation) -> bool:
+    """Return whether a checkpoint of any version provably has the method and settings of a run."""
+    return saved.run == settings_digest(sim, strip_digest(saved.version))
 
 
 def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
@@ -69,7 +86,7 @@ def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
             fedlocal 0.4 wrote it, the result has one too.
     """
     data = _data_digest(sim, by_scans=saved is None or saved.data.startswith(_SCANNED))
-    return Identity(settings_digest(sim), data, torch.get_num_threads(), __version__)
+    return Identity(settings_digest(sim), data, torch.get_num_threads(), identify_code())
 
 
 def settings_digest(sim: Simulation, version: str = __version__) -> str:

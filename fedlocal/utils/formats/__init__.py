@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal._compat.import_hooks import present_name
+from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.version import __version__
 
 # A change of anything stored gets the next number, and a step from this one.
 FORMAT = 5
@@ -82,16 +82,25 @@ def check_format(path: Path, number: int) -> None:
         )
 
 
+def parse_release(version: str) -> tuple[int, ...]:
+    """Return the major and minor number of a version.
+
+    >>> parse_release("0.6.0.dev0+3f2a9c41d07e")
+    (0, 6)
+    """
+    return tuple(map(int, version.split(".")[:2]))
+
+
 def writing_version(stated: str, number: int) -> str:
     """Return the version of fedlocal that wrote a file, given its stated version and its format.
 
-    Releases up to 0.4 stated the version of the installed metadata, which may be that of other
-    code. The present version writes no earlier format, and release 0.n wrote format n.
+    Releases up to 0.4 stated the version of the installed metadata, which may be that of later
+    code. Release 0.n wrote format n, and releases from 0.5 on write format 5 or later.
 
-    >>> writing_version(__version__, 3), writing_version("0.2.0", 2)
+    >>> writing_version("0.5.0.dev0", 3), writing_version("0.2.0", 2)
     ('0.3.0', '0.2.0')
     """
-    return f"0.{number}.0" if stated == __version__ and number < FORMAT else stated
+    return f"0.{number}.0" if number < 5 and parse_release(stated) >= (0, 5) else stated
 
 
 def with_present_targets(config: Any) -> Any:
@@ -115,9 +124,24 @@ def with_former_settings(config: Any, version: str) -> Any:
     >>> with_former_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
     {'dataset': {'_target_': 'fedlocal.data.npz', 'reading': 1}}
     """
-    began = tuple(map(int, version.split(".")[:2]))
+    began = parse_release(version)
     later = [settings for brought, settings in FORMER_SETTINGS.items() if began < brought]
     return _with_settings(config, later) if later else config
+
+
+def find_lacking_settings(config: Any) -> dict[str, Any]:
+    """Return the `FORMER_SETTINGS` that a stored configuration lacks, by their dotted keys.
+
+    Each has the value for what was done before any version had the setting.
+
+    >>> find_lacking_settings({"dataset": {"_target_": "fedlocal.data.leaf"}})
+    {'dataset.reading': 1}
+    """
+    stored, completed = (
+        flatten(config),
+        flatten(_with_settings(config, [*FORMER_SETTINGS.values()])),
+    )
+    return {key: value for key, value in completed.items() if key not in stored}
 
 
 def _with_settings(

@@ -1,0 +1,72 @@
+"""Identify the code of fedlocal itself, which many commits of one version do not share."""
+
+import hashlib
+import os
+import subprocess
+import tomllib
+from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
+
+from fedlocal._compat.package_shadowing import HOME
+from fedlocal.utils.version import __version__
+
+OWN_PACKAGES = ("fedlocal", "strategies", "partitions")
+
+
+def hash_sources(place: Path) -> Iterator[tuple[str, str]]:
+    """Yield the name and digest of a source file, or of each one in a package's folder."""
+    for path in sorted(place.rglob("*.py")) if place.is_dir() else [place]:
+        name = path.relative_to(place.parent).as_posix()
+        yield name, hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+@cache  # all runs of a process execute the code that it started with
+def hash_own_sources() -> Mapping[str, str]:
+    """Return the digest of each of fedlocal's source files, by the file's name."""
+    return dict(pair for package in OWN_PACKAGES for pair in hash_sources(HOME / package))
+
+
+def identify_code() -> str:
+    """Return the version with a digest of the code, such as `0.6.0+3f2a9c41d07e`."""
+    digest = hashlib.sha256(repr(sorted(hash_own_sources().items())).encode())
+    return f"{__version__}+{digest.hexdigest()[:12]}"
+
+
+def strip_digest(code: str) -> str:
+    """Return the version in a result of `identify_code`; versions before 0.6 stored no digest.
+
+    >>> strip_digest("0.6.0+3f2a9c41d07e"), strip_digest("0.4.0")
+    ('0.6.0', '0.4.0')
+    """
+    return code.partition("+")[0]
+
+
+def list_edited_files() -> set[str]:
+    """Return the source files that differ from the commit of fedlocal's clone, or are not in it.
+
+    The set is empty if fedlocal does not run from a clone, or if git cannot be run.
+    """
+    options = "--porcelain", "-z", "--no-renames", "--untracked-files=all"
+    status = run_git(HOME, "status", *options, "--", *OWN_PACKAGES) if is_project(HOME) else ""
+    # An entry is two letters, a space and a path.
+    return {entry[3:] for entry in status.split("\0") if entry.endswith(".py")}
+
+
+def is_project(home: Path) -> bool:
+    """Return whether the folder is fedlocal's project, and not one that it was installed into."""
+    try:
+        settings = tomllib.loads((home / "pyproject.toml").read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return False
+    return settings.get("project", {}).get("name") == "fedlocal"
+
+
+def run_git(home: Path, *arguments: str) -> str:
+    """Return the output of a git command in the clone `home`; "" if it is no clone."""
+    # The repository is named, so that git takes none around the folder.
+    command = ["git", "--git-dir=.git", "--no-optional-locks", *arguments]
+    try:
+        return os.fsdecode(subprocess.run(command, cwd=home, capture_output=True).stdout)
+    except OSError:
+        return ""
