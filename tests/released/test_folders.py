@@ -72,7 +72,9 @@ def test_a_run_resumes_with_its_states_and_data(here, cli, run):  # noqa: F811
     outcome = cli(f"resume={name}")
     assert outcome.code == 0, outcome.err
     then = json.loads((folders / "ends.json").read_text())[name]
-    assert end_of(here / name) == pytest.approx({key: then[key] for key in ENDS}, rel=1e-10)
+    # A run without a test set has no test metrics.
+    ends = {key: then[key] and pytest.approx(then[key], rel=1e-10) for key in ENDS}
+    assert end_of(here / name) == ends
     assert end_of(here / name, EXACT_ENDS) == {key: then[key] for key in EXACT_ENDS}
     # A run that started again would end alike, but with other wall times in its first rounds.
     first, now = (pd.read_csv(folder / "metrics.csv", nrows=2) for folder in (run, here / name))
