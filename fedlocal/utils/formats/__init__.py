@@ -53,6 +53,14 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         "fedlocal.data.leaf": {"reading": 1},
         "fedlocal.data.csv": {"reading": 1},
     },
+    (0, 6): {
+        # JSON lines were raw text, and a .bin from numpy.save was raw uint16.
+        "fedlocal.data.tokens": {"reading": 2},
+        # Scripts without spaces were not split, and Parquet shards were joined by class number.
+        "fedlocal.data.text_csv": {"reading": 5},
+        "fedlocal.data.huggingface": {"reading": 4},
+        "fedlocal.data.leaf": {"reading": 2},
+    },
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
 # `deterministic` only chooses among kernels that cuDNN was free to take before.
