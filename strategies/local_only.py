@@ -5,7 +5,8 @@ client continues from its local model. The meaningful results are the metrics on
 examples (`evaluate.clients=true`). The test-set metrics describe the mean of all clients' models,
 which no client uses.
 
-The simulated time includes the latency of empty messages. On Flower nodes the server stores the
+The reports and broadcasts of an added correction are counted as messages to and from a server. The
+simulated time includes the latency of empty messages. On Flower nodes the server stores the
 clients' models, so the models are transmitted there, but these bytes are not counted.
 
     Yu, Bagdasaryan, Shmatikov. Salvaging Federated Learning by Local Adaptation. 2020.

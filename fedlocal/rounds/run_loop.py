@@ -15,6 +15,7 @@ from fedlocal.rounds.asynchronous import exchanges_round
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import KeepBest
 from fedlocal.rounds.ledger import RoundRecord, append_record
+from fedlocal.rounds.messages.traffic import with_count_of
 from fedlocal.rounds.metrics import Row, columns_of, is_evaluated, model_metrics
 from fedlocal.rounds.region_rows import with_shared_rows
 from fedlocal.rounds.retained import single_update_readers, stores_rows_once, trains_in_groups
@@ -99,7 +100,7 @@ def run(
             begun, also if that round fails. A large cohort then frees them one by one, and the
             server's state may hold `SharedRows`.
     """
-    sim = _as_began(sim, progress)
+    sim = with_count_of(_as_began(sim, progress), progress.records)
     if release and stores_rows_once(sim):
         progress = progress._replace(state=with_shared_rows(sim.strategy, progress.state))
     else:
@@ -156,7 +157,10 @@ def _as_began(sim: Simulation, progress: Progress) -> Simulation:
 def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
     """Run one round; return the next state, its row of metrics, and its ledger record."""
     began = perf_counter()
-    after, row, record = ROUNDS[sim.strategy.timing](sim, state)
+    # Making the runner calls `init` of the components, which may set their attributes.
+    _ = sim.cohort
+    with sim.watch.observe():
+        after, row, record = ROUNDS[sim.strategy.timing](sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
     return after._replace(wall_seconds=row["wall_seconds"]), row, record
 

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.rounds.component_watch import watch_of
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import ClientParts, CohortWork, Runner, RunSize
 from fedlocal.runtime.vmapped import Vmapped
@@ -61,9 +62,12 @@ class Distributed:
             timeout = timedelta(seconds=self.timeout_seconds)
             dist.init_process_group(backend, timeout=timeout, **_after_restart(timeout))
 
-    def runner(self, client: ClientParts, ahead: RunSize) -> "DistributedRunner":
+    def runner(self, client: ClientParts, ahead: RunSize) -> "Runner | DistributedRunner":
         """See `Runtime.runner`."""
         self.connect()
+        if (watch := watch_of(client)) is not None and watch.reason:
+            # Clients share the state of a component, so every process trains all of them.
+            return self.inner.runner(client, ahead)
         of_process = ahead._replace(clients=ceil(ahead.clients / dist.get_world_size()))
         return DistributedRunner(self.inner.runner(client, of_process))
 

@@ -15,6 +15,7 @@ from fedlocal.slots.component import Component
 from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.example_weights import check_example_weights
+from fedlocal.slots.custom_checks import record_weights, warn_of_unused_methods
 from fedlocal.slots.guarantees import Guarantee, Timing
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing import WeightedMean
@@ -77,6 +78,7 @@ class Strategy:
 
     def __post_init__(self) -> None:
         """Raise ValueError if a component requires a guarantee that another one breaks."""
+        record_weights(self.inner, self.mixing)
         check_example_weights(self.correction, self.mixing, self.sampling)
         for slot, component in self.components():
             for broken in sorted(component.requires & self.timing.breaks, key=str):
@@ -178,9 +180,10 @@ class Strategy:
         """Return the strategy with all components bound to the shapes of the layers.
 
         Warns if a component requires a guarantee, and another component does not declare whether it
-        breaks that guarantee.
+        breaks that guarantee. Also warns of a user's component that overrides no hook.
         """
         for slot, component in self.components():
+            warn_of_unused_methods(slot, component)
             for line in doubts_on_names(component):
                 log.warning("%s=%s", slot, line)
             for other_slot, other in self.components():

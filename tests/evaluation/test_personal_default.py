@@ -43,7 +43,11 @@ def simulation(overrides):
         ("strategy=scaffold companion=ditto companion.pull=0.5", True, "client_accuracy_mean"),
         ("companion=none", False, "test_accuracy"),
         # A rule that is chosen beside the method counts like its own.
-        (f"mixing=own mixing._target_={__name__}.Suited", True, "test_accuracy"),
+        (
+            f"mixing=own mixing._target_={__name__}.Suited +mixing.weights=examples",
+            True,
+            "test_accuracy",
+        ),
     ],
 )
 def test_what_is_measured_by_default(overrides, clients, metric):

@@ -258,7 +258,7 @@ class BySteps(Correction, ReadsSums):
 
 
 def test_a_subclass_that_overrides_mix_gets_the_stack():
-    strategy = replace(strategies.fedavg(0.01, 2), mixing=Largest())
+    strategy = replace(strategies.fedavg(0.01, 2), mixing=Largest("examples"))
     assert single_update_readers(ragged.simulation(strategy)) == ["mixing=Largest"]
     check_paths(lambda: ragged.simulation(strategy), 1)
 

@@ -193,7 +193,7 @@ class CorrectedSteps:
         self._counted = self._counted or min(held)
         if self._counted in held:
             self.taken.add(optimiser)
-        plain = isinstance(self._method.correction, NoCorrection)
+        plain = type(self._method.correction) is NoCorrection
         if plain and not self._linear:
             return
         x = self.flat(named)

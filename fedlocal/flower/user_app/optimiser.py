@@ -12,6 +12,7 @@ from fedlocal.slots import Guarantee, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
 from fedlocal.slots.correction.example_weights import weighs_examples
+from fedlocal.slots.custom import find_custom
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
@@ -81,12 +82,6 @@ def check_method(method: Strategy) -> None:
             " app does not know; use weights='uniform', or fedlocal's ServerApp"
             " (fedlocal.flower.server_app)"
         )
-    if has_own(correction.control(torch.zeros(1))):
-        raise ValueError(
-            f"{correction} sends each client its own control variate, and your app sends the same"
-            " one to all clients; use fedlocal's ServerApp and ClientApp"
-            " (fedlocal.flower.server_app, .client_app)"
-        )
     learns = next(leaves(hooks.init_sampling(1)), None) is not None
     for part, has_state in (
         (correction, hooks.updates_state),
@@ -103,19 +98,33 @@ def check_method(method: Strategy) -> None:
             f"{method.mixing} does not have the synchronous rounds that a Flower strategy runs;"
             " use the `fedlocal` command"
         )
-    named = type(method.mixing).consensus is not Mixing.consensus
-    if method.mixing.memory(torch.zeros(1)) != () and not named:
-        raise ValueError(
-            f"with {method.mixing} the result is the mean of models that clients keep, and the"
-            " server of your app does not have them; use fedlocal's ClientApp"
-            " (fedlocal.flower.client_app)"
-        )
+    if not find_custom(correction) and not find_custom(method.mixing):
+        # Built-in components take a vector of any length, so they are refused before any round.
+        check_states(method, torch.zeros(1))
     period = method.period
     fixed = isinstance(period, SwitchPeriod) and period.at == 0
     if method.rounds is not None or not (fixed or isinstance(period, ConstantPeriod | Epochs)):
         raise ValueError(
             f"{period} decides the number of local steps, but here your training loop sets that"
             " number; use a method with a constant period, such as local_sgd"
+        )
+
+
+def check_states(method: Strategy, x: Tensor) -> None:
+    """Raise ValueError if a user's app cannot hold the method's states for the model x [P]."""
+    correction = method.correction
+    if has_own(correction.control(x)):
+        raise ValueError(
+            f"{correction} sends each client its own control variate, and your app sends the same"
+            " one to all clients; use fedlocal's ServerApp and ClientApp"
+            " (fedlocal.flower.server_app, .client_app)"
+        )
+    named = type(method.mixing).consensus is not Mixing.consensus
+    if method.mixing.memory(x) != () and not named:
+        raise ValueError(
+            f"with {method.mixing} the result is the mean of models that clients keep, and the"
+            " server of your app does not have them; use fedlocal's ClientApp"
+            " (fedlocal.flower.client_app)"
         )
 
 
@@ -131,7 +140,7 @@ def sends_models(method: Strategy, x: Tensor) -> bool:
     Clients may do so if the model is sent without compression, and only the server needs the
     reference from which the update is computed.
     """
-    return isinstance(method.uplink, Identity) and method.mixing.memory(x) == ()
+    return type(method.uplink) is Identity and method.mixing.memory(x) == ()
 
 
 def requires(method: Strategy, guarantee: Guarantee) -> bool:

@@ -160,7 +160,8 @@ def _gradients_in_a_step(sim: "Simulation") -> int:
         return no_gradient(x, parts, batch)
 
     server = init_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
-    sample_upload(sim.strategy, sim.personal, sim.fresh_client(), server, counted)
+    with sim.watch.trial(reports=False):
+        sample_upload(sim.strategy, sim.personal, sim.fresh_client(), server, counted)
     return len(points)
 
 

@@ -10,6 +10,7 @@ from torch import Tensor
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client import Client
+from fedlocal.rounds.component_watch import watch_of
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner, RunSize
 from fedlocal.runtime import Vmapped
@@ -81,6 +82,9 @@ class BatchedRunner:
         self, states: ClientState, broadcast: Broadcast, plan: CohortWork
     ) -> tuple[ClientState, Upload]:
         """See `Runner.run`. In a stack this waits until the clients of all runs can train."""
+        if (watch := watch_of(self.client)) is not None and watch.reason:
+            # A batch calls the components of only one of its runs.
+            return self.alone.run(states, broadcast, plan)
         together = ask(CohortTraining(self, states, broadcast, plan))
         return together or self.alone.run(states, broadcast, plan)
 

@@ -3,12 +3,16 @@
 from collections.abc import Hashable, Iterator, Sequence
 from copy import copy
 from dataclasses import fields, is_dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
+from fedlocal.rounds.checkpoints.changed_values import settings_of
 from fedlocal.slots.component import Component
+from fedlocal.slots.custom import is_core
 from fedlocal.slots.strategy import Strategy
 
 # Names of fields from the strategy down to one of them.
@@ -55,17 +59,37 @@ def _fields(owner: Any, path: Path) -> Iterator[tuple[Path, Any, bool]]:
     if owner is None:
         return
     declared = owner.batched_fields if isinstance(owner, Component) else ()
-    for field in fields(owner):
-        value, place = getattr(owner, field.name), (*path, field.name)
+    for name in _list_attributes(owner):
+        value, place = getattr(owner, name), (*path, name)
         if is_dataclass(value) and not isinstance(value, type):
             yield from _fields(value, place)
         else:
-            yield place, value, field.name in declared
+            yield place, value, name in declared
+
+
+def _list_attributes(owner: Any) -> list[str]:
+    """Return the names of the fields, and of what a user's own `__init__` has set."""
+    names = [field.name for field in fields(owner)]
+    if is_core(type(owner)):
+        return names
+    others = (name for name in getattr(owner, "__dict__", ()) if name not in names)
+    return names + [
+        n for n in others if not isinstance(getattr(type(owner), n, None), cached_property)
+    ]
 
 
 def _fingerprint(value: Any) -> Hashable:
-    if isinstance(value, Tensor | np.ndarray):
-        return str(value.dtype), tuple(value.shape), np.asarray(value).tobytes()
+    """Return a key of all of a value; a repr omits parameters, digits and parts of long arrays."""
+    if isinstance(value, Tensor):
+        raw = value.detach().cpu().contiguous().flatten().view(torch.uint8)
+        return str(value.dtype), tuple(value.shape), raw.numpy().tobytes()
+    if isinstance(value, np.ndarray):
+        return str(value.dtype), value.shape, value.tobytes()
+    if isinstance(value, nn.Module):
+        return repr(value), _fingerprint(settings_of(value)), _fingerprint(value.state_dict())
+    if isinstance(value, list | tuple | dict):
+        items = value.items() if isinstance(value, dict) else value
+        return type(value), tuple(map(_fingerprint, items))
     return type(value), repr(value)
 
 

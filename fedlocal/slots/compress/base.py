@@ -8,6 +8,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from fedlocal.slots.component import Component
+from fedlocal.slots.custom import is_builtin
 from fedlocal.vectors.trees import Tree, map_rows
 
 
@@ -47,6 +48,12 @@ class Compressor(Component):
     random numbers in [0, 1) that sender and receiver both derive from (seed, purpose, client,
     round); `noise_size` returns n.
     """
+
+    def __init_subclass__(cls) -> None:
+        """Make a user's own `decode` take precedence over an inherited `decode_rows`."""
+        super().__init_subclass__()
+        if "decode" in vars(cls) and "decode_rows" not in vars(cls) and not is_builtin(cls):
+            cls.decode_rows = Compressor.decode_rows
 
     @property
     def lossless(self) -> bool:

@@ -181,7 +181,7 @@ def _corrects_nothing(part: Correction) -> bool:
         raise ValueError(
             f"a chain is made of corrections, got {part!r}; write Chain(Proximal(0.1))"
         )
-    return isinstance(part, NoCorrection)
+    return type(part) is NoCorrection
 
 
 def _kind(part: Correction) -> type[Correction]:

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.compress.base import OptionalField
+from fedlocal.slots.custom import find_custom
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.around import Around
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, InnerOptimiser
@@ -47,7 +48,12 @@ class Desynced(Around, ReadsSums):
             raise ValueError(
                 f"{self.inner} resets or averages its buffers in every round; give buffers='keep'"
             )
-        if len(self.every) != (count := len([*leaves(self.inner.init(torch.zeros(1)))])):
+        # A user's optimizer is given the real model, in `init`.
+        if not find_custom(self.inner):
+            self._check_count(self.inner.init(torch.zeros(1)))
+
+    def _check_count(self, buffers: Tree) -> None:
+        if len(self.every) != (count := len([*leaves(buffers)])):
             raise ValueError(f"every needs {count} numbers for {self.inner}, got {self.every}")
 
     @property
@@ -62,7 +68,8 @@ class Desynced(Around, ReadsSums):
         return self.inner.breaks | BROKEN_BY_BUFFERS["keep"]
 
     def init(self, x: Tensor) -> DesyncedState:
-        return DesyncedState(self.inner.init(x), x.new_zeros(()))
+        self._check_count(buffers := self.inner.init(x))
+        return DesyncedState(buffers, x.new_zeros(()))
 
     def control(self, x: Tensor) -> Tree:
         return tuple(_sent(t.new_zeros(()) > 0, t) for t in leaves(self.inner.init(x)))

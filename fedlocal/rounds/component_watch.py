@@ -1,0 +1,165 @@
+"""Detect components that keep state on `self`.
+
+A traced step keeps the Python values of its first call, and `torch.vmap` calls a hook once for many
+clients. Clients whose components change their own attributes therefore train as in `runtime=loop`.
+"""
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
+from fedlocal.rounds.client import Client
+from fedlocal.slots import Component, Mixing, Strategy
+from fedlocal.slots.capabilities import KeepsLocalModel
+from fedlocal.slots.custom import is_builtin, is_core, walk_fields
+from fedlocal.utils.snapshot import Snapshot
+from fedlocal.vectors.trees import tree_map
+
+# Elements of an array that are copied for a trial, and for a check in every round.
+_COPIED_ONCE = 1 << 27
+_COPIED_OFTEN = 1 << 12
+_CLIENT_SLOTS = ("inner", "correction", "uplink", "companion")
+_CLIENT_HOOKS_OF_MIXING = ("begin", "transmitted_model", "end")
+
+
+class _Part(NamedTuple):
+    """A watched object. on_clients: Whether a client's round calls the component in its slot."""
+
+    slot: str
+    value: Any
+    on_clients: bool
+
+    def record(self, largest: int) -> Snapshot:
+        own = [kind for kind in type(self.value).__mro__ if not is_builtin(kind)]
+        return Snapshot(self.value, largest, own)
+
+
+class ComponentWatch:
+    """Watches the components of a run that are defined outside of the package `fedlocal`.
+
+    Attributes:
+        reason: Why clients must train eagerly and one at a time; "" if they need not.
+    """
+
+    def __init__(self, strategy: Strategy) -> None:
+        self._parts = _find_parts(strategy)
+        self._unreported = self._parts
+        self._is_training = False
+        self.reason = ""
+
+    @contextmanager
+    def observe(self) -> Iterator[None]:
+        """Report the components that change in the block, which is a round."""
+        self._is_training = True
+        before = [(part, part.record(_COPIED_OFTEN)) for part in self._unreported]
+        yield
+        self._report(before)
+
+    @contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Like `observe`, but undo the changes if they give a `reason`, for a second attempt."""
+        before = [(part, part.record(_COPIED_OFTEN)) for part in self._unreported]
+        yield
+        self._report(before)
+        for _, snapshot in before if self.reason else ():
+            snapshot.restore()
+
+    @contextmanager
+    def trial(self, reports: bool = True) -> Iterator[None]:
+        """Undo what components change in a block whose calls are no part of the training.
+
+        Args:
+            reports: Whether the changes are reported.
+        """
+        largest = _COPIED_OFTEN if self._is_training and not self.reason else _COPIED_ONCE
+        before = [(part, part.record(largest)) for part in self._parts]
+        try:
+            yield
+            self._report(before if reports else [])
+        finally:
+            for _, snapshot in before:
+                snapshot.restore()
+
+    def _report(self, before: list[tuple[_Part, Snapshot]]) -> None:
+        for part, snapshot in before:
+            others = [other for other in self._unreported if other is not part]
+            if len(others) == len(self._unreported) or not (path := snapshot.find_change()):
+                continue
+            self._unreported = others
+            change = f"{part.slot}={type(part.value).__name__} changes {path}"
+            if part.on_clients:
+                self.reason = self.reason or change
+            _warn(change, part.on_clients)
+
+
+@dataclass(frozen=True, eq=False)
+class WatchedClient(Client):
+    """A client whose runner must train eagerly and one at a time once `watch` has a reason."""
+
+    watch: ComponentWatch = field(kw_only=True)
+
+
+def watch_of(client: object) -> ComponentWatch | None:
+    """Return the watch of a client's components; None if all of them are fedlocal's."""
+    return client.watch if isinstance(client, WatchedClient) else None
+
+
+def unit_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
+    """Return ones as the gradient of a trial; zeros would leave a sum on `self` unchanged."""
+    ones = torch.ones_like(x), tree_map(torch.ones_like, parts.personal)
+    return StepGradient(*ones, x.new_ones(()), parts.buffers)
+
+
+def needs_watch(strategy: Strategy) -> bool:
+    """Return whether a strategy has components that are defined outside of `fedlocal`."""
+    return bool(_find_parts(strategy))
+
+
+def _find_parts(strategy: Strategy) -> list[_Part]:
+    """Return the outermost objects in each slot whose classes are not in `fedlocal`."""
+    parts: list[_Part] = []
+    for slot, component in strategy.components():
+        on_clients = slot in _CLIENT_SLOTS or _has_client_hooks(component)
+        nested = set[int]()
+        for value in walk_fields(component):
+            if id(value) not in nested and _is_foreign(value):
+                parts.append(_Part(slot, value, on_clients))
+                nested |= set(map(id, walk_fields(value)))
+    return parts
+
+
+def _is_foreign(value: Any) -> bool:
+    """Return whether a value is an instance of a class that a user may have written."""
+    kind = type(value)
+    is_data = kind.__module__.partition(".")[0] in ("builtins", "numpy", "scipy", "torch")
+    return not (is_data or is_core(kind) or isinstance(value, tuple | Enum | type))
+
+
+def _has_client_hooks(component: Component) -> bool:
+    if not isinstance(component, Mixing):
+        return False
+    kind = type(component)
+    own = (getattr(kind, name) is not getattr(Mixing, name) for name in _CLIENT_HOOKS_OF_MIXING)
+    return isinstance(component, KeepsLocalModel) or any(own)
+
+
+def _warn(change: str, on_clients: bool) -> None:
+    effect = (
+        "so clients train eagerly and one at a time, which is slower. All clients of a process"
+        " share this value, and checkpoints do not store it"
+        if on_clients
+        else "but a hook may be called several times in a round, and checkpoints do not store this"
+        " value"
+    )
+    warnings.warn(
+        f"{change} during the run, {effect}; keep it in the state that the component's hooks"
+        " receive and return",
+        stacklevel=2,
+    )

@@ -1,0 +1,149 @@
+"""The bytes that each client sends and receives in a synchronous round."""
+
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from fedlocal.rounds.ledger import RoundRecord
+from fedlocal.rounds.messages.formats import unsent_nbytes
+from fedlocal.rounds.messages.packing import OVERHEAD, nbytes, optional_nbytes
+from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.capabilities import EncodesMessages, TracksDirection
+from fedlocal.slots.mixing.own_controls import has_own
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.trees import Tree
+
+log = logging.getLogger(__name__)
+
+# The bytes that some clients send, and those that they receive.
+Traffic = tuple[IntArray, IntArray]
+
+
+class ServerBytes(NamedTuple):
+    """Lengths, without headers, of what a server handles although the models do not pass it.
+
+    reports: A client's reports with all optional parts. optional: These optional parts. controls:
+    The broadcast. exchanges: Whether there is a gradient exchange.
+    """
+
+    reports: int = 0
+    optional: int = 0
+    controls: int = 0
+    exchanges: bool = False
+
+
+def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
+    """Return the bytes that each sampled client sends and receives in a round, both [I].
+
+    Args:
+        sim: The run.
+        plan: Plan of the round.
+        uploads: Length of each client's upload, [I]; 0 for a client that sends none.
+    """
+    strategy, formats, count = sim.strategy, sim.messages, len(sim.clients)
+    links = strategy.mixing.links(plan.round_index, count)
+    if links is None:
+        unsent = unsent_nbytes(strategy, formats, plan.round_index)
+        if isinstance(strategy.downlink, TracksDirection) and plan.round_index == 0:
+            # The first direction is zero.
+            unsent += optional_nbytes(formats.whole.layout[0], formats.model.sample.dtype)
+        up, down = _encoded(sim, uploads), formats.broadcast_nbytes(plan.current) - unsent
+        exchanges = strategy.correction.needs_gradient_exchange
+        return _add_exchange(sim, plan, up, down) if exchanges else (up, down)
+    # Clients send their models to their neighbors in the cohort, and their reports to a server.
+    served = sim.once(measure_server_bytes)
+    shortest = formats.upload.shortest - (served.reports - served.optional)
+    reports = np.clip(uploads - shortest, 0, served.reports)
+    among_them = links if len(uploads) == count else links[plan.invited][:, plan.invited]
+    each = _encoded(sim, uploads - reports)
+    return _add_server(sim, plan, reports, among_them.sum(1) * each, each @ among_them)
+
+
+def polled_traffic(
+    sim: Simulation, plan: RoundPlan, record: RoundRecord, before: Tree, after: Tree
+) -> Traffic | None:
+    """Return the bytes of the record's clients if the aggregation rule decides who sends.
+
+    Args:
+        sim: The run.
+        plan: Plan of the round.
+        record: Record of the round.
+        before: State of the aggregation rule before the round.
+        after: State after it.
+    """
+    counts = sim.strategy.mixing.message_counts(before, after)
+    if counts is None:
+        return None
+    flag, model = sim.messages.flag.nbytes, sim.messages.model.nbytes
+    up = counts.flags_up * flag + counts.models_up * model
+    down = counts.flags_down * flag + counts.models_down * model
+    reports = sim.once(measure_server_bytes).reports * (record.steps > 0)
+    of_record = plan._replace(invited=record.clients)
+    return _add_server(sim, of_record, reports, up[record.clients], down[record.clients])
+
+
+def measure_server_bytes(sim: Simulation) -> ServerBytes:
+    """Return what a server handles in a run whose aggregation rule counts the models itself."""
+    formats, dtype = sim.messages, sim.start.dtype
+    # The last part, the number of targets, belongs to the update.
+    reports, controls = [*formats.upload.layout[1][:-1]], [*formats.whole.layout[1]]
+    if has_own(controls[1]) and _has_neighbors(sim):
+        # Each client computes its own control variate from the reports of its neighbors.
+        reports[1] = controls[1] = ()
+    return ServerBytes(
+        reports=nbytes(tuple(reports), dtype) - OVERHEAD,
+        optional=optional_nbytes(tuple(reports), dtype),
+        controls=nbytes(tuple(controls), dtype) - OVERHEAD,
+        exchanges=sim.strategy.correction.needs_gradient_exchange,
+    )
+
+
+def with_count_of(sim: Simulation, records: Sequence[RoundRecord]) -> Simulation:
+    """Return a resumed run that counts bytes as its records do, which 0.5 may have written."""
+    trained = next((record for record in records if record.steps.any()), None)
+    if trained is None or trained.uplink_bytes.any() or trained.downlink_bytes.any():
+        return sim
+    if sim.once(measure_server_bytes) == ServerBytes():
+        return sim
+    log.warning(
+        "the resumed run counts bytes as the earlier version that started it did: reports and"
+        " broadcasts cost nothing where clients send no models; start the run again to count them"
+    )
+    return sim.with_computed(measure_server_bytes, ServerBytes())
+
+
+def _has_neighbors(sim: Simulation) -> bool:
+    """Return whether clients are on a graph, which may have no link in some rounds."""
+    mixing = sim.strategy.mixing
+    links = mixing.links(0, len(sim.clients))
+    return hasattr(mixing, "graph") or (links is not None and bool(links.sum()))
+
+
+def _encoded(sim: Simulation, uploads: IntArray) -> IntArray:
+    """Return the lengths of uploads as they travel, if the aggregation rule encodes them."""
+    mixing, x = sim.strategy.mixing, sim.start
+    if not isinstance(mixing, EncodesMessages):
+        return uploads
+    own, exact = mixing.layout(len(x)), sim.strategy.uplink.layout(len(x))
+    return uploads + nbytes(own, x.dtype) - nbytes(exact, x.dtype)
+
+
+def _add_server(
+    sim: Simulation, plan: RoundPlan, reports: IntArray, up: IntArray, down: IntArray
+) -> Traffic:
+    """Add the messages with reports of these lengths [I], the broadcast and a gradient exchange."""
+    served = sim.once(measure_server_bytes)
+    if served.reports:
+        up = up + reports + OVERHEAD * (reports > 0)
+    if served.controls:
+        down = down + served.controls + OVERHEAD
+    return _add_exchange(sim, plan, up, down) if served.exchanges else (up, down)
+
+
+def _add_exchange(sim: Simulation, plan: RoundPlan, up: IntArray, down: IntArray) -> Traffic:
+    """Add the gradient exchange: a model to all sampled clients, a gradient from each member."""
+    vector = sim.messages.model.nbytes
+    return up + vector * np.isin(plan.invited, plan.members), down + vector

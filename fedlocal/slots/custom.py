@@ -1,0 +1,43 @@
+"""Find the components of a strategy that a user has written."""
+
+import sys
+from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from fedlocal.slots.component import Component
+
+_STRATEGIES = Path(__file__).resolve().parents[2] / "strategies"
+
+
+def is_core(kind: type) -> bool:
+    """Return whether the package `fedlocal` defines a class."""
+    return kind.__module__.startswith("fedlocal.")
+
+
+@cache
+def is_builtin(kind: type) -> bool:
+    """Return whether a class comes with fedlocal; a user's package may be called `strategies`."""
+    if not kind.__module__.startswith("strategies."):
+        return is_core(kind)
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    return file is not None and Path(file).resolve().parent == _STRATEGIES
+
+
+def walk_fields(value: Any) -> Iterator[Any]:
+    """Yield a value and everything that it holds in tuples and in the fields of components."""
+    yield value
+    if isinstance(value, tuple):
+        for part in value:
+            yield from walk_fields(part)
+    elif isinstance(value, Component) or (is_dataclass(value) and is_core(type(value))):
+        for field in fields(value):
+            yield from walk_fields(getattr(value, field.name, None))
+
+
+def find_custom(component: Component) -> list[Component]:
+    """Return the user's components among a component and those that it wraps."""
+    parts = walk_fields(component)
+    return [part for part in parts if isinstance(part, Component) and not is_builtin(type(part))]

@@ -1,0 +1,116 @@
+"""Warn where a user's component would not do what its author expects."""
+
+import warnings
+from collections.abc import Iterator
+from difflib import SequenceMatcher
+from inspect import getattr_static, isfunction
+from types import CodeType
+from typing import Any
+from weakref import WeakValueDictionary
+
+from fedlocal.slots.component import Component
+from fedlocal.slots.custom import find_custom, is_builtin
+from fedlocal.slots.inner.base import InnerOptimiser
+from fedlocal.slots.mixing.base import Mixing, WeightedMean
+from fedlocal.slots.mixing.private import PrivateMean
+
+# Members that describe a component, and change none of its computations.
+_DECLARATIONS = {"batched_fields", "breaks", "learns", "requires", "unstated"}
+# Similarity from which a method's name is taken for a misspelled hook.
+_MISSPELLED = 0.85
+_NEAREST = 3
+
+# The client optimizers of strategies that weight clients by their examples, by id.
+# `dataclasses.replace` hands only the components on to the new strategy, so they carry this fact.
+_OF_WEIGHTED = WeakValueDictionary[int, InnerOptimiser]()
+
+
+def record_weights(inner: InnerOptimiser, mixing: Mixing) -> None:
+    """Remember whether a new strategy weights by examples, for `warn_of_lost_weights`."""
+    by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
+    if by_examples and isinstance(inner, InnerOptimiser):
+        _OF_WEIGHTED[id(inner)] = inner
+
+
+def warn_of_lost_weights(inner: InnerOptimiser, mixing: Mixing) -> None:
+    """Warn if a user's rule with default weights has replaced the mean weighted by examples."""
+    kind = type(mixing)
+    # The guarantee of a private mean needs equal weights.
+    if id(inner) not in _OF_WEIGHTED or is_builtin(kind) or isinstance(mixing, PrivateMean):
+        return
+    owner = next(base for base in kind.__mro__ if "weigh" in vars(base))
+    if owner is Mixing:
+        remedy = "define `def weigh(self, counts, steps): return counts / counts.sum()` in it"
+    elif is_builtin(owner) and getattr(mixing, "weights", None) == "uniform":
+        remedy = "give it weights='examples' (+mixing.weights=examples)"
+    else:
+        return
+    warnings.warn(
+        f"mixing={kind.__name__} weights all clients equally, but the mean that it replaces weights"
+        f" them by their examples; to keep these weights, {remedy}; if equal weights are intended,"
+        " give the method weights='uniform' (strategy.weights=uniform)",
+        stacklevel=4,
+    )
+
+
+def warn_of_unused_methods(slot: str, component: Component) -> None:
+    """Warn of each user's component in a slot that overrides no hook or has a misnamed one."""
+    for part in find_custom(component):
+        if problem := _describe_unused(type(part)):
+            warnings.warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
+
+
+def _describe_unused(kind: type) -> str:
+    """Return why a user's class has less effect than it seems to have; "" if it does not."""
+    bases = [base for base in kind.__mro__ if is_builtin(base)]
+    base = next(base for base in bases if issubclass(base, Component))
+    inherited = {name for each in bases for name in vars(each) if not name.startswith("__")}
+    own = _collect_members(kind)
+    hooks = sorted(
+        n for n in inherited if n[0] != "_" and isfunction(getattr_static(base, n, None))
+    )
+    called = {name for value in own.values() for name in _list_names(value)}
+    methods = [n for n, value in own.items() if isfunction(value) and n[0] != "_"]
+    unused = [name for name in methods if name not in inherited and name not in called]
+    overrides = own.keys() & inherited - _DECLARATIONS - {"_abc_impl"}
+    # A subclass of a complete component may only choose its settings.
+    if not overrides and (unused or Component in base.__bases__):
+        advice = "; ".join(
+            f"{name} is never called, and the nearest hooks are"
+            f" {', '.join(_rank_hooks(name, hooks)[:_NEAREST])}"
+            for name in unused
+        )
+        advice = advice or f"its hooks are {', '.join(hooks)}"
+        return f"overrides no hook, so it acts as a plain {base.__name__}; {advice}"
+    for name in unused:
+        nearest = _rank_hooks(name, hooks)[0]
+        if nearest not in own and _compare_names(name, nearest) >= _MISSPELLED:
+            return f"has the method {name}, which is not a hook; did you mean {nearest}?"
+    return ""
+
+
+def _collect_members(kind: type) -> dict[str, Any]:
+    """Return the members that the user's classes among a class and its bases define."""
+    own = [base for base in reversed(kind.__mro__[:-1]) if not is_builtin(base)]
+    return {name: value for base in own for name, value in vars(base).items()}
+
+
+def _list_names(member: Any) -> Iterator[str]:
+    """Yield the attribute names that a method or a property reads, also in nested functions."""
+    function = getattr(member, "fget", None) or getattr(member, "func", member)
+    code = getattr(getattr(function, "__wrapped__", function), "__code__", function)
+    if isinstance(code, CodeType):
+        yield from code.co_names
+        for constant in code.co_consts:
+            yield from _list_names(constant)
+
+
+def _rank_hooks(name: str, hooks: list[str]) -> list[str]:
+    """Return the hooks by decreasing similarity to a name."""
+    return sorted(hooks, key=lambda hook: -_compare_names(name, hook))
+
+
+def _compare_names(name: str, hook: str) -> float:
+    """Return a similarity in [0, 1]; a hook's name with further words counts as misspelled."""
+    ratio = SequenceMatcher(None, name, hook).ratio()
+    return max(ratio, _MISSPELLED) if name.startswith(f"{hook}_") else ratio

@@ -1,0 +1,218 @@
+"""Record the mutable contents of an object, to find and to undo later changes."""
+
+import random
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, cached_property, partial
+from itertools import count, islice
+from math import ceil, prod
+from types import MemberDescriptorType, MethodType, SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+_PLAIN = (bool, int, float, complex, str, bytes, type(None), np.generic)
+# Items of a container, and levels of nested objects, whose own contents are recorded.
+_ITEMS = 256
+_LEVELS = 12
+
+
+class _Record(NamedTuple):
+    """One mutable object: `find` returns the path of a change, or ""; `undo` reverts changes."""
+
+    find: Callable[[], str]
+    undo: Callable[[], object]
+
+
+class Snapshot:
+    """The attributes of an object, with the containers, arrays and generators that they hold.
+
+    Cached properties are no part of it, nor are globals and the variables of closures.
+
+    >>> counter = SimpleNamespace(seen=[1])
+    >>> before = Snapshot(counter, largest=1)
+    >>> counter.seen.append(2)
+    >>> before.find_change()
+    'self.seen'
+    >>> before.restore()
+    >>> counter.seen, before.find_change()
+    ([1], '')
+    """
+
+    def __init__(self, root: object, largest: int, classes: Iterable[type] = ()) -> None:
+        """Record an object.
+
+        Args:
+            root: The object.
+            largest: Number of elements up to which an array is copied. Of a larger array about
+                as many elements are compared, and its changes are not undone.
+            classes: Classes whose attributes count as those of the object.
+        """
+        self._largest = largest
+        self._records: list[_Record] = []
+        self._seen = {id(root)}
+        for owner in (root, *filter(_has_own_attributes, classes)):
+            self._add_attributes(owner, "self", _LEVELS)
+
+    def find_change(self) -> str:
+        """Return the path of something that has changed, such as self.steps; "" if nothing has."""
+        return next(filter(None, (record.find() for record in self._records)), "")
+
+    def restore(self) -> None:
+        """Undo the changes."""
+        for record in self._records:
+            if record.find():
+                record.undo()
+
+    def _add(self, value: Any, path: str, levels: int) -> None:
+        if isinstance(value, _PLAIN) or id(value) in self._seen or levels == 0:
+            return
+        self._seen.add(id(value))
+        if record := _record_contents(value, path, self._largest):
+            self._records.append(record)
+        if isinstance(value, dict | list | tuple | deque):
+            for item in islice(value.values() if isinstance(value, dict) else value, _ITEMS):
+                self._add(item, path, levels - 1)
+        elif isinstance(value, MethodType):
+            self._add(value.__self__, path, levels - 1)
+        elif record is None and _has_own_attributes(type(value)):
+            self._add_attributes(value, path, levels - 1)
+
+    def _add_attributes(self, owner: Any, path: str, levels: int) -> None:
+        before = _read_attributes(owner)
+
+        def find() -> str:
+            now = _read_attributes(owner)
+            return next((f"{path}.{name}" for name in _list_differences(before, now)), "")
+
+        self._records.append(_Record(find, partial(_write_attributes, owner, before)))
+        for name, value in before.items():
+            self._add(value, f"{path}.{name}", levels)
+
+
+def _record_contents(value: Any, path: str, largest: int) -> _Record | None:
+    """Return the record of a container, an array or a generator; None for other values."""
+
+    def record(read: Callable[[], Any], write: Callable[[Any], object], same: Any) -> _Record:
+        before = read()
+        return _Record(lambda: "" if same(before, read()) else path, lambda: write(before))
+
+    if isinstance(value, Tensor | np.ndarray):
+        return _record_array(value, path, largest)
+    if isinstance(value, dict):
+        refill = partial(_refill, value, value.update)
+        return record(lambda: dict(value), refill, lambda a, b: not _list_differences(a, b))
+    if isinstance(value, list | deque | set):
+        fill = value.update if isinstance(value, set) else value.extend
+        return record(lambda: tuple(value), partial(_refill, value, fill), _is_same)
+    if isinstance(value, torch.Generator):
+        return record(value.get_state, value.set_state, torch.equal)
+    if isinstance(value, np.random.Generator):
+        bits = value.bit_generator
+        return record(lambda: bits.state, partial(setattr, bits, "state"), _is_same_text)
+    if isinstance(value, np.random.RandomState):
+        return record(value.get_state, value.set_state, _is_same_text)
+    if type(value) is random.Random:
+        return record(value.getstate, value.setstate, _is_same)
+    if isinstance(value, count):
+        # It cannot be set back.
+        return record(value.__repr__, lambda _: None, _is_same)
+    return None
+
+
+def _record_array(array: Any, path: str, largest: int) -> _Record:
+    """Return the record of a tensor or a NumPy array; of a large one it holds a sample."""
+    is_tensor = isinstance(array, Tensor)
+    if is_tensor and (array.layout != torch.strided or array.is_meta or array.is_nested):
+        return _Record(lambda: "", lambda: None)
+    is_whole = prod(array.shape) <= largest
+
+    def read() -> Any:
+        values = array.detach() if is_tensor else array
+        if is_whole:
+            return values
+        per_axis = largest ** (1 / sum(n > 1 for n in values.shape))
+        return values[tuple(slice(None, None, ceil(n / per_axis)) for n in values.shape)]
+
+    before = read().clone() if is_tensor else read().copy()
+
+    def undo() -> None:
+        if is_whole and is_tensor:
+            array.data = before.clone()
+        elif is_whole:
+            array[...] = before
+
+    return _Record(lambda: "" if _has_same_values(before, read()) else path, undo)
+
+
+def _has_same_values(a: Any, b: Any) -> bool:
+    if (a.shape, a.dtype) != (b.shape, b.dtype):
+        return False
+    if not isinstance(a, Tensor):
+        return a.tobytes() == b.tobytes()
+    b = b.to(a.device)
+    return torch.equal(a, b) or torch.allclose(a, b, rtol=0, atol=0, equal_nan=True)
+
+
+def _refill(container: Any, fill: Callable[[Any], object], items: Any) -> None:
+    container.clear()
+    fill(items)
+
+
+def _is_same(a: Any, b: Any) -> bool:
+    """Return whether two values are one object, equal plain values, or tuples of such."""
+    if a is b:
+        return True
+    if isinstance(a, tuple) and isinstance(b, tuple):
+        return len(a) == len(b) and all(map(_is_same, a, b))
+    return type(a) is type(b) and isinstance(a, _PLAIN) and bool(a == b)
+
+
+def _is_same_text(a: Any, b: Any) -> bool:
+    return repr(a) == repr(b)
+
+
+def _list_differences(before: Mapping[Any, Any], now: Mapping[Any, Any]) -> list[Any]:
+    """Return the keys that were added, removed or given another value."""
+    changed = [key for key in now if key not in before or not _is_same(before[key], now[key])]
+    return changed + [key for key in before if key not in now]
+
+
+@cache
+def _has_own_attributes(kind: type) -> bool:
+    """Return False for loggers, files, functions and other objects of the standard library."""
+    is_standard = kind.__module__.partition(".")[0] in sys.stdlib_module_names
+    return kind is SimpleNamespace or not (is_standard or issubclass(kind, type))
+
+
+def _read_attributes(owner: Any) -> dict[str, Any]:
+    """Return the attributes of an object, or the plain attributes of a class."""
+    if isinstance(owner, type):
+        members = vars(owner).items()
+        return {n: v for n, v in members if not n.startswith("__") and not hasattr(v, "__get__")}
+    slots, ignored = _classify_members(type(owner))
+    found = {name: getattr(owner, name) for name in slots if hasattr(owner, name)}
+    found |= getattr(owner, "__dict__", {})
+    return {n: v for n, v in found.items() if n not in ignored} if ignored else found
+
+
+def _write_attributes(owner: Any, values: dict[str, Any]) -> None:
+    # The methods of the base type also change frozen dataclasses.
+    base: Any = type if isinstance(owner, type) else object
+    for name in _list_differences(values, _read_attributes(owner)):
+        if name in values:
+            base.__setattr__(owner, name, values[name])
+        else:
+            base.__delattr__(owner, name)
+
+
+@cache
+def _classify_members(kind: type) -> tuple[list[str], set[str]]:
+    """Return the names of a class's `__slots__`, and those of attributes that are no state."""
+    members = [item for base in kind.__mro__ for item in vars(base).items()]
+    slots = [n for n, v in members if isinstance(v, MemberDescriptorType) and n[:2] != "__"]
+    ignored = {name for name, value in members if isinstance(value, cached_property)}
+    return slots, ignored | ({"training"} if issubclass(kind, nn.Module) else set())
