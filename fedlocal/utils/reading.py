@@ -11,7 +11,8 @@ import logging
 import tomllib
 import zipfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +32,10 @@ SMALL_TEXT = 1 << 26
 SMALL_ARRAY = 1 << 30
 
 _SAVEZ = "write it with numpy.savez"
+# A Git LFS pointer file begins with this line, and has fewer bytes than this.
+_LFS_START, _LFS_BYTES = b"version https://git-lfs.github.com/spec/", 1024
+# Number of a folder's entries that are searched for such a pointer.
+_LFS_ENTRIES = 2000
 
 
 class FileRefused(ValueError):
@@ -42,13 +47,48 @@ def regular_file(path: Path) -> Path:
 
     Raises:
         FileNotFoundError: Nothing is there.
-        FileRefused: It is a folder, a pipe or a device.
+        FileRefused: It is a folder, a pipe, a device or a Git LFS pointer.
     """
     if not path.is_file():
         if path.exists():
             raise FileRefused(f"{path} is no regular file but a folder, a pipe or a device")
         raise FileNotFoundError(f"there is no file {path}")
+    check_lfs_pointer(path)
     return path
+
+
+def check_lfs_pointer(path: Path) -> None:
+    """Raise FileRefused for the placeholder that a clone without Git LFS has for a large file."""
+    if _is_lfs_pointer(path):
+        raise FileRefused(lfs_advice(path))
+
+
+def lfs_advice(path: Path) -> str:
+    """Return the advice for a Git LFS pointer at `path` or in that folder; "" if there is none.
+
+    A folder may hold pointers to files that nobody needs, so ask only after a failure to read it.
+    """
+    with suppress(OSError, RuntimeError, ValueError):
+        path = path.expanduser()
+        for file in islice(chain([path], path.glob("*"), path.glob("*/*")), _LFS_ENTRIES):
+            if _is_lfs_pointer(file):
+                return (
+                    f"{file} is a Git LFS pointer, not the file itself; install Git LFS and run"
+                    " `git lfs pull` in its repository, or download the file directly"
+                )
+    return ""
+
+
+def _is_lfs_pointer(path: Path) -> bool:
+    with suppress(OSError):
+        if 0 < path.stat().st_size < _LFS_BYTES and path.is_file():
+            return path.read_bytes().startswith(_LFS_START)
+    return False
+
+
+def is_macos_metadata(path: Path) -> bool:
+    """Return whether this is a `._NAME` file, which macOS adds to archives and to shared drives."""
+    return path.name.startswith("._")
 
 
 @contextmanager
@@ -85,7 +125,7 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
     Args:
         path: The file.
         content: The expected format, for the message.
-        advice: The likely fix, for the message.
+        advice: The likely fix, for the message. A Git LFS pointer at or in `path` replaces it.
 
     Raises:
         FileRefused: Any exception was raised.
@@ -100,6 +140,8 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
     except FileRefused:
         raise
     except Exception as error:
+        check_lfs_pointer(path)
+        advice = lfs_advice(path) or advice
         reason = " ".join(str(error).split())[:300] or type(error).__name__
         if isinstance(error, RecursionError):
             reason = "it is nested too deeply; check its brackets"

@@ -20,6 +20,7 @@ from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, 
 from fedlocal.data.loaders.vision.scaling import Normalize, normalized
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes, first_label, single
+from fedlocal.utils.reading import is_macos_metadata
 
 log = logging.getLogger(__name__)
 
@@ -229,7 +230,8 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
             array.
     """
     if path.is_dir():
-        arrays = {file.stem: read_array(file) for file in sorted(path.glob("*.npy"))}
+        files = (file for file in sorted(path.glob("*.npy")) if not is_macos_metadata(file))
+        arrays = {file.stem: read_array(file) for file in files}
     else:
         arrays = read_archive(path)
     names = {name: usual_name(name) for name in arrays}
