@@ -27,6 +27,7 @@ from fedlocal.data.hf_columns import (
     read_columns,
     transformed_items,
 )
+from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.pixels import Pixels
 
 log = logging.getLogger(__name__)
@@ -106,6 +107,7 @@ def one_each(clients: Any) -> list[Any]:
         raise ValueError("no clients were given; pass one (x, y) pair of tensors per client")
     if is_hugging_face(listed[0]):
         log.warning("columns of the clients: %s", columns_of(listed[0], "client 0"))
+    compare_dataset_classes({f"client {number}": each for number, each in enumerate(listed)})
     return listed
 
 

@@ -13,6 +13,7 @@ from fedlocal.data.arrays import as_tensor, short
 from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets, of_fields
 from fedlocal.data.examples import pair
 from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.target_check import count_classes
 
 log = logging.getLogger(__name__)
@@ -100,11 +101,10 @@ def _flat(made: Any, name: str) -> Any:
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
     if len(sets) > 2 or not all(map(_is_set, sets)):
         return made
-    return [
-        part
-        for each, key in zip(sets, ("train", "test"), strict=False)
-        for part in pair(each, f"{name}: the {key} set")
-    ]
+    keys = (f"{name}: the {key} set" for key in ("train", "test"))
+    named = dict(zip(keys, sets, strict=False))
+    compare_dataset_classes(named)
+    return [part for key, each in named.items() for part in pair(each, key)]
 
 
 def _is_set(given: Any) -> bool:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from fedlocal.data.loaders.class_lists import compare_parquet_classes
 from fedlocal.data.tables.columns import Column
 from fedlocal.data.tables.files.frames import Sheet, read_sheet
 from fedlocal.data.tables.notation import with_names
@@ -85,6 +86,8 @@ class Source:
     def _sheets(self, path: Path, roles: Roles, place: str = "") -> list[Sheet]:
         named: dict[str, Any] = {"target": roles.target, "client": roles.client, "keep": roles.keep}
         layouts = {} if self.stored is None else self.stored.layouts
+        files = files_of(path)
+        compare_parquet_classes([self.path, *sorted(self.path.glob("[!.]*.parquet")), *files])
         return [
             read_sheet(
                 file,
@@ -93,7 +96,7 @@ class Source:
                 texts=roles.texts,
                 layout=layouts.get(place + file.name),
             )
-            for file in files_of(path)
+            for file in files
         ]
 
     def draft(self, rows: Rows) -> Draft:

@@ -1,0 +1,66 @@
+"""Warn when sets that are joined by class number give the same number to different classes."""
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from torch.utils.data import Subset
+
+from fedlocal.data.hf_columns import columns_of, is_hugging_face
+
+log = logging.getLogger(__name__)
+
+
+def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
+    """Compare the class names of Hugging Face and torchvision datasets, given by their roles."""
+    lists = {name: _class_names(each, name) for name, each in sets.items()}
+    _warn_of_conflict(lists, "give all of them one list of classes")
+
+
+def compare_parquet_classes(files: Sequence[Path]) -> None:
+    """Compare the class names that Hugging Face's `datasets` has stored in Parquet files."""
+    files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
+    found = {file: _stored_class_names(file) for file in files} if len(files) > 1 else {}
+    for column in dict.fromkeys(column for names in found.values() for column in names):
+        lists = {f"{file}, column {column}": names.get(column, ()) for file, names in found.items()}
+        _warn_of_conflict(lists, "store the names themselves, or use dataset=huggingface")
+
+
+def _warn_of_conflict(lists: Mapping[str, Sequence[str]], advice: str) -> None:
+    first = dict[int, tuple[str, str]]()
+    for source, names in lists.items():
+        for number, name in enumerate(names):
+            other_source, other = first.setdefault(number, (source, name))
+            if other != name:
+                log.warning(
+                    "class %d is %r in %s, but %r in %s; labels are joined by number, so %s",
+                    *(number, other, other_source, name, source, advice),
+                )
+                return
+
+
+def _class_names(given: Any, name: str) -> Sequence[str]:
+    """Return the names of a dataset's class numbers; none if a transform may renumber them."""
+    while isinstance(given, Subset):
+        given = given.dataset
+    if is_hugging_face(given):
+        if given.format["type"] == "custom":
+            return ()
+        return getattr(given.features[columns_of(given, name).target], "names", None) or ()
+    numbers = getattr(given, "class_to_idx", None)
+    if not isinstance(numbers, dict) or getattr(given, "target_transform", None) is not None:
+        return ()
+    return [*numbers] if [*numbers.values()] == [*range(len(numbers))] else ()
+
+
+def _stored_class_names(file: Path) -> dict[str, Sequence[str]]:
+    try:
+        from pyarrow.parquet import read_schema
+
+        features = json.loads(read_schema(file).metadata[b"huggingface"])["info"]["features"]
+        return {key: one["names"] for key, one in features.items() if "names" in one}
+    except (ImportError, KeyError, TypeError, ValueError):
+        # Another program has written the file, or it is no Parquet file despite its name.
+        return {}
