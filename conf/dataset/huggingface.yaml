@@ -5,7 +5,7 @@ K: null
 
 dataset:
   _target_: fedlocal.data.huggingface
-  path: null            # folder of Parquet files or of save_to_disk; give either path or repo
+  path: null            # folder of Parquet, JSON, CSV or save_to_disk; give either path or repo
   repo: null            # ORG/NAME of a dataset on the Hugging Face Hub
   subset: null          # configuration of the repo; null is its default one
   revision: null        # branch, tag or commit of the repo; null is the latest version
@@ -20,7 +20,7 @@ dataset:
   test_fraction: 0.2    # unused if the dataset has its own splits
   seed: 0               # seed of the train/test split
   preparation: null     # public text or word list that defines the vocabulary
-  reading: 4            # parser version; runs of earlier versions keep 2 or 3 (docs/formats.md)
+  reading: 5            # parser version; runs of earlier versions keep 2 to 4 (docs/formats.md)
   train_split: null     # name of the training split; null infers it from the split names
   test_split: null      # name of the test split; null infers it from the split names
   validation_split: null  # name of the validation split; null infers it from the split names

@@ -6,8 +6,7 @@ defaults:
 
 dataset:
   _target_: fedlocal.data.tokens
-  # A .bin file of uint16, an .npy file or a text file; or a folder with one file per client (with
-  # K=null).
+  # A .bin, .npy, text or JSON Lines file; or a folder with one file per client (with K=null).
   path: ???
   context: 64         # tokens per window; the target of each token is the next token
   # File of test data; null takes the files with "test" in their names, or else those with "val".
@@ -20,7 +19,8 @@ dataset:
   max_tokens: null    # read at most this many tokens from the start of each file; null reads all
   test_windows: 256   # maximum number of test windows, evenly spaced; null uses all
   num_clients: ${K}   # a single file is cut into this many consecutive parts
-  reading: 2          # parser version; runs of fedlocal 0.4 keep 1 (docs/formats.md)
+  token_dtype: null   # dtype of a .bin without a header, such as uint8; null assumes uint16
+  reading: 3          # parser version; runs of earlier versions keep 1 or 2 (docs/formats.md)
 
 # A window costs as much to evaluate as many ordinary examples, so evaluate less.
 evaluate:

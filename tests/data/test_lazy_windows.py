@@ -270,7 +270,7 @@ def test_too_many_windows_at_once_are_refused_with_a_number_that_fits(monkeypatc
 def test_a_large_read_is_reported_once(monkeypatch, caplog):
     monkeypatch.setattr(window_table, "_LARGE_READ", 200)
     x, _ = lazy("a.bin")
-    assert len(x[torch.arange(2)]) == 2 and not caplog.text
+    assert len(x[torch.arange(2)]) == 2 and "read into memory" not in caplog.text
     assert x[torch.arange(10)].equal(x[torch.arange(10)])
     assert caplog.text.count("10 windows are needed at once and are read into memory") == 1
 

@@ -49,7 +49,7 @@ def test_a_header_is_compared_with_the_length_of_its_file(caplog, magic, dtype):
     for name, count in (("whole.bin", 100), ("cut.bin", 60), ("none.bin", 0)):
         Path(name).write_bytes(header + np.arange(count, dtype=dtype).tobytes())
     assert torch.equal(tokens("whole.bin", 4).y_train, tokens("train.bin", 4).y_train)
-    assert not caplog.text
+    assert "whole.bin" not in caplog.text
     tokens("cut.bin", 4)
     assert "cut.bin has 60 tokens, and its header announces 100" in caplog.text
     with pytest.raises(ValueError, match=r"none\.bin has 0 tokens"):

@@ -1,16 +1,17 @@
 """Read the datasets that Flower Labs publishes with a single split, as Arrow tables."""
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.loaders.huggingface_folders import folder_splits, require_datasets
+from fedlocal.data.loaders.huggingface_folders import as_dataset, folder_splits, require_datasets
 from fedlocal.data.loaders.huggingface_repos import hub_splits
 from fedlocal.data.loaders.names import numbered_names
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import parsing, regular_file
 
 
 class SingleSplit(NamedTuple):
@@ -49,7 +50,8 @@ def single_split(
     require_datasets(name)
     if path is None:
         source = f"flwrlabs/{name}"
-        table = _only_split(source, hub_splits(source, None, revision, download))
+        read = partial(_snapshot_splits, name, columns)
+        table = _only_split(source, hub_splits(source, None, revision, download, read))
     elif revision is None:
         source, table = str(path), _local(name, Path(path).expanduser(), columns)
     else:
@@ -67,6 +69,10 @@ def single_split(
     return SingleSplit(source, table.select([*columns]))
 
 
+def _snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[str, Any]:
+    return {"train": as_dataset(_local(name, folder, columns))}
+
+
 def _local(name: str, path: Path, columns: Sequence[str]) -> Any:
     """Return the table of a folder, or of the CSV file that a repository has."""
     from pyarrow import csv
@@ -76,7 +82,7 @@ def _local(name: str, path: Path, columns: Sequence[str]) -> Any:
         return _only_split(str(path), folder_splits(name, path))
     with parsing(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
         return csv.read_csv(
-            file,
+            regular_file(file),
             parse_options=csv.ParseOptions(newlines_in_values=True),
             convert_options=csv.ConvertOptions(column_types=dict.fromkeys(columns, "string")),
         )

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -14,13 +15,21 @@ from torch import Tensor
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.hf_columns import Columns, column_of, columns_of, inputs_of
+from fedlocal.data.loaders.huggingface_classes import with_shared_classes
 from fedlocal.data.loaders.huggingface_folders import folder_splits, require_datasets
-from fedlocal.data.loaders.huggingface_repos import hub_splits
+from fedlocal.data.loaders.huggingface_repos import find_snapshot, hub_splits
 from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen
 from fedlocal.data.loaders.names import numbered_names, unified_names
 from fedlocal.data.loaders.text.public_vocabulary import public_words
+from fedlocal.data.loaders.text.scripts import needs_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts
+from fedlocal.data.loaders.text.vocabulary import (
+    LEARNT,
+    OTHER_VOCABULARY,
+    UNKNOWN,
+    Texts,
+    warn_of_unknown_words,
+)
 from fedlocal.data.loaders.vision.scaling import Normalize, normalized
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
@@ -44,7 +53,7 @@ def huggingface(
     test_fraction: float = 0.2,
     seed: int = 0,
     preparation: str | None = None,
-    reading: int = 4,
+    reading: int = 5,
     train_split: str | None = None,
     test_split: str | None = None,
     validation_split: str | None = None,
@@ -54,16 +63,16 @@ def huggingface(
     revision: str | None = None,
     download: bool = False,
 ) -> Dataset:
-    """Read a dataset from the Hub, or from a folder of Parquet files or of `save_to_disk`.
+    """Read a dataset from the Hub, or from a folder of Parquet, JSON, CSV or `save_to_disk`.
 
     A dataset with the splits train and test (or validation, if test is missing or has no labels) is
     used as it is. Otherwise a fraction of the examples becomes the test set. If several splits
     could serve one purpose, such as train_r1 and train_r2, an argument must select one. The target
     and the inputs are inferred from the column types; see `fedlocal.data.hf_columns`. The chosen
-    columns and splits are logged.
+    columns and splits are logged. Shards and splits with different class lists are joined by name.
 
     Args:
-        path: The folder; None with `repo`. Parquet files form splits as in `datasets.load_dataset`.
+        path: The folder; None with `repo`. Its files form splits as in `datasets.load_dataset`.
         target: Column to predict: classes, or numbers with a decimal point.
         client: Column that names the client of each example, for partition=natural.
         drop: Columns to exclude from the inputs.
@@ -75,7 +84,7 @@ def huggingface(
         seed: Seed of that split.
         preparation: A public text, or a list of words, whose words are the vocabulary of texts;
             None builds the vocabulary from the texts.
-        reading: Loader version. 2 and 3 read as earlier releases did, to resume their runs; see
+        reading: Loader version. 2 to 4 read as earlier releases did, to resume their runs; see
             docs/formats.md.
         train_split: Name of the split to train on; None finds it by its name, as for the next two.
         test_split: Name of the split to test on.
@@ -86,7 +95,7 @@ def huggingface(
         repo: ORG/NAME of a dataset on the Hugging Face Hub, in place of `path`.
         subset: Name of one of its configurations; None for the default one.
         revision: One of its branches, tags or commits; None for the latest version.
-        download: Whether `repo` may be downloaded. False reads the cache of `datasets`.
+        download: Whether `repo` may be downloaded. False reads the Hugging Face cache.
 
     Raises:
         FileNotFoundError: No folder at `path`, or `repo` is not cached and `download` is False.
@@ -94,10 +103,10 @@ def huggingface(
         ValueError: No such dataset, columns or splits whose purpose is ambiguous, or
             values that cannot be used.
     """
-    unify = reading > 3
-    # Readings 3 and 4 differ in names alone.
+    unify, splits_scripts = reading > 3, reading > 4
+    path, splits = _load(path, reading, repo, subset, revision, download, client)
+    # Later readings choose splits and words as reading 3 does.
     reading = min(max(reading, 2), 3)
-    path, splits = _load(path, reading, repo, subset, revision, download)
     wishes = zip(USES, (train_split, test_split, validation_split), strict=True)
     given = {use: str(name) for use, name in wishes if name is not None}
     first = next(
@@ -117,12 +126,14 @@ def huggingface(
         strata = y.numpy() if num_classes else np.zeros(len(y), np.int64)
         rows = [*stratified_split(strata if owners is None else owners, test_fraction, seed)]
     if columns.kind == "text":
-        texts = Texts(column_of(whole, columns.inputs[0], str(path)), reading)
-        if preparation is None:
-            words = texts.most_frequent(rows[0], min_count, max_words, path)
-        else:
-            words = public_words(preparation, "huggingface", max_words, reading)
+        contents, public = column_of(whole, columns.inputs[0], str(path)), None
+        if preparation is not None:
+            public = public_words(preparation, "huggingface", max_words, reading, splits_scripts)
+        texts = Texts(contents, reading, split=splits_scripts and needs_splitting(contents, public))
+        words = public or texts.most_frequent(rows[0], min_count, max_words, path)
         x = texts.tokens(np.arange(len(whole)), words, length)
+        warn_of_unknown_words(path, x[rows[0]], x[rows[1]], OTHER_VOCABULARY if public else "")
+        texts.warn_of_cut_words(path, length)
         num_tokens = UNKNOWN + 1 + len(words)
     else:
         x = inputs_of(whole, columns, str(path), size)
@@ -155,11 +166,13 @@ def _load(
     subset: str | None,
     revision: str | None,
     download: bool,
+    client: str | None,
 ) -> tuple[Path, dict[str, Any]]:
     """Return the folder or repository, for messages, and its splits by name."""
     require_datasets("huggingface")
+    read = partial(folder_splits, "huggingface", reading=reading, subset=subset, client=client)
     if path is None and repo is not None:
-        return Path(repo), hub_splits(repo, subset, revision, download)
+        return Path(repo), hub_splits(repo, subset, revision, download, read, by_name=reading > 4)
     if path is None or repo is not None:
         raise ValueError(
             "dataset=huggingface needs either dataset.path=FOLDER or dataset.repo=ORG/NAME"
@@ -171,7 +184,8 @@ def _load(
             " give the folder of the subset"
         )
     folder = Path(path).expanduser()
-    return folder, folder_splits("huggingface", folder, reading)
+    is_in_cache = reading > 4 and folder.name.startswith("datasets--")
+    return folder, read((find_snapshot(folder) if is_in_cache else None) or folder)
 
 
 def _columns(
@@ -214,7 +228,8 @@ def _joined(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
     from datasets import concatenate_datasets
 
     with parsing(path, "splits with the same columns"):
-        return concatenate_datasets([part.select_columns([*columns]) for part in parts])
+        selected = [part.select_columns([*columns]) for part in parts]
+        return concatenate_datasets(with_shared_classes(selected, f"{path}: the splits"))
 
 
 def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:

@@ -1,12 +1,30 @@
-"""Load the splits of a local Hugging Face dataset: the output of `save_to_disk`, or Parquet."""
+"""Load the splits of a local Hugging Face dataset: from `save_to_disk`, Parquet, JSON or CSV."""
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
 from importlib import import_module
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from fedlocal.data.loaders.huggingface_classes import (
+    conflicting_columns,
+    read_features,
+    with_shared_classes,
+)
 from fedlocal.data.loaders.huggingface_splits import files_of_splits
-from fedlocal.utils.reading import parsing
+from fedlocal.data.loaders.huggingface_tables import CSV_ENDINGS, read_tables
+from fedlocal.data.loaders.text.json_records import JSON_ENDINGS
+from fedlocal.data.tables.columns import listed
+from fedlocal.utils.reading import FileRefused, is_macos_metadata, parsing, regular_file
+
+log = logging.getLogger(__name__)
+
+# `save_to_disk` writes one of these files.
+_SAVED = ("state.json", "dataset_dict.json")
+# Files that describe a dataset or its images, by their names up to the first dot.
+_METADATA = ("state", "dataset_dict", "dataset_info", "dataset_infos", "config", "metadata")
+_FORMATS = "give Parquet, JSON Lines or CSV files, or write it with .save_to_disk(...) of datasets"
 
 
 def require_datasets(name: str) -> None:
@@ -17,13 +35,17 @@ def require_datasets(name: str) -> None:
         raise ValueError(f"dataset={name} needs the package: uv pip install datasets") from error
 
 
-def folder_splits(name: str, path: Path, reading: int = 3) -> dict[str, Any]:
+def folder_splits(
+    name: str, path: Path, reading: int = 3, subset: str | None = None, client: str | None = None
+) -> dict[str, Any]:
     """Return the splits by name, each a `datasets.Dataset`; a single one is `all`.
 
     Args:
         name: The loader, for messages.
         path: The folder.
         reading: See `fedlocal.data.huggingface`.
+        subset: A configuration that README.md declares; None for the default one.
+        client: Column that names clients.
 
     Raises:
         FileNotFoundError: No folder at `path`.
@@ -33,18 +55,95 @@ def folder_splits(name: str, path: Path, reading: int = 3) -> dict[str, Any]:
 
     if not path.is_dir():
         raise FileNotFoundError(f"dataset {name}: no folder {path}; save_to_disk writes one")
-    files = sorted(path.rglob("*.parquet"))
-    parts = files_of_splits(path, files, reading) if files else {}
-    with parsing(path, "a dataset", "write it with .save_to_disk(...) of datasets"):
-        saved = _read_parquet(parts) if files else load_from_disk(str(path))
+    if files := parquet_files(path):
+        parts = files_of_splits(path, files, reading, subset)
+        return {split: _read_parquet(path, some, reading > 4) for split, some in parts.items()}
+    is_saved = any((path / marker).is_file() for marker in _SAVED)
+    if reading > 4 and not is_saved and (formats := text_files(path)):
+        # A repository may have its data in two formats, or small files next to the data.
+        files = max(formats, key=lambda some: sum(file.stat().st_size for file in some))
+        if others := [file.name for file in chain(*formats) if file not in files]:
+            log.warning("%s: not used, as they have another format: %s", path, listed(others))
+        return _read_text_files(path, files_of_splits(path, files, reading, subset), client)
+    with parsing(path, "a dataset", _FORMATS):
+        saved = load_from_disk(str(path))
     if not isinstance(saved, Mapping):
         return {"all": saved}
     return {str(split): part for split, part in saved.items()}
 
 
-def _read_parquet(splits: Mapping[str, list[Path]]) -> dict[str, Any]:
-    from datasets import Dataset
-    from datasets.table import InMemoryTable
+def parquet_files(folder: Path) -> list[Path]:
+    """Return the Parquet files in a folder and its subfolders."""
+    return [file for file in sorted(folder.rglob("*.parquet")) if not is_macos_metadata(file)]
+
+
+def text_files(folder: Path) -> list[list[Path]]:
+    """Return the JSON files and the CSV files below a folder, as far as it has each format."""
+    files = [
+        file
+        for file in sorted(folder.rglob("*"))
+        if not any(part.startswith((".", "__")) for part in file.relative_to(folder).parts)
+        and file.name.partition(".")[0] not in _METADATA
+    ]
+    formats = (
+        [file for file in files if file.name.lower().endswith(endings) and file.is_file()]
+        for endings in (JSON_ENDINGS, CSV_ENDINGS)
+    )
+    return [some for some in formats if some]
+
+
+def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
+    """Join the shards of a split; `by_name` matches their classes by name instead of by number."""
+    from datasets import concatenate_datasets
     from pyarrow.parquet import read_table
 
-    return {name: Dataset(InMemoryTable(read_table(each))) for name, each in splits.items()}
+    features = []
+    for file in files:
+        with parsing(file, "a Parquet file", "download it again"):
+            # Spark writes a folder with this ending.
+            features += [] if file.is_dir() else [read_features(regular_file(file))]
+    conflicts, shards = conflicting_columns(features), listed([file.name for file in files])
+    if conflicts and not by_name:
+        log.warning(
+            "%s: %s have different class lists for %s, but are joined by class number; their"
+            " labels are probably wrong",
+            *(folder, shards, listed(conflicts)),
+        )
+    with parsing(folder, "Parquet files with the same columns"):
+        if not (conflicts and by_name):
+            return as_dataset(read_table([*files]))
+        parts = [as_dataset(read_table([file])) for file in files]
+        return concatenate_datasets(with_shared_classes(parts, f"{folder}: the shards {shards}"))
+
+
+def _read_text_files(
+    folder: Path, splits: Mapping[str, list[Path]], client: str | None
+) -> dict[str, Any]:
+    from pyarrow import concat_tables
+
+    def read(names: Sequence[str]) -> dict[str, Any]:
+        files = [file for name in names for file in splits[name]]
+        with parsing(folder, "a dataset", _FORMATS):
+            tables = dict(zip(files, read_tables(files, client), strict=True))
+            parts = {name: [tables[file] for file in splits[name]] for name in names}
+            return {
+                name: as_dataset(concat_tables(some, promote_options="default"))
+                for name, some in parts.items()
+            }
+
+    found = read([name for name in splits if not name.startswith("./")])
+    # Files that belong to no split may be anything, such as a list of class names.
+    for name in [name for name in splits if name not in found]:
+        try:
+            found |= read([name])
+        except FileRefused as error:
+            log.warning("not used: %s", error)
+    return found
+
+
+def as_dataset(table: Any) -> Any:
+    """Return a `pyarrow.Table` as a `datasets.Dataset`."""
+    from datasets import Dataset
+    from datasets.table import InMemoryTable
+
+    return Dataset(InMemoryTable(table))

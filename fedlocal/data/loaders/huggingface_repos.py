@@ -2,10 +2,14 @@
 
 import logging
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from fedlocal.data.loaders.huggingface_classes import conflicting_columns, read_features
+from fedlocal.data.loaders.huggingface_folders import parquet_files, text_files
 
 log = logging.getLogger(__name__)
 
@@ -16,7 +20,12 @@ _LOCAL = "give a local copy as dataset.path"
 
 
 def hub_splits(
-    repo: str, subset: str | None, revision: str | None, download: bool
+    repo: str,
+    subset: str | None,
+    revision: str | None,
+    download: bool,
+    read_folder: Callable[[Path], dict[str, Any]],
+    by_name: bool = False,
 ) -> dict[str, Any]:
     """Return the splits by name, each a `datasets.Dataset`, and log which version they are.
 
@@ -24,15 +33,68 @@ def hub_splits(
         repo: ORG/NAME.
         subset: Name of a configuration; None for the default one.
         revision: A branch, tag or commit; None for the latest version.
-        download: False reads only the cache of `datasets`, and opens no connection.
+        download: False reads only the caches, and opens no connection.
+        read_folder: Reads the repository's files where `hf download` has put them, if `datasets`
+            has no copy of its own.
+        by_name: Whether `read_folder` also reads shards with different class lists, which
+            `datasets` joins by class number.
 
     Raises:
         OSError: The data are not cached, and they may not or cannot be downloaded.
         ValueError: No such repository, subset or revision, or files that cannot be read.
     """
+    _check_name(repo)
+    try:
+        splits, commit = _load(repo, subset, revision, download)
+    except (OSError, ValueError) as error:
+        # With a connection to the Hub, an error is no reason to read an older copy.
+        may_use_cache = not download or isinstance(error, ConnectionError)
+        snapshot = _cached_files(repo, revision) if may_use_cache else None
+        if snapshot is None:
+            raise
+        log.warning("%s: commit %s, from %s", repo, snapshot.name, snapshot.parents[1])
+        return read_folder(snapshot)
+    if commit and (snapshot := _cached_files(repo, commit)) and _has_class_conflicts(snapshot):
+        if by_name:
+            return read_folder(snapshot)
+        log.warning("%s: its files have different class lists, but are joined by number", repo)
+    return splits
+
+
+def find_snapshot(root: Path, revision: str | None = None) -> Path | None:
+    """Return the folder of a revision within a repository's folder in the Hub's cache, if any."""
+    ref = root / "refs" / (revision or "main")
+    commit = ref.read_text(encoding="utf-8").strip() if ref.is_file() else revision or ""
+    found = [one for one in root.glob("snapshots/*") if one.name.startswith(commit)]
+    is_named = len(commit) >= 7 or revision is None
+    return found[0] if len(found) == 1 and is_named else None
+
+
+def _cached_files(repo: str, revision: str | None) -> Path | None:
+    """Return the cached snapshot of a revision, unless it has no data files."""
+    from huggingface_hub import constants
+
+    root = Path(constants.HF_HUB_CACHE, f"datasets--{repo.replace('/', '--')}")
+    snapshot = find_snapshot(root, revision)
+    return snapshot if snapshot and (parquet_files(snapshot) or text_files(snapshot)) else None
+
+
+def _has_class_conflicts(snapshot: Path) -> bool:
+    """Return whether Parquet files in one folder differ in classes; subsets have their own."""
+    features = defaultdict[Path, list[Any]](list)
+    for file in parquet_files(snapshot):
+        # `datasets` has read all files that are needed.
+        with suppress(OSError, ValueError):
+            features[file.parent].append(read_features(file))
+    return any(map(conflicting_columns, features.values()))
+
+
+def _load(
+    repo: str, subset: str | None, revision: str | None, download: bool
+) -> tuple[dict[str, Any], str | None]:
+    """Return the splits that `load_dataset` gives, and their commit if it is known."""
     from datasets import load_dataset
 
-    _check_name(repo)
     try:
         with _quiet(), _offline(not download):
             loaded: Any = load_dataset(repo, name=subset, revision=revision)
@@ -45,7 +107,7 @@ def hub_splits(
     if revision is not None and commit is not None:
         _check_revision(repo, revision, commit, download)
     log.warning("%s: subset %s, commit %s", repo, first.config_name, commit or "unknown")
-    return splits
+    return splits, commit
 
 
 def _check_name(repo: str) -> None:

@@ -1,4 +1,4 @@
-"""Find the Parquet files of each Hugging Face split, and choose the training and test splits.
+"""Find the files of each Hugging Face split, and choose the training and test splits.
 
 Files belong to splits by the rules of `datasets.load_dataset`, which are written out here: a run
 then has the same splits with every version of that package, and nothing is fetched or executed.
@@ -6,7 +6,7 @@ then has the same splits with every version of that package, and nothing is fetc
 
 import logging
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from glob import glob
 from pathlib import Path
@@ -27,17 +27,39 @@ _FORMER = USES | {"test": ("test", "testing")}
 _SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
 
 
-def files_of_splits(path: Path, files: Sequence[Path], reading: int) -> dict[str, list[Path]]:
-    """Return the Parquet files of each split of a folder.
+def files_of_splits(
+    path: Path, files: Sequence[Path], reading: int, subset: str | None = None
+) -> dict[str, list[Path]]:
+    """Return the files of each split of a folder, or of its configuration `subset`.
 
     Raises:
-        ValueError: A split in several folders, a file in two splits, or several configurations.
+        ValueError: A split in several folders, a file in two splits, several configurations, or no
+            files of `subset`.
     """
     names = [file.relative_to(path) for file in files]
+    splits = _declared(path, names, subset) if reading > 2 or subset else {}
+    if not splits and subset not in (None, "default"):
+        raise ValueError(
+            f"{path} has no files of the subset {subset}; check dataset.subset, or add"
+            " dataset.download=true"
+        )
+    splits = splits or _inferred(path, names, reading)
+    for some in splits.values():
+        _warn_of_missing_shards(path, some)
+    return {split: [path / name for name in some] for split, some in splits.items()}
+
+
+def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
+    found = (re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", name.as_posix()) for name in names)
+    for (stem, total), count in Counter(each.groups() for each in found if each).items():
+        if count < int(total):
+            log.warning("%s has only %d of the %d shards of %s", path, count, int(total), stem)
+
+
+def _inferred(path: Path, names: Sequence[Path], reading: int) -> dict[str, list[Path]]:
+    """Return the splits that follow from the names of the files."""
     if reading < 3:
         splits = _grouped({name: _first_word(str(name), _FORMER) or "all" for name in names})
-    elif declared := _declared(path, names):
-        return {split: [path / name for name in some] for split, some in declared.items()}
     else:
         splits = _by_shards(names) or _by_words(path, names)
         used = {name for some in splits.values() for name in some}
@@ -51,7 +73,7 @@ def files_of_splits(path: Path, files: Sequence[Path], reading: int) -> dict[str
             )
         if len({*map(_stem, some)}) > 1:
             log.warning("%s: the split %s joins the files %s", path, split, _listed(some))
-    return {split: [path / name for name in some] for split, some in splits.items()}
+    return splits
 
 
 def _grouped(split_of: Mapping[Path, str]) -> dict[str, list[Path]]:
@@ -75,7 +97,7 @@ def _first_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
     return next((word for word in words if any(word in each for each in uses.values())), None)
 
 
-def _declared(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
+def _declared(path: Path, names: Sequence[Path], subset: str | None) -> dict[str, list[Path]]:
     """Return the splits that the YAML header of README.md declares, if their files exist."""
     import yaml
 
@@ -87,12 +109,16 @@ def _declared(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
         configs = (yaml.safe_load(head[1]) or {}).get("configs", []) if head else []
         found = {each["config_name"]: _config(path, each, names) for each in configs}
         marked = [each["config_name"] for each in configs if each.get("default")]
-    found = {config: splits for config, splits in found.items() if splits}
-    chosen = [config for config in (*marked, "default") if config in found][:1] or [*found]
+    present = [config for config, splits in found.items() if splits and subset in (None, config)]
+    defaults = [config for config in (*marked, "default") if config in present]
+    chosen = defaults[:1] or present
     if len(chosen) > 1:
         raise ValueError(
-            f"{card} has the configurations {', '.join(map(str, chosen))}; give one of the folders"
+            f"{card} has the configurations {', '.join(map(str, chosen))}; give one of the folders,"
+            " or dataset.subset with dataset.repo"
         )
+    if chosen and not (defaults or subset) and len(found) > 1:
+        log.warning("%s: reading the subset %s, the only one whose files are there", path, *chosen)
     splits = found[chosen[0]] if chosen else {}
     used = {name for some in splits.values() for name in some}
     if splits and (others := [name for name in names if name not in used]):

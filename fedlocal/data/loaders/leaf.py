@@ -20,14 +20,15 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.text.public_vocabulary import public_characters, public_words
+from fedlocal.data.loaders.text.scripts import needs_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts
+from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts, warn_of_unknown_words
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.scaling import Normalize, normalized
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import is_macos_metadata, parsing, read_json
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ def leaf(
     path: str | Path,
     num_classes: int | None = None,
     preparation: str | None = None,
-    reading: int = 2,
+    reading: int = 3,
     normalize: Normalize = None,
 ) -> Dataset:
     """Read a dataset that LEAF has prepared, with each user as a natural client.
@@ -71,7 +72,7 @@ def leaf(
         preparation: A public text, or a list of words, whose words are the vocabulary of tweets,
             and whose characters are the vocabulary of other texts. None builds the vocabulary from
             the data.
-        reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
+        reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
             docs/formats.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None
@@ -112,7 +113,7 @@ def leaf(
     elif num_classes is None:
         labels = [user.y for user in (*train, *test)]
         num_classes = count_classes(np.concatenate(labels), str(path))
-    inputs, words = _inputs(path, [x] if x_test is None else [x, x_test], preparation)
+    inputs, words = _inputs(path, [x] if x_test is None else [x, x_test], preparation, reading > 2)
     num_tokens = UNKNOWN + 1 + len(words) if words else None
     data = DatasetWithVocabulary(
         "leaf",
@@ -144,6 +145,8 @@ def _warn_of_unread(path: Path) -> None:
 
 def _users(folder: Path) -> Iterator[_User]:
     for file in sorted(folder.glob("*.json")):
+        if is_macos_metadata(file):
+            continue
         content = read_json(file)
         with parsing(file, "a file of LEAF"):
             if unlisted := sorted({*content["user_data"]} - {*content["users"]}):
@@ -222,7 +225,7 @@ def _joined(
 
 
 def _inputs(
-    path: Path, parts: list[NDArray[Any]], preparation: str | None
+    path: Path, parts: list[NDArray[Any]], preparation: str | None, splits: bool
 ) -> tuple[list[Tensor], list[str]]:
     """Return the inputs to train and to test on, and the vocabulary of tweets."""
     kind = parts[0].dtype.kind
@@ -231,11 +234,13 @@ def _inputs(
         return [read_images("leaf", each, _SIZE, stretch) for each in files], []
     if kind != "O":
         return [torch.from_numpy(part) for part in parts], []
+    tweets, given = np.concatenate(parts).tolist(), None
+    if preparation is not None:
+        given = public_words(preparation, "leaf", _MOST_WORDS, 2, splits)
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.
-    texts = Texts(np.concatenate(parts), reading=2)
-    rows = np.split(np.arange(sum(map(len, parts))), [len(parts[0])])[: len(parts)]
-    if preparation is None:
-        words = texts.most_frequent(rows[0], min_count=2, max_words=_MOST_WORDS, path=path)
-    else:
-        words = public_words(preparation, "leaf", _MOST_WORDS, reading=2)
-    return [texts.tokens(each, words, _WORDS) for each in rows], words
+    texts = Texts(tweets, reading=2, split=splits and needs_splitting(tweets, given))
+    train, test = np.split(np.arange(len(tweets)), [len(parts[0])])
+    words = given or texts.most_frequent(train, min_count=2, max_words=_MOST_WORDS, path=path)
+    x, x_test = (texts.tokens(rows, words, _WORDS) for rows in (train, test))
+    warn_of_unknown_words(path, x, x_test, "dataset.preparation gives another vocabulary")
+    return [x, x_test][: len(parts)], words

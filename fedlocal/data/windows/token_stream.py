@@ -100,9 +100,11 @@ class MappedStream(TokenStream):
         super().__init__(np.asarray(mapped)[:most])
         self._map: Any = mapped.base
         self._path, self._stamp = path, stamp
+        self._layout = f"{mapped.dtype.str} from byte {mapped.offset}"
 
     def _scanned(self) -> Scan:
-        key = f"scan of {len(self.tokens)} tokens by {BLOCK} in {self._path}, {self._stamp}"
+        tokens = f"{len(self.tokens)} tokens of {self._layout}"
+        key = f"scan of {tokens} by {BLOCK} in {self._path}, {self._stamp}"
         return Scan(*cached(key, len(self.tokens), super()._scanned))
 
     def check_unchanged(self) -> None:
@@ -124,19 +126,22 @@ class MappedStream(TokenStream):
 
 
 # A map holds a file descriptor, so the jobs of a sweep share it.
-_MAPPED: WeakValueDictionary[tuple[Path, Stamp, int | None], MappedStream] = WeakValueDictionary()
+_MAPPED = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedStream]()
 
 
 def mapped_stream(
-    path: Path, most: int | None, map_file: Callable[[], np.memmap[Any, Any]]
+    path: Path, most: int | None, layout: str, map_file: Callable[[], np.memmap[Any, Any]]
 ) -> MappedStream:
-    """Return the first `most` tokens of a file, which `map_file` maps unless it is mapped."""
+    """Return the first `most` tokens of a file, which `map_file` maps unless it is mapped.
+
+    `layout` names how `map_file` interprets the bytes; only maps of the same layout are shared.
+    """
     path = path.resolve()
     stamp = Stamp.of(path)
-    stream = _MAPPED.get((path, stamp, most))
+    stream = _MAPPED.get((path, stamp, most, layout))
     if stream is None:
         _wait_for_next_tick(stamp)
-        stream = _MAPPED[path, stamp, most] = MappedStream(map_file(), most, path, stamp)
+        stream = _MAPPED[path, stamp, most, layout] = MappedStream(map_file(), most, path, stamp)
     return stream
 
 

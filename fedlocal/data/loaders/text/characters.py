@@ -27,6 +27,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.text.corpus import warn_of_markup
 from fedlocal.data.loaders.text.public_vocabulary import public_characters
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
@@ -205,6 +206,7 @@ def _read(
     content = read_text(path, zeros_are_text=True)
     if not content or content.isspace():
         raise ValueError(f"{path}: the text is empty")
+    warn_of_markup(path, content)
     said = speeches(content, path, reading) if speakers else {"": content}
     streams = list(said.values())
     alphabet = vocabulary or "".join(sorted(set().union(*streams)))

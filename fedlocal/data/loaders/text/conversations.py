@@ -3,17 +3,16 @@
 import json
 import logging
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.data.loaders.text.chat_forms import FormReader, as_text, described
-from fedlocal.utils.reading import FileRefused, read_text
+from fedlocal.data.loaders.text.json_records import read_records
+from fedlocal.utils.reading import FileRefused
 
 log = logging.getLogger(__name__)
 
-# Between examples; files that were joined have a byte order mark there.
-_GAP = re.compile(r"[\s,\ufeff]*")
 # Numbers stay as they are written, and NaN is an empty cell of a table.
 _DECODER = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=lambda _: None)
 
@@ -51,7 +50,7 @@ def read_conversations(
         ValueError: No example, or a malformed one, named by its line.
     """
     found, reader = list[Conversation](), FormReader(fields or {}, client, reading)
-    for place, record in _records(path):
+    for place, record in read_records(path, _DECODER):
         turns = reader.turns(place, record)
         if not any(turn.message["role"] == "assistant" for turn in turns):
             raise FileRefused(f"{place}: no answer; one message needs the role assistant")
@@ -65,24 +64,6 @@ def read_conversations(
         if keys:
             log.warning("%s: %s that are not read: %s", path, what, ", ".join(sorted(keys))[:200])
     return found
-
-
-def _records(path: Path) -> Iterator[tuple[str, Any]]:
-    """Yield each value of a JSON Lines file or a JSON array, with the line where it begins."""
-    text = read_text(path).rstrip()
-    if text.lstrip().startswith("[") and text.endswith("]"):
-        text = text.replace("[", " ", 1)[:-1]
-    line, start, end = 1, 0, 0
-    while (gap := _GAP.match(text, end)) and gap.end() < len(text):
-        line, start = line + text.count("\n", start, gap.end()), gap.end()
-        try:
-            record, end = _DECODER.raw_decode(text, start)
-        except (json.JSONDecodeError, RecursionError) as error:
-            raise FileRefused(
-                f"{path}, line {line}: the example that begins here is not valid JSON ({error});"
-                " write each with json.dumps"
-            ) from None
-        yield f"{path}, line {line}", record
 
 
 def _owner(place: str, record: dict[str, Any], key: str, required: bool) -> str:

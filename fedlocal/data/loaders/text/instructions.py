@@ -14,6 +14,7 @@ from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.text.chat_forms import USUAL_FIELDS
 from fedlocal.data.loaders.text.chat_template import Chat, chat_of
 from fedlocal.data.loaders.text.conversations import Conversation, read_conversations
+from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
 from fedlocal.data.loaders.text.tokens import evenly_spaced
@@ -94,6 +95,9 @@ def instructions(
         train, tests = ([train[row] for row in rows] for rows in parts)
     chat = chat_of(tokenizer, template)
     x, y = _rows(path, [*train, *tests], chat, context)
+    if (unknown := chat.tokenizer.unk_token_id) not in (None, chat.tokenizer.eos_token_id):
+        answers = {f"the answers of {path}": y[y != NO_TOKEN].numpy()}
+        warn_of_unknown_tokens(tokenizer, answers, unknown, "choose another dataset.tokenizer")
     owners, answered = _owners([*train, *tests], names), np.flatnonzero((y != NO_TOKEN).any(1))
     rows, tested = answered[answered < len(train)], answered[answered >= len(train)]
     _check_left(path, owners[rows], names, context)

@@ -5,11 +5,14 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.text.scripts import lacks_spaces
 from fedlocal.data.loaders.text.vocabulary import Texts
 from fedlocal.utils.reading import read_text
 
 
-def public_words(path: str | Path, name: str, max_words: int, reading: int) -> list[str]:
+def public_words(
+    path: str | Path, name: str, max_words: int, reading: int, splits: bool
+) -> list[str]:
     """Return a text's words by descending frequency, or a word list in alphabetical order.
 
     Args:
@@ -17,6 +20,7 @@ def public_words(path: str | Path, name: str, max_words: int, reading: int) -> l
         name: Name of the dataset, for messages.
         max_words: Maximum number of words.
         reading: See `fedlocal.data.loaders.text.vocabulary.words_of`.
+        splits: Whether a text without spaces between its words is split into characters.
 
     Raises:
         FileNotFoundError: No file at `path`.
@@ -24,7 +28,8 @@ def public_words(path: str | Path, name: str, max_words: int, reading: int) -> l
     """
     path = _file(path, name)
     text = read_text(path, zeros_are_text=True)
-    return Texts([text], reading).most_frequent(np.arange(1), 1, max_words, path)
+    texts = Texts([text], reading, split=splits and lacks_spaces([text]))
+    return texts.most_frequent(np.arange(1), 1, max_words, path)
 
 
 def public_characters(path: str | Path, name: str) -> str:

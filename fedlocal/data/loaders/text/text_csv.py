@@ -19,6 +19,7 @@ from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.text.csv_rows import read_rows
 from fedlocal.data.loaders.text.labels import Row, check_shared, classes_of, labelled, tell_doubtful
 from fedlocal.data.loaders.text.public_vocabulary import public_words
+from fedlocal.data.loaders.text.scripts import count_characters, needs_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
@@ -26,7 +27,14 @@ from fedlocal.data.loaders.text.stored_vocabulary import (
     read_vocabulary,
 )
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
-from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts, read_word_vectors
+from fedlocal.data.loaders.text.vocabulary import (
+    LEARNT,
+    OTHER_VOCABULARY,
+    UNKNOWN,
+    Texts,
+    read_word_vectors,
+    warn_of_unknown_words,
+)
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import in_memory
@@ -42,16 +50,17 @@ def text_csv(
     test_fraction: float = 0.2,
     seed: int = 0,
     target: str | None = None,
-    reading: int = 5,
+    reading: int = 6,
     preparation: str | None = None,
     encoding: str | None = None,
 ) -> Dataset:
     """Read a text classification dataset as word sequences of a fixed length.
 
     Words are runs of letters, digits and apostrophes, in lower case, taken from all text columns in
-    order. In Thai, Chinese and Japanese texts, spaces must separate the words. The vocabulary is
-    built from the training examples: token 0 is padding, token 1 is any unknown word, and the words
-    follow by descending frequency, with ties in alphabetical order.
+    order. Chinese, Japanese, Thai, Lao, Khmer and Burmese are split into characters, unless spaces
+    already separate their words. The vocabulary is built from the training examples: token 0 is
+    padding, token 1 is any unknown word, and the words follow by descending frequency, with ties in
+    alphabetical order. A large share of unknown words is logged.
 
     Rows without a class are dropped, and empty texts are kept as examples. Both cases are logged.
 
@@ -108,16 +117,22 @@ def text_csv(
         rows += _examples(file, found, column, reading, first=not sizes)
         sizes.append(len(rows))
     warn_of_unused_splits(files[0], "only a folder's train.csv and test.csv are read", files)
-    given, stored = [], None
+    contents, splits = [row.text for row in rows], reading > 5
+    given, vectors, stored = None, list[str](), None
     if word_vectors is not None:
-        given = read_word_vectors(word_vectors, max_words)[0]
+        given = vectors = read_word_vectors(word_vectors, max_words)[0]
         if reading > 4:
             # The byte order mark of the file.
             given[0] = given[0].removeprefix("\ufeff")
     elif preparation is not None and is_vocabulary(preparation):
         stored = read_vocabulary(preparation, "words")
+        given = stored.words
+    elif preparation is not None:
+        given = public_words(preparation, "text_csv", max_words, reading, splits)
+    # Vectors exist for both words and characters, so only the words without one are split.
+    split = splits and (count_characters(vectors)[0] > 0 or needs_splitting(contents, given))
     with in_memory(files[0]):
-        texts = Texts([row.text for row in rows], reading, given if reading > 3 else ())
+        texts = Texts(contents, reading, vectors if reading > 3 else (), split)
     y, classes = classes_of(path, [row.cell for row in rows], first_class, reading)
     if path.is_dir():
         train, test = np.arange(sizes[0]), np.arange(*sizes)
@@ -125,20 +140,17 @@ def text_csv(
         train, test = stratified_split(y, test_fraction, seed)
     # A run may have taken its vocabulary from private texts.
     known = word_vectors is not None or (preparation is not None and stored is None)
-    if word_vectors is not None:
-        words = given
-    elif stored is not None:
-        words = stored.words
+    if stored is not None:
         y, classes = _renumbered(y, classes, stored.classes)
-    elif preparation is not None:
-        words = public_words(preparation, "text_csv", max_words, reading)
-    else:
-        words = texts.most_frequent(train, min_count, max_words, path)
+    words = given or texts.most_frequent(train, min_count, max_words, path)
+    x, x_test = texts.tokens(train, words, length), texts.tokens(test, words, length)
+    warn_of_unknown_words(path, x, x_test, OTHER_VOCABULARY if given else "")
+    texts.warn_of_cut_words(path, length)
     return DatasetWithVocabulary(
         "text_csv",
-        texts.tokens(train, words, length),
+        x,
         torch.from_numpy(y[train]),
-        texts.tokens(test, words, length) if len(test) else None,
+        x_test if len(test) else None,
         torch.from_numpy(y[test]) if len(test) else None,
         num_classes=len(classes),
         num_tokens=UNKNOWN + 1 + len(words),

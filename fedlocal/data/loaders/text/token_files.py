@@ -1,30 +1,29 @@
 """Read token streams from .bin and .npy files, or by tokenizing a text file."""
 
-import logging
-from collections.abc import Sequence
-from errno import ENOMEM
-from functools import partial
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from fedlocal.data.loaders.text.binary_tokens import NUMBERS, BinaryFormat, map_tokens
+from fedlocal.data.loaders.text.corpus import json_texts, warn_of_markup
+from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, is_vocabulary, read_vocabulary
-from fedlocal.data.windows.token_stream import Tokens, TokenStream, mapped_stream
+from fedlocal.data.windows.token_stream import Tokens, TokenStream
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_text
 
-log = logging.getLogger(__name__)
-
-NUMBERS = (".bin", ".npy")
-# First int32 of the files of llm.c, whose header has 1024 bytes, and the type of their tokens.
-_HEADERS = {20240520: "<u2", 20240801: "<u4"}
 # Bytes that a character takes while it is cut into tokens: here, and by the package tokenizers.
 _OWN_BYTES, _TOKENIZER_BYTES = 16, 250
 
 
 def read_streams(
-    paths: Sequence[Path], tokenizer: str | None, most: int | None
+    paths: Sequence[Path],
+    tokenizer: str | None,
+    most: int | None,
+    form: BinaryFormat,
+    reads_json: bool,
 ) -> tuple[list[TokenStream], int | None, Vocabulary]:
     """Return the tokens [n] of each file, and the vocabulary's size and content if they are known.
 
@@ -34,6 +33,8 @@ def read_streams(
         paths: The files.
         tokenizer: See `fedlocal.data.tokens`.
         most: Number of tokens that are taken from the start of each file; None for all.
+        form: How .bin files are read.
+        reads_json: Whether a JSON file stands for the texts of its records.
 
     Raises:
         ImportError: The tokenizer needs a package that is missing.
@@ -41,88 +42,39 @@ def read_streams(
     """
     texts = [path for path in paths if path.suffix not in NUMBERS]
     if tokenizer == "bytes":
-        cut, size = [np.frombuffer(read_bytes(path), np.uint8) for path in texts], 256
+        cut, size = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in texts], 256
         known = Vocabulary.of_tokenizer(tokenizer, {})
     elif tokenizer is not None and is_vocabulary(tokenizer):
-        cut, size, known = _by_characters(texts, most, Path(tokenizer))
+        cut, size, known = _by_characters(texts, most, reads_json, Path(tokenizer))
     elif tokenizer not in (None, "characters"):
-        cut, size, known = _by_tokenizer(texts, tokenizer)
+        cut, size, known = _by_tokenizer(texts, tokenizer, reads_json)
     elif 0 < len(texts) < len(paths):
         raise ValueError(
             f"{texts[0]} is text and another file has numbers; name the dataset.tokenizer that"
             " produced these token ids, or give all files in one form"
         )
+    elif texts:
+        cut, size, known = _by_characters(texts, most, reads_json)
     else:
-        cut, size, known = _by_characters(texts, most) if texts else ([], None, Vocabulary())
+        cut, size, known = [], None, Vocabulary()
     of_text = {path: TokenStream(tokens[:most]) for path, tokens in zip(texts, cut, strict=True)}
-    streams = [of_text[path] if path in of_text else _mapped(path, most) for path in paths]
+    streams = [of_text[path] if path in of_text else map_tokens(path, most, form) for path in paths]
     return streams, size, known
 
 
-def _mapped(path: Path, most: int | None) -> TokenStream:
-    map_file = partial(_binary, path, most) if path.suffix == ".bin" else partial(_npy, path)
-    return mapped_stream(path, most, map_file)
+def _bytes(path: Path, reads_json: bool) -> bytes:
+    if reads_json and (text := json_texts(path)) is not None:
+        return text.encode()
+    content = read_bytes(path)
+    warn_of_markup(path, content)
+    return content
 
 
-def _npy(path: Path) -> np.memmap[Any, Any]:
-    with parsing(path, "a .npy of tokens", "write it with numpy.save"):
-        stream = np.lib.format.open_memmap(path, mode="r")
-    if stream.ndim != 1 or stream.dtype.kind not in "iu":
-        raise FileRefused(
-            f"{path} has {stream.dtype} {list(stream.shape)}; tokens are one row of integers [n]"
-        )
-    return stream
-
-
-def _binary(path: Path, most: int | None) -> np.memmap[Any, Any]:
-    with parsing(path, "tokens of uint16", "write it with tokens.astype('uint16').tofile(PATH)"):
-        start = np.fromfile(path, "<u2", 4096)
-        if len(start) >= 512 and (kind := _HEADERS.get(int(start[:2].view("<i4")[0]))):
-            _check_length(path, np.dtype(kind), announced=int(start[4:6].view("<u4")[0]))
-            return _map_start(path, np.dtype(kind), 1024, most)
-        stream = _map_start(path, np.dtype("<u2"), 0, most)
-    # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
-    if len(start) >= 64 and start[1::2].max() < 4 and start[::2].max() >= 16:
-        raise FileRefused(
-            f"{path}: every second uint16 value is near 0, as if its tokens had 32 or 64 bits;"
-            " write them with numpy.save to a .npy, which records their dtype"
-        )
-    return stream
-
-
-def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
-    """Warn if a file of llm.c has another number of tokens than its header announces."""
-    count = (path.stat().st_size - 1024) // dtype.itemsize
-    if announced and count != announced:
-        log.warning(
-            "%s has %s tokens, and its header announces %s; it may be incomplete, or several files"
-            " joined, whose headers are read as tokens",
-            *(path, f"{count:,}", f"{announced:,}"),
-        )
-
-
-def _map_start(
-    path: Path, dtype: np.dtype[Any], offset: int, most: int | None
-) -> np.memmap[Any, Any]:
-    """Map no more than the first `most` tokens, since `ulimit -v` counts all that is mapped."""
-    count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
-    if rest:
-        raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")
-    try:
-        return np.memmap(path, dtype, "r", offset, (min(count, most or count),))
-    except OSError as error:
-        if error.errno != ENOMEM:
-            raise
-        raise FileRefused(
-            f"{path}: mapping {min(count, most or count):,} tokens needs more address space than"
-            " this process has; raise `ulimit -v`, or read only the start of the file with"
-            " dataset.max_tokens"
-        ) from error
-
-
-def _text(path: Path, bytes_each: int, most: int | None = None) -> str:
+def _text(path: Path, reads_json: bool, bytes_each: int, most: int | None = None) -> str:
     """Return a whole text, if there is enough memory to tokenize its first `most` characters."""
-    text = read_text(path, zeros_are_text=True)
+    if not reads_json or (text := json_texts(path)) is None:
+        text = read_text(path, zeros_are_text=True)
+        warn_of_markup(path, text)
     count = min(len(text), most or len(text))
     if (needed := bytes_each * count) > (free := free_memory()):
         raise FileRefused(
@@ -133,13 +85,13 @@ def _text(path: Path, bytes_each: int, most: int | None = None) -> str:
 
 
 def _by_characters(
-    paths: Sequence[Path], most: int | None, stored: Path | None = None
+    paths: Sequence[Path], most: int | None, reads_json: bool, stored: Path | None = None
 ) -> tuple[list[Tokens], int, Vocabulary]:
     """Encode the first `most` characters of each text.
 
     They are numbered as in a run's `stored` vocabulary, or by code point over the whole texts.
     """
-    texts = [_text(path, _OWN_BYTES, most) for path in paths]
+    texts = [_text(path, reads_json, _OWN_BYTES, most) for path in paths]
     if stored is None:
         alphabet = "".join(sorted(set[str]().union(*texts)))
     else:
@@ -156,14 +108,24 @@ def _by_characters(
     return [index[each] for each in points], len(alphabet), Vocabulary(characters=alphabet)
 
 
-def _by_tokenizer(paths: Sequence[Path], name: str) -> tuple[list[Tokens], int, Vocabulary]:
+def _by_tokenizer(
+    paths: Sequence[Path], name: str, reads_json: bool
+) -> tuple[list[Tokens], int, Vocabulary]:
     tokenizer = _tokenizer(name)
-    cut = (
-        tokenizer.encode(_text(path, _TOKENIZER_BYTES), add_special_tokens=False) for path in paths
-    )
+    texts = (_text(path, reads_json, _TOKENIZER_BYTES) for path in paths)
+    cut = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
     streams: list[Tokens] = [np.array(one.ids, np.int32) for one in cut]
     indices = tokenizer.get_vocab()
+    if (unknown := _unknown_token(tokenizer, indices)) is not None:
+        parts = {str(path): stream for path, stream in zip(paths, streams, strict=True)}
+        warn_of_unknown_tokens(name, parts, unknown, "choose another dataset.tokenizer, or bytes")
     return streams, max(indices.values()) + 1, Vocabulary.of_tokenizer(name, indices)
+
+
+def _unknown_token(tokenizer: Any, indices: Mapping[str, int]) -> int | None:
+    """Return the index of the token for unknown text; a Unigram model does not expose its own."""
+    stated = getattr(getattr(tokenizer, "model", None), "unk_token", None) or "<unk>"
+    return next((indices[name] for name in (stated, "<unk>", "[UNK]") if name in indices), None)
 
 
 def _tokenizer(name: str) -> Any:

@@ -8,12 +8,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.loaders.text.token_files import NUMBERS
+from fedlocal.data.loaders.text.binary_tokens import NUMBERS
 
 log = logging.getLogger(__name__)
 
 _CONTENT = "a .bin or .npy of tokens, or a text,"
 _TEXTS = (".txt", ".txt.gz")
+_JSON_LINES = (".jsonl", ".jsonl.gz")
+_ENDINGS = NUMBERS + _TEXTS + _JSON_LINES
 _SUBFOLDERS = "only the files directly in the subfolders train, val and test are read"
 _SPLITS: dict[str, str] = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -167,7 +169,7 @@ def _with_split_folders(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
 
 
 def _in_folder(folder: Path, reading: int) -> SplitFiles:
-    for endings in (NUMBERS, _TEXTS):
+    for endings in (NUMBERS, _TEXTS, _JSON_LINES):
         if reading > 1 and (found := _with_split_folders(folder, endings)).train:
             _warn_of_other_files(folder, found)
             return found
@@ -181,7 +183,7 @@ def _in_folder(folder: Path, reading: int) -> SplitFiles:
             return SplitFiles(train, [], _val_next_to(train[0]))
     unread = _unread_folders(folder)
     raise FileNotFoundError(
-        f"dataset tokens: {folder} has no .bin, .npy or .txt to train on"
+        f"dataset tokens: {folder} has no .bin, .npy, .txt or .jsonl to train on"
         + f"; not searched: {file_names(unread)}; {_SUBFOLDERS}" * bool(unread)
     )
 
@@ -190,18 +192,18 @@ def _unread_folders(folder: Path) -> list[Path]:
     """Return the subfolders with tokens or texts that are no splits, or lie within one."""
     splits = _split_folders(folder, *SplitFiles._fields)
     below = (one for parent in (folder, *splits) for one in _subfolders(parent))
-    return [one for one in below if one not in splits and _listed(one, NUMBERS + _TEXTS)]
+    return [one for one in below if one not in splits and _listed(one, _ENDINGS)]
 
 
 def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
     """Warn about token and text files in and around a folder that belong to no split."""
     used, places = {*chain(*found)}, (folder, *_split_folders(folder, *SplitFiles._fields))
-    unused = [file for one in places for file in _listed(one, NUMBERS + _TEXTS) if file not in used]
+    unused = [file for one in places for file in _listed(one, _ENDINGS) if file not in used]
     _warn_unused(
         folder,
         unused,
-        "a folder is read as either token files or texts, and a subfolder train holds all training"
-        " files",
+        "a folder is read as either token files, texts or JSON lines, and a subfolder train holds"
+        " all training files",
     )
     _warn_unused(folder, _unread_folders(folder), _SUBFOLDERS)
 
@@ -213,7 +215,7 @@ def _warn_of_split_folders(path: Path) -> None:
     if inner or path.is_file():
         root = (inner or path).parent
         folders = _split_folders(root, "validation", "test")
-        unused = [one for one in folders if _listed(one, NUMBERS + _TEXTS) and one != path.parent]
+        unused = [one for one in folders if _listed(one, _ENDINGS) and one != path.parent]
         _warn_unused(root, unused, f"dataset.path={root} reads the folders of all splits")
 
 

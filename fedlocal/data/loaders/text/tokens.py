@@ -19,6 +19,7 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.text.binary_tokens import BinaryFormat, check_token_dtype, report_dtypes
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, is_vocabulary
 from fedlocal.data.loaders.text.token_files import read_streams
 from fedlocal.data.loaders.text.token_splits import (
@@ -52,7 +53,8 @@ def tokens(
     max_tokens: float | None = None,
     num_clients: int | None = None,
     test_windows: int | None = 256,
-    reading: int = 2,
+    reading: int = 3,
+    token_dtype: str | None = None,
 ) -> Dataset:
     """Read tokens as windows for a language model; token files stay on disk.
 
@@ -65,9 +67,10 @@ def tokens(
     subfolders train, val and test of the folder `path` hold the files of these splits.
 
     Args:
-        path: A .bin of uint16 as nanoGPT or llm.c write it, a .npy of integers [n], or a text in
-            UTF-8, plain or gzipped. In a folder each .bin and .npy is a client, or else each .txt
-            and .txt.gz, except the validation and test files.
+        path: A .bin as nanoGPT or llm.c write it, a .npy of integers [n], or a text in UTF-8, plain
+            or gzipped. A .jsonl or .json file stands for the `text` of its records, with a blank
+            line between them. In a folder each .bin and .npy is a client, or else each .txt, or
+            else each .jsonl, except the validation and test files.
         context: Window length in tokens.
         test: File to test on; None finds the test files by their names.
         test_fraction: Without a test file, the fraction at the end of each file to test on; 0 for
@@ -83,8 +86,10 @@ def tokens(
             8.
         test_windows: Maximum number of test windows, and of windows from validation files. The
             windows are evenly spaced; None for all.
-        reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
+        reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
             docs/formats.md.
+        token_dtype: dtype of the tokens in a .bin without a header, such as "uint8" or "uint32".
+            None assumes uint16, logs that, and warns if a file does not look like uint16.
 
     Returns:
         Inputs and targets, int64 [n, context], which share their memory. Indexing reads the
@@ -98,6 +103,7 @@ def tokens(
     """
     check_whole("dataset.context", context, 1)
     check_test_fraction(test_fraction)
+    check_token_dtype(token_dtype)
     is_whole = isinstance(max_tokens, float) and max_tokens.is_integer()
     most: Any = int(max_tokens or 0) if is_whole else max_tokens
     sizes = {"vocabulary": vocabulary, "max_tokens": most, "test_windows": test_windows}
@@ -106,7 +112,8 @@ def tokens(
             check_whole(f"dataset.{key}", value, 2)
     place = Path(path).expanduser()
     files = split_files(place, test, reading)
-    read = partial(read_streams, tokenizer=tokenizer, most=most)
+    form = BinaryFormat(token_dtype, detects_npy=reading > 2)
+    read = partial(read_streams, tokenizer=tokenizer, most=most, form=form, reads_json=reading > 2)
     try:
         streams, size, known = read([*chain(*files)])
     except ValueError:
@@ -115,6 +122,7 @@ def tokens(
             raise
         files = _readable(files, split_files(place, test, 1), read)
         streams, size, known = read([*chain(*files)])
+    report_dtypes([*chain(*files)], form)
     spans = {
         file: Span(str(file), stream, 0, len(stream.tokens))
         for file, stream in zip(chain(*files), streams, strict=True)

@@ -9,7 +9,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache
 from itertools import chain
 from pathlib import Path
 
@@ -19,6 +19,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
+from fedlocal.data.loaders.text.scripts import combining_marks, split_characters
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import parsing, read_npz
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
@@ -28,6 +30,7 @@ log = logging.getLogger(__name__)
 PADDING, UNKNOWN = 0, 1
 # What `Texts.most_frequent` takes from training examples; see `Dataset.learnt`.
 LEARNT = ("the most frequent words",)
+OTHER_VOCABULARY = "give a vocabulary that covers these texts"
 # Words that are counted at a time.
 _BLOCK = 1 << 20
 _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|[nrt'\\])")
@@ -38,16 +41,31 @@ _ENDING = re.compile(r"(?:n't|'(?:s|re|ve|ll|d|m)|(?<=^can)not)$")
 class Texts:
     """Texts as indices of their words, which take four bytes each."""
 
-    def __init__(self, texts: Collection[str], reading: int, known: Collection[str] = ()) -> None:
-        """Split texts into words; see `words_of` for `reading`, and `parts_of` for `known`."""
+    def __init__(
+        self, texts: Collection[str], reading: int, known: Collection[str] = (), split: bool = False
+    ) -> None:
+        """Split texts into words.
+
+        Args:
+            texts: The texts.
+            reading: See `words_of`.
+            known: Words that have vectors, and stay whole; see `parts_of`.
+            split: Whether scripts without spaces are split into characters.
+        """
         self._reading = reading if reading < 3 or _have_escapes(texts) else 2
         self._index: defaultdict[str, int] = defaultdict()
         self._index.default_factory = self._index.__len__
         self._words, self._ends = array("i"), array("q", [0])
-        parts = cache(partial(parts_of, known={word.lower() for word in known}))
+        whole = {word.lower() for word in known}
+
+        @cache
+        def parts(word: str) -> list[str]:
+            pieces = split_characters(word) if split and word not in whole else [word]
+            return [part for piece in pieces for part in parts_of(piece, whole)]
+
         for text in texts:
             words = words_of(text, self._reading)
-            parted = chain.from_iterable(map(parts, words)) if known else words
+            parted = chain.from_iterable(map(parts, words)) if known or split else words
             self._words.extend(map(self._index.__getitem__, parted))
             self._ends.append(len(self._words))
 
@@ -89,9 +107,26 @@ class Texts:
             tokens[length - len(kept) :] = token[kept]
         return torch.from_numpy(x)
 
+    def warn_of_cut_words(self, path: Path, length: int) -> None:
+        """Warn if most words lie beyond the first `length` words of their texts."""
+        lengths = np.diff(self._arrays()[1])
+        if 2 * (cut := np.maximum(lengths - length, 0).sum()) > lengths.sum():
+            log.warning(
+                "%s: dataset.length=%d cuts off %.0f%% of the words; the median text has %d",
+                *(path, length, 100 * cut / lengths.sum(), np.median(lengths)),
+            )
+
     def _arrays(self) -> tuple[NDArray[np.int32], IntArray]:
         """Return the words of all texts, and the end of each text in them after a first 0."""
         return np.frombuffer(self._words, np.int32), np.frombuffer(self._ends, np.int64)
+
+
+def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice: str = "") -> None:
+    """State a large share of unknown words in the results of `Texts.tokens`."""
+    sets = {"the training texts": train, "the test texts": test}
+    parts = {name: x[x != PADDING].numpy() for name, x in sets.items() if x is not None}
+    advice = advice or "lower dataset.min_count or raise dataset.max_words"
+    warn_of_unknown_tokens(path, parts, UNKNOWN, advice)
 
 
 def _have_escapes(texts: Collection[str]) -> bool:
@@ -162,9 +197,7 @@ def parts_of(word: str, known: Collection[str]) -> list[str]:
 def _word() -> re.Pattern[str]:
     # The vowels of Hindi and Thai are marks, which \w does not have. Persian and Indian words may
     # also hold the two joiners.
-    marks = (chr(code) for code in range(0x300, 0x1F000))
-    within = "".join(mark for mark in marks if unicodedata.category(mark)[0] == "M")
-    run = rf"\w[\w\u200c\u200d{within}]*"
+    run = rf"\w[\w\u200c\u200d{combining_marks()}]*"
     return re.compile(f"{run}(?:'{run})*")
 
 

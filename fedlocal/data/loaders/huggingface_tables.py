@@ -1,0 +1,86 @@
+"""Read the JSON or CSV files of a Hugging Face dataset as Arrow tables with one schema."""
+
+import json
+import logging
+from collections.abc import Sequence
+from itertools import accumulate
+from pathlib import Path
+from typing import Any
+
+from fedlocal.data.loaders.text.json_records import JSON_ENDINGS, read_records
+from fedlocal.data.tables.files.frames import read_sheet, say_odd
+from fedlocal.utils.reading import FileRefused
+
+log = logging.getLogger(__name__)
+
+CSV_ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
+_Columns = dict[str, list[Any]]
+
+
+def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
+    """Return a `pyarrow.Table` for each file; a column's type follows from all files.
+
+    Args:
+        files: JSON files or CSV files.
+        client: Column that names clients, in which 007 and 7 are different names.
+
+    Raises:
+        ValueError: A file cannot be read, or has no rows.
+    """
+    import pyarrow as pa
+
+    is_json = files[0].name.lower().endswith(JSON_ENDINGS)
+    parts = [*map(_read_json, files)] if is_json else _read_csv(files, client)
+    sizes = [len(next(iter(part.values()), ())) for part in parts]
+    if 0 in sizes:
+        raise FileRefused(f"{files[sizes.index(0)]} has no rows")
+    columns = {}
+    for name in dict.fromkeys(name for part in parts for name in part):
+        each = (part.get(name, [None] * size) for part, size in zip(parts, sizes, strict=True))
+        columns[name] = _as_array([value for some in each for value in some], name, files[0].parent)
+    whole = pa.table(columns)
+    starts = accumulate(sizes, initial=0)
+    return [
+        whole.slice(start, size).select([*part])
+        for part, size, start in zip(parts, sizes, starts, strict=False)
+    ]
+
+
+def _read_json(file: Path) -> _Columns:
+    records = list[dict[str, Any]]()
+    for place, record in read_records(file):
+        if not isinstance(record, dict):
+            raise FileRefused(f'{place}: a row must be an object, like {{"text": "a", "label": 0}}')
+        records.append(record)
+    names = dict.fromkeys(name for record in records for name in record)
+    return {name: [record.get(name) for record in records] for name in names}
+
+
+def _read_csv(files: Sequence[Path], client: str | None) -> list[_Columns]:
+    def read(texts: set[str]) -> list[Any]:
+        return [read_sheet(file, header=True, texts=texts, client=client) for file in files]
+
+    def text_columns(sheet: Any) -> set[str]:
+        return {*sheet.frame.select_dtypes(exclude=["number", "bool"]).columns}
+
+    sheets = read(set())
+    for sheet in sheets:
+        say_odd(sheet.path, sheet.odd)
+        if sheet.notes:
+            log.warning("%s: read as %s", sheet.path, sheet.notes)
+    texts = set[str]().union(*map(text_columns, sheets))
+    if any(text_columns(sheet) != texts & {*sheet.frame.columns} for sheet in sheets):
+        # A column that is text in one file is text in all files.
+        sheets = read(texts)
+    frames = (sheet.frame.astype(object).where(sheet.frame.notna(), None) for sheet in sheets)
+    return [frame.to_dict("list") for frame in frames]
+
+
+def _as_array(values: list[Any], name: str, folder: Path) -> Any:
+    import pyarrow as pa
+
+    try:
+        return pa.array(values, from_pandas=True)
+    except (pa.ArrowException, OverflowError):
+        log.warning("%s: the column %s mixes types of values, and is read as text", folder, name)
+        return pa.array([v if v is None or isinstance(v, str) else json.dumps(v) for v in values])

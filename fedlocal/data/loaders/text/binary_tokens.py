@@ -1,0 +1,182 @@
+"""Map .bin and .npy files of tokens, and check the dtype that is assumed for a raw .bin."""
+
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+from errno import ENOMEM
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedlocal.data.tables.columns import listed
+from fedlocal.data.windows.token_stream import TokenStream, mapped_stream
+from fedlocal.utils.reading import FileRefused, parsing, regular_file
+
+log = logging.getLogger(__name__)
+
+NUMBERS = (".bin", ".npy")
+_DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")
+# First four bytes of the files of llm.c, and the dtype of their tokens.
+_LLMC = {(20240520).to_bytes(4, "little"): "uint16", (20240801).to_bytes(4, "little"): "uint32"}
+_LLMC_HEADER_BYTES = 1024
+_NPY = b"\x93NUMPY"
+# Bytes at the start of a file against which an assumed dtype is checked.
+_SAMPLE_BYTES = 1 << 16
+# Low and high bytes whose histograms have a smaller total variation distance look like one stream
+# of bytes. Uniformly random tokens of GPT-2's vocabulary have 0.23, and real texts have more.
+_SAME_DISTRIBUTION = 0.2
+
+
+class BinaryFormat(NamedTuple):
+    """How .bin files are read.
+
+    Attributes:
+        token_dtype: dtype of the files without a header; None assumes uint16.
+        detects_npy: Whether a .bin that `numpy.save` has written is read as a .npy.
+    """
+
+    token_dtype: str | None = None
+    detects_npy: bool = True
+
+
+def check_token_dtype(token_dtype: str | None) -> None:
+    """Raise ValueError unless the setting is None or names an integer dtype."""
+    if token_dtype is not None and token_dtype not in _DTYPES:
+        raise ValueError(
+            f"dataset.token_dtype must be one of {', '.join(_DTYPES)}, got {token_dtype!r}"
+        )
+
+
+def map_tokens(path: Path, most: int | None, form: BinaryFormat) -> TokenStream:
+    """Map the first `most` tokens of a .bin or .npy; a header takes precedence over `form`.
+
+    Raises:
+        ValueError: The file does not hold tokens of its dtype.
+    """
+    start = _read_start(path)
+    if _is_npy(path, start, form):
+        return mapped_stream(path, most, "npy", partial(_map_npy, path))
+    stated = _llmc_dtype(start)
+    name, offset = stated or form.token_dtype or "uint16", _LLMC_HEADER_BYTES if stated else 0
+    dtype = np.dtype(name).newbyteorder("<")
+    advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
+    with parsing(path, f"tokens of {name}", "download it again" if stated else advice):
+        if stated:
+            _check_length(path, dtype, announced=int.from_bytes(start[8:12], "little"))
+        map_file = partial(_map_raw, path, dtype, offset, most)
+        stream = mapped_stream(path, most, f"{name} from byte {offset}", map_file)
+    if not (stated or form.token_dtype):
+        _refuse_wide_tokens(path, start)
+    return stream
+
+
+def report_dtypes(paths: Sequence[Path], form: BinaryFormat) -> None:
+    """Log the dtype that is assumed for files without a header, and warn about doubtful files."""
+    raw, doubtful = list[str](), defaultdict[str, list[str]](list)
+    for path in paths:
+        if path.suffix != ".bin":
+            continue
+        start = _read_start(path)
+        if not (_is_npy(path, start, form) or _llmc_dtype(start)):
+            raw.append(path.name)
+            doubtful[_find_doubt(start)].append(str(path))
+    if form.token_dtype is not None:
+        if not raw:
+            log.warning("dataset.token_dtype has no effect: no file is a .bin without a header")
+    elif raw:
+        log.warning(
+            "%s: assuming uint16 tokens, of 2 bytes each; dataset.token_dtype states the dtype",
+            listed(raw),
+        )
+        for doubt, files in doubtful.items():
+            if doubt:
+                log.warning("%s: probably not uint16 tokens: %s", listed(files), doubt)
+
+
+def _read_start(path: Path) -> bytes:
+    with regular_file(path).open("rb") as file:
+        return file.read(_SAMPLE_BYTES)
+
+
+def _is_npy(path: Path, start: bytes, form: BinaryFormat) -> bool:
+    return path.suffix == ".npy" or (form.detects_npy and start.startswith(_NPY))
+
+
+def _llmc_dtype(start: bytes) -> str | None:
+    return _LLMC.get(start[:4]) if len(start) >= _LLMC_HEADER_BYTES else None
+
+
+def _refuse_wide_tokens(path: Path, start: bytes) -> None:
+    values = np.frombuffer(start, "<u2", min(len(start) // 2, 4096))
+    # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
+    if len(values) >= 64 and values[1::2].max() < 4 and values[::2].max() >= 16:
+        raise FileRefused(
+            f"{path}: every second uint16 value is near 0, as if its tokens had 32 or 64 bits; set"
+            " dataset.token_dtype to their dtype, such as uint32 or int64"
+        )
+
+
+def _find_doubt(start: bytes) -> str:
+    """Return why the start of a file does not look like uint16 tokens; "" if it does."""
+    if start.startswith(_NPY):
+        return "numpy.save has written a header; rename the file to .npy"
+    if start.startswith((b"PK\3\4", b"\x1f\x8b\x08")):
+        return "this is an archive, as from torch.save or gzip; write the tokens with numpy.save"
+    values = np.frombuffer(start, "<u2", len(start) // 2)
+    if len(values) < 64 or not values.any():
+        return ""
+    if int(values[1::2].max()) * 1000 < int(values[::2].max()):
+        return (
+            "every second value is near 0; for wider tokens set dataset.token_dtype=uint32 or int64"
+        )
+    low, high = (np.bincount(part, minlength=256) for part in (values & 255, values >> 8))
+    if low[0] == len(values):
+        return "all are multiples of 256, as in a big-endian file; write them with numpy.save"
+    if np.abs(low - high).sum() / (2 * len(values)) < _SAME_DISTRIBUTION:
+        return (
+            "the low and the high bytes have the same distribution; if each byte is a token, set"
+            " dataset.token_dtype=uint8"
+        )
+    return ""
+
+
+def _map_npy(path: Path) -> np.memmap[Any, Any]:
+    with parsing(path, "a .npy of tokens", "write it with numpy.save"):
+        stream = np.lib.format.open_memmap(path, mode="r")
+    if stream.ndim != 1 or stream.dtype.kind not in "iu":
+        raise FileRefused(
+            f"{path} has {stream.dtype} {list(stream.shape)}; tokens are one row of integers [n]"
+        )
+    return stream
+
+
+def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
+    """Warn if a file of llm.c has another number of tokens than its header announces."""
+    count = (path.stat().st_size - _LLMC_HEADER_BYTES) // dtype.itemsize
+    if announced and count != announced:
+        log.warning(
+            "%s has %s tokens, and its header announces %s; it may be incomplete, or several files"
+            " joined, whose headers are read as tokens",
+            *(path, f"{count:,}", f"{announced:,}"),
+        )
+
+
+def _map_raw(
+    path: Path, dtype: np.dtype[Any], offset: int, most: int | None
+) -> np.memmap[Any, Any]:
+    """Map no more than the first `most` tokens, since `ulimit -v` counts all that is mapped."""
+    count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
+    if rest:
+        raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")
+    try:
+        return np.memmap(path, dtype, "r", offset, (min(count, most or count),))
+    except OSError as error:
+        if error.errno != ENOMEM:
+            raise
+        raise FileRefused(
+            f"{path}: mapping {min(count, most or count):,} tokens needs more address space than"
+            " this process has; raise `ulimit -v`, or read only the start of the file with"
+            " dataset.max_tokens"
+        ) from error

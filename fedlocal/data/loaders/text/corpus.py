@@ -1,0 +1,65 @@
+"""Take the texts out of a JSON corpus, and warn about other files that are not running text."""
+
+import logging
+import re
+from pathlib import Path
+
+from fedlocal.data.loaders.text.json_records import JSON_ENDINGS, read_records
+from fedlocal.data.tables.columns import listed
+from fedlocal.utils.reading import check_lfs_pointer
+
+log = logging.getLogger(__name__)
+
+_TEXT_KEYS = ("text", "content")
+_JSON_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
+_BINARY_STARTS = (b"PAR1\x15", b"ARROW1", b"\xff\xff\xff\xff", b"PK\3\4", b"\x93NUMPY")
+_TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
+_SAMPLE = 1024
+
+
+def json_texts(path: Path) -> str | None:
+    """Return the texts of a JSON file's records, with a blank line between them, and log the key.
+
+    Returns:
+        None if the file's name does not mark JSON, or if the file has no such records.
+    """
+    if not path.name.lower().endswith(JSON_ENDINGS):
+        return None
+    check_lfs_pointer(path)
+    try:
+        records = [record for _, record in read_records(path)]
+    except ValueError as error:
+        log.warning("%s", error)
+        return None
+    objects = [record for record in records if isinstance(record, dict)]
+    keys = [*dict.fromkeys(key for record in objects for key in record)]
+    for key in keys if len(keys) == 1 else _TEXT_KEYS:
+        if texts := [record[key] for record in objects if isinstance(record.get(key), str)]:
+            others, lacking = [one for one in keys if one != key], len(records) - len(texts)
+            log.warning(
+                "%s: reading the key %s of %s JSON records%s%s",
+                *(path, key, f"{len(texts):,}"),
+                f"; keys that are not read: {listed(others)}" * bool(others),
+                f"; records without this text are left out: {lacking:,}" * bool(lacking),
+            )
+            # JSON can hold half of a surrogate pair, which no encoding takes.
+            return "\n\n".join(texts).encode(errors="replace").decode()
+    return None
+
+
+def warn_of_markup(path: Path, content: str | bytes) -> None:
+    """Warn if a file that is trained on as running text is JSON, a table or a binary format."""
+    start = content[:_SAMPLE].encode() if isinstance(content, str) else content[:_SAMPLE]
+    if _JSON_START.match(start) or path.name.lower().endswith(JSON_ENDINGS):
+        log.warning(
+            "%s is JSON but is read as plain text, with its braces, keys and escapes;"
+            ' dataset=tokens reads the key "text" of a .jsonl file, and dataset=instructions reads'
+            " chats",
+            path,
+        )
+    elif start.startswith(_BINARY_STARTS) or path.name.lower().endswith(_TABLE_ENDINGS):
+        log.warning(
+            "%s is a table or a binary file but is read as plain text, with all of its columns and"
+            " separators; to train on texts alone, write them to a .txt file",
+            path,
+        )

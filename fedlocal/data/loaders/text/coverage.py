@@ -1,0 +1,30 @@
+"""Warn when tokenization loses a large share of the texts."""
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from numpy.typing import NDArray
+
+log = logging.getLogger(__name__)
+
+# A vocabulary that fits its texts leaves a few percent of the tokens unknown.
+_LARGE_SHARE = 0.2
+
+
+def warn_of_unknown_tokens(
+    source: object, parts: Mapping[str, NDArray[Any]], unknown: int, advice: str
+) -> None:
+    """State the share of unknown tokens in the parts of a dataset where it is large.
+
+    Args:
+        source: The dataset or the tokenizer, for the message.
+        parts: The tokens of each set or file, without padding.
+        unknown: Index of the unknown token.
+        advice: The likely fix.
+    """
+    shares = {name: (part == unknown).mean() for name, part in parts.items() if part.size}
+    large = [f"{share:.0%} of {name}" for name, share in shares.items() if share >= _LARGE_SHARE]
+    if large:
+        more = f" and {len(large) - 4} more" * (len(large) > 4)
+        log.warning("%s: unknown tokens are %s%s; %s", source, ", ".join(large[:4]), more, advice)

@@ -1,0 +1,36 @@
+"""Read the records of a JSON Lines file or of a JSON array."""
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from fedlocal.utils.reading import FileRefused, read_text
+
+JSON_ENDINGS = tuple(f".{name}{gz}" for name in ("jsonl", "ndjson", "json") for gz in ("", ".gz"))
+# Between examples; files that were joined have a byte order mark there.
+_GAP = re.compile(r"[\s,\ufeff]*")
+_PLAIN = json.JSONDecoder()
+
+
+def read_records(path: Path, decoder: json.JSONDecoder = _PLAIN) -> Iterator[tuple[str, Any]]:
+    """Yield each value of a JSON Lines file or a JSON array, with the line where it begins.
+
+    Raises:
+        ValueError: As `read_text`, or invalid JSON, named by its line.
+    """
+    text = read_text(path).rstrip()
+    if text.lstrip().startswith("[") and text.endswith("]"):
+        text = text.replace("[", " ", 1)[:-1]
+    line, start, end = 1, 0, 0
+    while (gap := _GAP.match(text, end)) and gap.end() < len(text):
+        line, start = line + text.count("\n", start, gap.end()), gap.end()
+        try:
+            record, end = decoder.raw_decode(text, start)
+        except (json.JSONDecodeError, RecursionError) as error:
+            raise FileRefused(
+                f"{path}, line {line}: the example that begins here is not valid JSON ({error});"
+                " write each with json.dumps"
+            ) from None
+        yield f"{path}, line {line}", record

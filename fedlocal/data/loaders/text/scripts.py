@@ -1,0 +1,75 @@
+"""Split text into characters in the scripts that have no spaces between words."""
+
+import re
+import unicodedata
+from collections.abc import Collection
+from functools import cache
+
+# Thai and Lao, Myanmar, Khmer, kana, and the Han characters of Chinese and Japanese.
+_UNSPACED = (
+    "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u31f0-\u31ff\uff66-\uff9f"
+    "\u3005-\u3007\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff\U00020000-\U000323af"
+)
+# Segmented text has a space for every 2 to 4 characters, and ordinary text for 10 or more.
+_CHARACTERS_PER_SPACE = 6
+# A smaller share of the characters is no more than a few names or quotations.
+_LEAST_SHARE = 0.01
+
+
+@cache
+def combining_marks() -> str:
+    """Return all combining marks, such as the vowels of Hindi and Thai."""
+    characters = map(chr, range(0x300, 0x1F000))
+    return "".join(mark for mark in characters if unicodedata.category(mark)[0] == "M")
+
+
+@cache
+def _character() -> re.Pattern[str]:
+    return re.compile(f"([{_UNSPACED}][\u200c\u200d{combining_marks()}]*)")
+
+
+def split_characters(word: str) -> list[str]:
+    """Split off each character of a script without spaces, together with its combining marks.
+
+    >>> split_characters("iphone手机"), split_characters("café")
+    (['iphone', '手', '机'], ['café'])
+    """
+    if word.isascii():
+        return [word]
+    return [part for piece in _character().split(word) if (part := piece.strip("'"))]
+
+
+def lacks_spaces(texts: Collection[str]) -> bool:
+    """Return whether texts use a script without spaces, and nobody has segmented them into words.
+
+    >>> lacks_spaces(["今天的米饭很好吃"]), lacks_spaces(["今天 的 米饭 很 好吃"])
+    (True, False)
+    """
+    characters = spaces = 0
+    for text in texts:
+        if not text.isascii():
+            # The text between the characters is at the even places.
+            pieces = _character().split(text)
+            characters += len(pieces) // 2
+            spaces += sum(map(str.isspace, pieces[2:-1:2]))
+    is_common = characters >= _LEAST_SHARE * sum(map(len, texts))
+    return is_common and characters > _CHARACTERS_PER_SPACE * spaces
+
+
+def count_characters(vocabulary: Collection[str]) -> tuple[int, int]:
+    """Count the entries in scripts without spaces: single characters, and longer words."""
+    found = [word for word in vocabulary if not word.isascii() and _character().search(word)]
+    single = sum(_character().fullmatch(word) is not None for word in found)
+    return single, len(found) - single
+
+
+def needs_splitting(texts: Collection[str], vocabulary: Collection[str] | None) -> bool:
+    """Return whether texts must be split into characters.
+
+    A given vocabulary decides alone. The texts are then split as its source was, and private texts
+    do not influence how other texts are read.
+    """
+    if vocabulary is None:
+        return lacks_spaces(texts)
+    characters, words = count_characters(vocabulary)
+    return characters > 0 and words == 0
