@@ -111,6 +111,15 @@ def unknown_name(library: str, name: str, names: Sequence[str], listing: str) ->
     return ValueError(f"{library} has no model.name={name}{near}; {listing} lists the names")
 
 
+def warn_of_unloaded_weights(name: str, architecture: str) -> None:
+    """Warn that a name selects weights, although only its architecture is used."""
+    log.warning(
+        "model.name=%s names pretrained weights, which are not loaded without"
+        " model.pretrained=true; to train from scratch, model.name=%s names only the architecture",
+        *(name, architecture),
+    )
+
+
 @contextmanager
 def loading(name: str, advice: str) -> Iterator[None]:
     """Turn a failed download, or a damaged file of weights, into a ValueError of one line."""

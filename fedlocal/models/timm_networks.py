@@ -4,10 +4,11 @@ from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any
 
+import torch
 from torch import nn
 
 from fedlocal.data.pixels import Pixels
-from fedlocal.models.adaptation import Adaptation, loading, unknown_name
+from fedlocal.models.adaptation import Adaptation, loading, unknown_name, warn_of_unloaded_weights
 
 _OFFLINE = (
     "if the Hugging Face Hub cannot be reached, copy the model's repository to this machine and"
@@ -54,6 +55,10 @@ def timm(
     adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
     network = _create(name, num_outputs, pretrained, image_size)
     config = network.pretrained_cfg
+    if not pretrained and (":" in name or "." in name):
+        warn_of_unloaded_weights(
+            name, config["architecture"] if ":" in name else name.split(".")[0]
+        )
     if pretrained and config.get("num_classes") == num_outputs:
         # timm keeps a head of the same size, although its classes are others.
         network.reset_classifier(num_outputs)
@@ -66,12 +71,33 @@ def timm(
 def _create(name: str, num_outputs: int, pretrained: bool, image_size: int | None) -> Any:
     from timm import create_model
 
-    # A name with a source is not in timm's registry.
-    has_source = ":" in name
-    is_fixed = not has_source and _registered(name, pretrained).fixed_input_size
-    size: dict[str, Any] = {"img_size": image_size} if is_fixed else {}
-    with loading(name, _OFFLINE if pretrained or has_source else "check model.image_size"):
-        return create_model(name, pretrained, num_classes=num_outputs, **size)
+    def create(advice: str, **size: Any) -> Any:
+        with loading(name, advice):
+            return create_model(name, pretrained, num_classes=num_outputs, **size)
+
+    if ":" not in name:
+        size = {"img_size": image_size} if _registered(name, pretrained).fixed_input_size else {}
+        return create(_OFFLINE if pretrained else "check model.image_size", **size)
+    # A name with a source is not in timm's registry; only its network tells which sizes fit.
+    random_state = torch.get_rng_state()
+    network = create(_OFFLINE)
+    is_fixed = network.pretrained_cfg.get("fixed_input_size")
+    if image_size is None or not is_fixed or _accepts_size(network, image_size):
+        return network
+    del network
+    torch.set_rng_state(random_state)
+    return create("check model.image_size", img_size=image_size)
+
+
+@torch.no_grad()
+def _accepts_size(network: nn.Module, side: int) -> bool:
+    """Return whether a network processes images of this size; some adapt to it in `forward`."""
+    try:
+        network.eval()(torch.zeros(1, 3, side, side))
+    except (RuntimeError, AssertionError, ValueError):
+        return False
+    network.train()
+    return True
 
 
 def _registered(name: str, pretrained: bool) -> Any:

@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 from fedlocal.data.pixels import Pixels
-from fedlocal.models.adaptation import Adaptation, loading, unknown_name
+from fedlocal.models.adaptation import Adaptation, loading, unknown_name, warn_of_unloaded_weights
 
-# These return the outputs of auxiliary heads too, unless the heads are left out.
-_AUXILIARY = ("googlenet", "inception_v3")
+# Networks that also return the outputs of auxiliary heads, and the names of those heads.
+_AUXILIARY = {"googlenet": ("aux1", "aux2"), "inception_v3": ("AuxLogits",)}
 # Input size of the transformers whose layers depend on it, unless their weights state another.
 _FIXED_SIZE = 224
 
@@ -55,6 +55,8 @@ def torchvision(
     adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
     architecture, weights = _resolve(name)
     if not pretrained:
+        if "." in name:
+            warn_of_unloaded_weights(name, architecture)
         network, size = _untrained(architecture, num_outputs, image_size or _FIXED_SIZE)
         return adaptation.apply(network, size, None)
     network, inputs = _pretrained(architecture, weights), weights.transforms()
@@ -94,10 +96,15 @@ def _untrained(name: str, num_outputs: int, side: int) -> tuple[nn.Module, tuple
 def _pretrained(name: str, weights: Any) -> nn.Module:
     from torchvision.models import get_model
 
-    options = {"aux_logits": False} if name in _AUXILIARY else {}
     folder = Path(torch.hub.get_dir(), "checkpoints")
     with loading(name, f"check the connection, or download {weights.url} into {folder}"):
-        return get_model(name, weights=weights, progress=False, **options)
+        network = get_model(name, weights=weights, progress=False)
+    # torchvision loads these weights only into a network that has the auxiliary heads.
+    if name in _AUXILIARY:
+        for head in _AUXILIARY[name]:
+            setattr(network, head, None)
+        vars(network)["aux_logits"] = False
+    return network
 
 
 def _replace_head(network: nn.Module, num_outputs: int) -> None:

@@ -121,3 +121,49 @@ def test_an_invalid_scaling_is_refused(scaling):
 def test_other_channels_are_refused():
     with pytest.raises(ValueError, match="use model=resnet18_gn for 4 channels"):
         models.torchvision((4, 32, 32), 2, "resnet18")
+
+
+@pytest.mark.parametrize("name", ["googlenet", "inception_v3"])
+def test_pretrained_networks_lose_their_auxiliary_heads(monkeypatch, name):
+    stored = torchvision.models.get_model(name, init_weights=False, transform_input=True).eval()
+    weights = torchvision.models.get_model_weights(name)
+    monkeypatch.setattr(weights, "get_state_dict", lambda *_, **__: stored.state_dict())
+    ours = models.torchvision((3, 80, 80), 4, name, pretrained=True, image_size=80)
+    assert not [key for key in ours.state_dict() if "aux" in key.lower()]
+    stored.fc, x = ours.fc, torch.randn(2, 3, 80, 80)
+    assert torch.equal(ours.eval()(x), stored(x))
+    assert ours.train()(x).shape == (2, 4)
+
+
+@pytest.mark.parametrize(
+    ("make", "name", "architecture"),
+    [
+        (models.timm, "test_resnet.r160_in1k", "test_resnet"),
+        (models.torchvision, "squeezenet1_1.IMAGENET1K_V1", "squeezenet1_1"),
+    ],
+)
+def test_named_weights_that_are_not_loaded_get_a_warning(caplog, make, name, architecture):
+    make(CIFAR, 2, architecture)
+    assert caplog.messages == []
+    make(CIFAR, 2, name)
+    (line,) = caplog.messages
+    assert line.startswith(f"model.name={name} names pretrained weights, which are not loaded")
+    assert f"model.pretrained=true; to train from scratch, model.name={architecture} names" in line
+
+
+@pytest.mark.parametrize(("is_dynamic", "positions"), [(False, 5), (True, 101)])
+def test_a_transformer_from_a_folder_takes_another_size(tmp_path, caplog, is_dynamic, positions):
+    arguments = {"dynamic_img_size": is_dynamic}
+    stored = timm.create_model("test_vit", **arguments)
+    timm.models._hub.save_for_hf(stored, tmp_path, model_args=arguments, safe_serialization=True)
+    name = f"local-dir:{tmp_path}"
+    ours = seeded(models.timm, CIFAR, 4, name, pretrained=True, image_size=32)
+    size = {} if is_dynamic else {"img_size": 32}
+    plain = seeded(timm.create_model, name, pretrained=True, num_classes=4, **size)
+    x = torch.randn(2, *CIFAR)
+    assert ours.pos_embed.shape[1] == positions and torch.equal(ours(x), plain(x))
+    assert "not loaded" not in caplog.text
+    models.timm(CIFAR, 4, name, image_size=32)
+    assert (
+        "without model.pretrained=true; to train from scratch, model.name=test_vit" in caplog.text
+    )
