@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.target_check import blocks_of
+from fedlocal.objective.evaluation_state import copy_modules
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
@@ -79,7 +80,7 @@ def _smooths_weightless(objective: Objective) -> bool:
 @comparable()
 @torch.no_grad()
 def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> bool:
-    model = objective.evaluated if objective.random[0] else objective.model
+    model = copy_modules(objective.evaluated) if objective.random[0] else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
     at = x + MOVED * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
     whole, in_parts = (

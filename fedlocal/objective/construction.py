@@ -22,8 +22,10 @@ from fedlocal.objective.criteria import place_loss as on_device
 from fedlocal.objective.default_loss import default_loss, loss_of_masks
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.dry_run import DryRun, deep_copy
+from fedlocal.objective.evaluation_state import isolate_evaluations
 from fedlocal.objective.gradient_check import check_gradient
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.layer_keywords import check_keywords
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.loss_context import (
     layers_of,
@@ -142,6 +144,7 @@ def objective_of(
         check_all_targets(criterion, first, y)
     traits, still = _tried(model, criterion, clients, batch_size, tried, options.buffers)
     _check_real(traits.changed, model)
+    check_keywords(replace(first, model=model), options)
     # Random outputs count as depending on the batch.
     rowwise = not traits.random[1] and is_rowwise(
         deep_copy(model).eval(), probe_inputs(clients, examples)
@@ -182,7 +185,9 @@ def objective_of(
         personal.flat(named, like) if personal.names else (),
         layout.buffers.flat(named, like) if traits.changed else (),
     )
-    start = Start(objective, shared.flat(named, like), own)
+    initial = shared.flat(named, like)
+    objective = isolate_evaluations(objective, initial, own, x[torch.from_numpy(few).to(x.device)])
+    start = Start(objective, initial, own)
     check_gradient(*start, torch.from_numpy(few).to(x.device))
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))

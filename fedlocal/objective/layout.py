@@ -121,6 +121,11 @@ def _of_modules(model: nn.Module, kind: type | tuple[type, ...] = nn.Module) -> 
     return [names for names in found if names]
 
 
+def matching_names(pattern: str, names: Iterable[str]) -> set[str]:
+    """Return the names that a pattern matches, itself or as the name of a module."""
+    return {n for n in names if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")}
+
+
 def match_names(
     key: str, patterns: Sequence[str], names: Iterable[str], model: nn.Module | None = None
 ) -> list[str]:
@@ -145,7 +150,7 @@ def match_names(
             f" {key}={[str(each) for each in given]}"
         )
     for pattern in patterns:
-        fitting = {n for n in names if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")}
+        fitting = matching_names(pattern, names)
         if not fitting and model is not None and pattern in WORDS:
             fitting = {*WORDS[pattern](model)}
         if not fitting and pattern in WORDS and model is not None:

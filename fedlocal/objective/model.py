@@ -165,12 +165,18 @@ def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
 
 def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
     """Freeze the parameters that match a pattern; a tied parameter may match by any name."""
-    named, names = dict(model.named_parameters()), _first_names(model)
-    for name in match_names("frozen", patterns, names, model):
-        named[names[name]].requires_grad_(False)
+    named = dict(model.named_parameters())
+    for name in select_parameters(model, "frozen", patterns):
+        named[name].requires_grad_(False)
 
 
-def _first_names(model: nn.Module) -> dict[str, str]:
+def select_parameters(model: nn.Module, key: str, patterns: Sequence[str]) -> list[str]:
+    """Return the first name of each parameter that matches a pattern of the setting `key`."""
+    names = first_names(model)
+    return [names[name] for name in match_names(key, patterns, names, model)]
+
+
+def first_names(model: nn.Module) -> dict[str, str]:
     """Return, for every name of a parameter, its first name; tied parameters have several."""
     first = {id(parameter): name for name, parameter in model.named_parameters()}
     every = model.named_parameters(remove_duplicate=False)
@@ -182,8 +188,7 @@ def split(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSpec, ParamSp
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
         raise ValueError(_nothing_trained(model))
-    names = _first_names(model)
-    everything = [names[name] for name in match_names("personal", personal, names, model)]
+    everything = select_parameters(model, "personal", personal)
     own = set(everything).intersection(trained)
     if everything and not own:
         raise ValueError(

@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective import Objective
+from fedlocal.objective.evaluation_state import has_only_known_code
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.rowwise_check import SMALL_BATCH, agree
 from fedlocal.utils.threads import run_in_threads
-from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import Tree, leaves
 
 # Images that a core evaluates at once, with the channels last: more leave its
@@ -48,7 +48,7 @@ def outputs(
         # Cores that share a batch wait for one another at every operation, and for long where other
         # programs run. So each takes batches of its own, unless the model has code of the user,
         # which may keep state.
-        cores = torch.get_num_threads() if is_thread_safe(objective.evaluated) else 1
+        cores = torch.get_num_threads() if has_only_known_code(objective.evaluated) else 1
         shared = cores < torch.get_num_threads()
         each = partial(_channels_last, objective, x, other_parts, cores)
         # A model may depend on the layout, or fail.
@@ -110,16 +110,6 @@ def _channels_last(
 
     run_in_threads(compute, range(cores), sum(batch.numel() for batch in batches))
     return [laid_out[number] for number in range(len(batches))]
-
-
-def is_thread_safe(model: nn.Module) -> bool:
-    """Return whether several threads may call copies of a model: all of its code is known."""
-    return all(
-        type(layer).__module__.startswith(("torch.nn.modules.", "fedlocal.models."))
-        and "forward" not in vars(layer)
-        and not has_forward_hook(layer)
-        for layer in model.modules()
-    )
 
 
 class _ViewsAsCopies(TorchFunctionMode):
