@@ -54,11 +54,16 @@ _HERE = {
 }
 
 
-def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
+def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str, Any]:
     """Write the models and the preprocessing of an unfinished run, as a finished one has them.
 
+    Args:
+        folder: The run folder.
+        into: The folder that receives the files.
+        best: Whether to write the models of the best round so far, too.
+
     Returns:
-        The entries `config` and `own_models` of a summary.
+        The entries `config`, `own_models` and `best_round` of a summary.
 
     Raises:
         FileNotFoundError: The run is not on a table.
@@ -90,10 +95,14 @@ def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
             f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
             " after `fedlocal-deploy stop`, predict with models/ at a site"
         )
-    result = result_of(job.simulation, with_whole_stacks(saved.progress._replace(best=None)))
+    kept = saved.progress.best
+    progress = saved.progress if best else saved.progress._replace(best=None)
+    result = result_of(job.simulation, with_whole_stacks(progress))
     result.save_files(into)
     (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
-    log.warning("%s is unfinished: this is its model after round %d", folder, len(result.history))
+    rounds = len((result.best or result).history)
+    which = "model" if result.best is None else "best model so far,"
+    log.warning("%s is unfinished: this is its %s after round %d", folder, which, rounds)
     # Runs of version 0.4 did not store the names.
     has_names = job.simulation.clients.names is not None or (folder / CLIENT_NAMES).exists()
     if result.own_models and cfg.dataset.get("client") and not has_names:
@@ -103,7 +112,8 @@ def export_checkpoint(folder: Path, into: Path) -> dict[str, Any]:
             cfg.dataset.client,
         )
     own = {"own_models": result.own_models} if result.own_models else {}
-    return {"config": OmegaConf.to_container(cfg, resolve=True)} | own
+    best_round = {} if kept is None else {"best_round": kept.state.round_index}
+    return {"config": OmegaConf.to_container(cfg, resolve=True)} | own | best_round
 
 
 def _configuration(folder: Path) -> DictConfig:

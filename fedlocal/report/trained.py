@@ -1,6 +1,7 @@
 """`fedlocal.predict`: apply the trained model of a run folder to new table rows."""
 
 import csv
+import logging
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -33,12 +34,17 @@ from fedlocal.utils.formats import with_present_targets
 if TYPE_CHECKING:
     from pandas import DataFrame
 
+log = logging.getLogger(__name__)
+
 # Rows of one batch.
 ROWS = 10_000
 
 
 def predict(
-    folder: str | Path, rows: "str | Path | DataFrame", client: int | str | None = None
+    folder: str | Path,
+    rows: "str | Path | DataFrame",
+    client: int | str | None = None,
+    best: bool | None = None,
 ) -> "DataFrame":
     """Apply the model that a run trained on tabular data to new rows.
 
@@ -53,6 +59,8 @@ def predict(
         client: The client whose personalized model is used, as a number from 0 to K - 1 or as a
             name. None uses the global model, if the run has one. A site's folder holds one model,
             which is the site's personalized model if it has one.
+        best: True uses the model of the round that `checkpoint.best` kept, and False the model of
+            the last round. None also uses the last round, and warns if the run kept a best one.
 
     Returns:
         A DataFrame with the predicted target of each row, with classes given by name. For
@@ -61,8 +69,9 @@ def predict(
 
     Raises:
         FileNotFoundError: The file does not exist, or the run did not use tabular data.
-        ValueError: The folder has no run or checkpoint, the client does not exist, a column is
-            missing or has a different unit, or the model's outputs are not finite.
+        ValueError: The folder has no run or checkpoint, the client or the best model does not
+            exist, a column is missing or has a different unit, or the model's outputs are not
+            finite.
     """
     folder = Path(folder).expanduser()
     if (stored := read_site_model(folder)) is not None:
@@ -70,20 +79,32 @@ def predict(
             raise ValueError(
                 f"{folder} holds only the model of site {stored.site}; leave out client={client!r}"
             )
-        return _predict(folder, folder, {"config": stored.config}, rows, None)
+        if best:
+            raise ValueError(
+                f"{folder} holds only the model of site {stored.site} after round {stored.round};"
+                " leave out best=True, or give the run folder"
+            )
+        return _predict(folder, folder, {"config": stored.config}, rows, None, best)
     if (folder / "summary.json").exists() or not (folder / "origin.json").exists():
-        return _predict(folder, folder, read_runs([folder])[0].summary, rows, client)
+        return _predict(folder, folder, read_runs([folder])[0].summary, rows, client, best)
     with TemporaryDirectory() as place:
-        return _predict(folder, Path(place), export_checkpoint(folder, Path(place)), rows, client)
+        summary = export_checkpoint(folder, Path(place), bool(best))
+        return _predict(folder, Path(place), summary, rows, client, best)
 
 
 def _predict(
-    folder: Path, files: Path, summary: Mapping[str, Any], rows: Any, client: int | str | None
+    folder: Path,
+    files: Path,
+    summary: Mapping[str, Any],
+    rows: Any,
+    client: int | str | None,
+    best: bool | None,
 ) -> "DataFrame":
     """See `predict`; `files` is the folder with the models of the run in `folder`."""
     cfg = OmegaConf.create(with_present_targets(summary["config"]))
     assert isinstance(cfg, DictConfig)
     preparation = _preparation(files)
+    suffix = _choose_round(folder, summary.get("best_round"), best)
     number = None if client is None else _number_of(client, folder, files, cfg.K)
     if isinstance(rows, str | Path):
         reading = {key: cfg.dataset.get(key) for key in ("header", "encoding", "decimal")}
@@ -95,15 +116,36 @@ def _predict(
     with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preparation.encoded(sheet.frame))
     say_losses(sheet, preparation)
-    model = _model(files, cfg, preparation)
+    model = _model(files / f"model{suffix}.safetensors", cfg, preparation)
     # Folders of earlier versions do not say what clients have of their own.
     if number is not None or summary.get("own_models") != "beside":
-        _take_own(model, folder, files, number, "own_models" in summary)
+        personal = files / f"personal{suffix}.safetensors"
+        _take_own(model, folder, personal, number, "own_models" in summary)
     with torch.no_grad():
         outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
     if not np.isfinite(outputs).all():
         raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
     return preparation.answers(outputs, sheet.frame.index if sheet.places is None else sheet.places)
+
+
+def _choose_round(folder: Path, best_round: int | None, best: bool | None) -> str:
+    """Return the suffix in the names of the chosen round's files: ".best" or "".
+
+    Raises:
+        ValueError: The best round is asked for, and the run kept none.
+    """
+    if best and best_round is None:
+        raise ValueError(
+            f"{folder} has no best model; leave out best=True, or run with"
+            " checkpoint.best=validation_loss to keep one"
+        )
+    if best is None and best_round is not None:
+        log.warning(
+            "%s: the model of the last round predicts; best=True uses the best model, of round %d,"
+            " and best=False silences this warning",
+            *(folder, best_round),
+        )
+    return ".best" if best else ""
 
 
 def _frame_of(rows: Any) -> Frame:
@@ -151,13 +193,15 @@ def _preparation(folder: Path) -> Preparation:
     return read_preparation(path)
 
 
-def _model(folder: Path, cfg: DictConfig, preparation: Preparation) -> nn.Module:
+def _model(path: Path, cfg: DictConfig, preparation: Preparation) -> nn.Module:
     """Return the trained model in eval mode."""
     classes = preparation.target.classes
     binary = cfg.get("loss") and isinstance(loss_function(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
-    model = model_maker(cfg)((len(preparation.feature_names),), outputs).float().eval()
-    path = folder / "model.safetensors"
+    # As in the run: the file lacks random tensors that are no part of the model's state_dict.
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(cfg.get("seed") or 0)
+        model = model_maker(cfg)((len(preparation.feature_names),), outputs).float().eval()
     check_unchanged(path)
     load_weights(model, path)
     return model
@@ -203,10 +247,9 @@ def _tested_clients(files: Path) -> dict[str, int]:
 
 
 def _take_own(
-    model: nn.Module, folder: Path, files: Path, client: int | None, expected: bool
+    model: nn.Module, folder: Path, personal: Path, client: int | None, expected: bool
 ) -> None:
     """Load a client's personalized tensors into the model, if the client has any."""
-    personal = files / "personal.safetensors"
     if not (personal.exists() or expected):
         return
     if not personal.exists():

@@ -1,0 +1,81 @@
+"""`predict` says which of a run's models it uses, and takes the best one on request."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedlocal
+from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.report.test_unfinished import stopped  # noqa: F401 - a fixture
+
+RUN = (
+    "dataset=csv", "dataset.path=rows.csv", "dataset.test=new.csv", "K=2", "partition=iid", "H=2",
+    "model=logistic", "checkpoint.every=1",
+)  # fmt: skip
+# The loss falls, so this keeps the first round.
+FIRST = ("checkpoint.best=train_loss", "checkpoint.mode=max")
+
+
+@pytest.fixture(autouse=True)
+def table(here):  # noqa: F811
+    rows = pd.DataFrame(np.random.default_rng(0).normal(size=(60, 2)), columns=["dose", "age"])
+    rows["outcome"] = np.where(rows.dose > 0, "well", "ill")
+    rows[:40].to_csv("rows.csv", index=False)
+    rows[40:].to_csv("new.csv", index=False)
+
+
+def loss_of(answers):
+    well = answers["probability of well"].to_numpy()
+    return -np.log(np.where(pd.read_csv("new.csv").outcome == "well", well, 1 - well)).mean()
+
+
+def test_each_model_has_the_loss_that_the_summary_states(cli, here, capsys):  # noqa: F811
+    assert cli(*RUN, *FIRST, "rounds=3", "hydra.run.dir=run").code == 0
+    summary = json.loads((here / "run/summary.json").read_text())
+    assert summary["best_test_loss"] > summary["test_loss"] + 0.01
+    for best, key in ((True, "best_test_loss"), (False, "test_loss")):
+        found = loss_of(fedlocal.predict("run", "new.csv", best=best))
+        assert found == pytest.approx(summary[key], rel=1e-5)
+    assert capsys.readouterr().out == ""
+    assert loss_of(fedlocal.predict("run", "new.csv")) == found
+    (line,) = capsys.readouterr().out.splitlines()
+    assert "the model of the last round predicts; best=True uses the best model, of round 1" in line
+
+
+@pytest.mark.parametrize(("strategy", "client"), [("fedavg", None), ("ditto", 1)])
+def test_the_best_model_of_an_unfinished_run(cli, stopped, capsys, strategy, client):  # noqa: F811
+    given = *RUN, f"strategy={strategy}"
+    stopped(*given, *FIRST, "hydra.run.dir=stopped")
+    assert cli(*given, *FIRST, "rounds=3", "hydra.run.dir=finished").code == 0
+    assert cli(*given, "rounds=1", "hydra.run.dir=short").code == 0
+    expected = fedlocal.predict("short", "new.csv", client)
+    for folder in ("finished", "stopped"):
+        answers = fedlocal.predict(folder, "new.csv", client, best=True)
+        pd.testing.assert_frame_equal(answers, expected)
+    assert "this is its best model so far, after round 1" in capsys.readouterr().out
+    assert not fedlocal.predict("stopped", "new.csv", client).equals(expected)
+    assert "best=True uses the best model, of round 1" in capsys.readouterr().out
+
+
+def test_a_run_without_a_best_model(cli):  # noqa: F811
+    assert cli(*RUN, "rounds=1", "hydra.run.dir=run").code == 0
+    with pytest.raises(ValueError, match="has no best model; leave out best=True, or run with"):
+        fedlocal.predict("run", "new.csv", best=True)
+
+
+def test_random_tensors_outside_the_state_dict_are_those_of_the_run(cli, here):  # noqa: F811
+    (here / "features.py").write_text(
+        "import torch\n"
+        "class Random(torch.nn.Linear):\n"
+        "    def __init__(self, input_shape, num_outputs):\n"
+        "        super().__init__(8, num_outputs)\n"
+        "        self.register_buffer('map', torch.randn(*input_shape, 8), persistent=False)\n"
+        "    def forward(self, x):\n"
+        "        return super().forward(x @ self.map)\n"
+    )
+    own = "model=own", "model._target_=features.Random", "seed=3"
+    assert cli(*RUN[:6], *own, "rounds=1", "hydra.run.dir=run").code == 0
+    reported = json.loads((here / "run/summary.json").read_text())["test_loss"]
+    assert loss_of(fedlocal.predict("run", "new.csv")) == pytest.approx(reported, rel=1e-5)
