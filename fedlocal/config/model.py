@@ -15,8 +15,12 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fedlocal.config.errors import made, own_failure
+from fedlocal.config.image_format import image_format_of
 from fedlocal.config.initial_vocabulary import check_vocabulary
+from fedlocal.config.initial_weights import check_source_run
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
+from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.tables.preparation import PREPARATION, read_preparation
 from fedlocal.models.causal import CausalLM
@@ -74,10 +78,34 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
     if cfg.model._target_ in _RESCALING and cfg.model.get("pretrained"):
         _check_pretrained_input(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
-        load_weights(model, Path(cfg.model.initial_weights))
+        load_weights(model, weights := Path(cfg.model.initial_weights))
+        check_source_run(weights, cfg, image_format_of(dataset, model))
         if isinstance(model, CausalLM):
             model.has_stored_base = False
+    elif str(cfg.model._target_).startswith("fedlocal.models."):
+        _check_word_vectors(cfg, dataset)
     return model
+
+
+def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
+    """Warn if the dataset's word vectors are not loaded, or the model's belong to other words."""
+    of_data, of_model = cfg.dataset.get("word_vectors"), cfg.model.get("word_vectors")
+    if of_data == of_model:
+        return
+    if of_model is None:
+        log.warning(
+            "dataset.word_vectors=%s only defines the vocabulary, and the embedding starts from"
+            " random values; model=text_cnn model.word_vectors=%s loads the vectors",
+            *(of_data, of_data),
+        )
+        return
+    words = [*vocabulary.words] if (vocabulary := vocabulary_of(dataset)) else []
+    if words and read_word_vectors(of_model, len(words))[0] != words:
+        log.warning(
+            "model.word_vectors=%s lists other words than the dataset's vocabulary, so words get"
+            " the vectors of other words; set dataset.word_vectors=%s",
+            *(of_model, of_model),
+        )
 
 
 def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module) -> None:

@@ -1,0 +1,154 @@
+"""Warn when initial weights compute something else in this run than in the run that wrote them."""
+
+import json
+import logging
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.config.image_format import IMAGE_FORMAT, ImageFormat, read_image_format
+from fedlocal.data.pixels import Pixels
+from fedlocal.rounds.results.result_files import SUMMARY
+from fedlocal.utils.reading import parsing, read_json
+
+log = logging.getLogger(__name__)
+
+# Settings that change what a built-in model computes, but not the shapes of its tensors.
+_MODEL_KEYS = (
+    "model.activation",
+    "model.groups",
+    "model.heads",
+    "model.lora.alpha",
+    "model.variant",
+)
+# Settings of the size and scaling of images, for runs that did not store their image format.
+_SIZE_KEYS = ("model.pretrained", "model.image_size", "dataset.size")
+_SCALING_KEY = "dataset.normalize"
+# Scalings count as equal up to this share of the std: measured constants vary with the split.
+_TOLERANCE = 0.01
+# Stands for a key that a model, a dataset or an earlier version does not have.
+_ABSENT = object()
+
+
+def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None) -> None:
+    """Name the differences between this run and the run in the folder of the weights.
+
+    Args:
+        weights: The file of initial weights.
+        cfg: The configuration of this run.
+        images: The format of this run's images; None for other data.
+
+    Raises:
+        ValueError: A file of that run is damaged.
+    """
+    summary = _read_summary(weights.parent)
+    stored, keys = summary.get("config", {}), [*_MODEL_KEYS]
+    if images is not None and (path := weights.with_name(IMAGE_FORMAT)).exists():
+        _check_images(weights, read_image_format(path), images, "image_size" in cfg.model)
+    elif images is not None:
+        # A pretrained network undoes the dataset's scaling.
+        is_undone = images.pretrained and _select(stored, "model.pretrained")
+        keys += [*_SIZE_KEYS, *([] if is_undone else [_SCALING_KEY])]
+    _check_settings(weights, stored, cfg, keys)
+    if summary.get("own_models") == "parts" and weights.name.startswith("model."):
+        log.warning(
+            "%s holds only the shared layers of its run; the personal layers start from their"
+            " untrained values, because %s is not loaded",
+            *(weights, weights.name.replace("model", "personal", 1)),
+        )
+
+
+def _read_summary(folder: Path) -> dict[str, Any]:
+    """Return the summary of the run in a folder; {} for a folder of another program."""
+    path = folder / SUMMARY
+    if not (path.is_file() and (folder / "ledger.npz").exists()):
+        return {}
+    with parsing(path, "the summary of a run"):
+        return dict(read_json(path))
+
+
+def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resize: bool) -> None:
+    found = [*_image_differences(stored, now, "model.image_size" if can_resize else "dataset.size")]
+    if not found:
+        return
+    differences, remedies = zip(*found, strict=True)
+    advice = " and ".join(remedies)
+    if stored.pretrained != now.pretrained:
+        advice = f"model.pretrained={str(stored.pretrained).lower()}, as in that run"
+    log.warning(
+        "%s was trained on other images, so its weights do not fit this run's: %s; use %s",
+        *(weights, "; ".join(differences), advice),
+    )
+
+
+def _image_differences(
+    stored: ImageFormat, now: ImageFormat, size_key: str
+) -> Iterator[tuple[str, str]]:
+    """Yield each difference, with the setting that removes it."""
+    if stored.size and now.size and stored.size != now.size:
+        before, after = ("x".join(map(str, each.size)) for each in (stored, now))
+        yield f"their size was {before} and is {after}", f"{size_key}={stored.size[0]}"
+    if stored.scaling and now.scaling and not _are_close(stored.scaling, now.scaling):
+        before, after = _format_scaling(stored.scaling), _format_scaling(now.scaling)
+        remedy = "the model.name of that run" if now.pretrained else f"'{_SCALING_KEY}={before}'"
+        yield f"their scaling was {before} and is {after}", remedy
+    if stored.transform_input != now.transform_input:
+        difference = f"transform_input was {stored.transform_input} and is {now.transform_input}"
+        yield f"the network's {difference}", "the model of that run"
+
+
+def _are_close(one: Pixels, other: Pixels) -> bool:
+    """Return whether two scalings agree; a single constant stands for all channels."""
+    first = [*zip(one.mean, one.std, strict=True)] * len(other.mean)
+    second = [*zip(other.mean, other.std, strict=True)] * len(one.mean)
+    return all(
+        max(abs(mean - other_mean), abs(std - other_std)) <= _TOLERANCE * std
+        for (mean, std), (other_mean, other_std) in zip(first, second, strict=True)
+    )
+
+
+def _format_scaling(scaling: Pixels) -> str:
+    """Return a scaling as a value of `dataset.normalize`."""
+    channels = [*zip(scaling.mean, scaling.std, strict=True)]
+    channels = channels[:1] if len({*channels}) == 1 else channels
+    mean, std = (",".join(f"{channel[at]:.4g}" for channel in channels) for at in (0, 1))
+    return f"{{mean:[{mean}],std:[{std}]}}"
+
+
+def _check_settings(
+    weights: Path, stored: Mapping[str, Any], cfg: DictConfig, keys: list[str]
+) -> None:
+    now = {
+        group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")
+    }
+    pairs = {key: (_select(stored, key, _ABSENT), _select(now, key, _ABSENT)) for key in keys}
+    changed = {
+        key: pair for key, pair in pairs.items() if _ABSENT not in pair and pair[0] != pair[1]
+    }
+    if changed:
+        before, after = (
+            " ".join(f"{key}={_format_value(pair[at])}" for key, pair in changed.items())
+            for at in (0, 1)
+        )
+        log.warning(
+            "%s was trained with %s, but this run has %s, so the same weights may give other"
+            " outputs; use the settings of that run",
+            *(weights, before, after),
+        )
+
+
+def _select(config: Mapping[str, Any], key: str, default: Any = None) -> Any:
+    """Return the value of a dotted key, or the default if the configuration lacks the key."""
+    value: Any = config
+    for name in key.split("."):
+        if not isinstance(value, Mapping) or name not in value:
+            return default
+        value = value[name]
+    return value
+
+
+def _format_value(value: Any) -> str:
+    """Return a value as it is written on the command line."""
+    return json.dumps(value, separators=(",", ":")).replace('"', "")
