@@ -1,6 +1,5 @@
 """Models that cache values in eval mode are scored as the models that a run returns."""
 
-from copy import deepcopy
 from functools import cache
 
 import pytest
@@ -77,7 +76,11 @@ def run(kind, strategy, **options):
 
 @torch.no_grad()
 def loss_of(model, examples):
-    return pytest.approx(float(F.cross_entropy(model(examples[0]), examples[1])), rel=1e-10)
+    """Return the loss of a new model with these weights, which a stale cache cannot affect."""
+    (x, y), new = examples, type(model)().double().eval()
+    new.load_state_dict(model.state_dict())
+    assert torch.equal(model(x), new(x))
+    return pytest.approx(float(F.cross_entropy(new(x), y)), rel=1e-10)
 
 
 @pytest.mark.parametrize("kind", [NeverCleared, InBuffer, Memoized, TinyViTAttention])
@@ -122,7 +125,7 @@ def test_the_check_of_accumulation_leaves_no_cache():
 
     result, sets = run(WithDropout, fedavg(0.5, 3), accumulate=2)
     assert result.model.cached is None
-    assert result.history[-1]["test_loss"] == loss_of(deepcopy(result.model), sets["test"])
+    assert result.history[-1]["test_loss"] == loss_of(result.model, sets["test"])
 
 
 def test_a_model_without_a_cache_is_not_copied():
