@@ -10,12 +10,13 @@ from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from math import isfinite, log
 from numbers import Real
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal._compat.later_fields import LaterFields
 from fedlocal.objective.resampling import Fill, cropped, rotated, take_columns, take_rows, turns_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number
@@ -115,6 +116,9 @@ class CropFlip(Augment, MovesTargets):
     Dense targets are padded with a target that the loss ignores. If the loss ignores no target, or
     with `padding_mode="reflect"`, images and targets are both padded by reflection.
 
+    A subclass with its own `apply` or `draw` may use the name of a keyword-only attribute, such as
+    `rotation`, for a member of its own. `CropFlip` then computes with that attribute's default.
+
     Reference: He, Zhang, Ren, Sun. Deep Residual Learning for Image Recognition. 2016, section 4.2.
     https://arxiv.org/abs/1512.03385
 
@@ -139,20 +143,25 @@ class CropFlip(Augment, MovesTargets):
 
     __repr__ = stable_repr
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Leave a subclass the names that it uses for members of its own."""
+        super().__init_subclass__(**options)
+        _LATER.adapt_subclass(cls)
+
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
         if self.padding < 0:
             raise ValueError(f"augment.padding must be >= 0, got {self.padding}; the default is 4")
-        if self.padding_mode not in ("constant", "reflect"):
-            raise ValueError(
-                f"augment.padding_mode must be constant or reflect, got {self.padding_mode!r}"
-            )
+        if (mode := _LATER.read(self, "padding_mode")) not in ("constant", "reflect"):
+            raise ValueError(f"augment.padding_mode must be constant or reflect, got {mode!r}")
         for key, most in (("rotation", 180), ("crop_probability", 1)):
-            check_number(f"augment.{key}", value := getattr(self, key))
+            check_number(f"augment.{key}", value := _LATER.read(self, key))
             if not 0 <= value <= most:
                 raise ValueError(f"augment.{key} must be in [0, {most}], got {value}")
+        if _LATER.is_taken(type(self), "fill"):
+            return
         object.__setattr__(self, "fill", _checked_fill(self.fill))
-        if self.padding_mode == "reflect" and self.fill != 0:
+        if mode == "reflect" and self.fill != 0:
             raise ValueError(
                 f"augment.fill={self.fill} needs augment.padding_mode=constant, got reflect; set"
                 " only one of the two"
@@ -165,9 +174,9 @@ class CropFlip(Augment, MovesTargets):
                 f"augment.padding={self.padding} may crop away all of an image of {x.shape[2]} x"
                 f" {x.shape[3]}; a typical padding is an eighth of the image size"
             )
-        if isinstance(self.fill, Sequence) and len(self.fill) != x.shape[1]:
+        if isinstance(fill := _LATER.read(self, "fill"), Sequence) and len(fill) != x.shape[1]:
             raise ValueError(
-                f"augment.fill has values for {len(self.fill)} channels, but the images have"
+                f"augment.fill has values for {len(fill)} channels, but the images have"
                 f" {x.shape[1]}; give one number, or one for each channel"
             )
 
@@ -175,34 +184,44 @@ class CropFlip(Augment, MovesTargets):
         self, rng: np.random.Generator, steps: int, batch: int, size: tuple[int, int]
     ) -> IntArray:
         """Draw top, left and whether to mirror, [steps, batch, 3]; a rotation adds two numbers."""
-        is_plain = self.rotation == 0 and self.crop_probability == 1
+        rotation, probability = _LATER.read(self, "rotation"), _LATER.read(self, "crop_probability")
+        is_plain = rotation == 0 and probability == 1
         uniforms = rng.random((steps, batch, 3 if is_plain else 5))
         choices = np.array([2 * self.padding + 1, 2 * self.padding + 1, 1 + self.flip])
         drawn = (uniforms[..., :3] * choices).astype(np.int64)
-        if self.crop_probability < 1:
-            drawn[uniforms[..., 3] >= self.crop_probability, :2] = self.padding
-        if self.rotation == 0:
+        if probability < 1:
+            drawn[uniforms[..., 3] >= probability, :2] = self.padding
+        if rotation == 0:
             return drawn
-        return np.concatenate([drawn, turns_of((2 * uniforms[..., 4] - 1) * self.rotation)], -1)
+        return np.concatenate([drawn, turns_of((2 * uniforms[..., 4] - 1) * rotation)], -1)
 
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
-        return self._moved(x, draws, None if self.padding_mode == "reflect" else self.fill)
+        return _move_pixels(self, x, draws, _choose_fill(self))
 
     def apply_with_targets(
         self, x: Tensor, y: Tensor, draws: Tensor, targets: DenseTargets
     ) -> tuple[Tensor, Tensor]:
-        if self.padding_mode == "reflect" or targets.ignored is None:
-            return self._moved(x, draws, None), self._moved(y, draws, None)
-        return self._moved(x, draws, self.fill), self._moved(y, draws, targets.ignored)
+        if (fill := _choose_fill(self)) is None or targets.ignored is None:
+            return _move_pixels(self, x, draws, None), _move_pixels(self, y, draws, None)
+        return _move_pixels(self, x, draws, fill), _move_pixels(self, y, draws, targets.ignored)
 
-    def _moved(self, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
-        """Rotate, crop and mirror [B, C, H, W]."""
-        top, left, mirrored = draws[:, :3].unbind(-1)
-        height, width = x.shape[-2:]
-        rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
-        columns = left.unsqueeze(1) + _order(width, mirrored)
-        turned = rotated(x, draws[:, 3:], fill) if self.rotation else x
-        return cropped(turned, rows, columns, self.padding, fill)
+
+_LATER = LaterFields(CropFlip, ("apply", "draw"))
+
+
+def _choose_fill(crop: CropFlip) -> Fill:
+    """Return the value of the padding; None reflects the image."""
+    return None if _LATER.read(crop, "padding_mode") == "reflect" else _LATER.read(crop, "fill")
+
+
+def _move_pixels(crop: CropFlip, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
+    """Rotate, crop and mirror [B, C, H, W]."""
+    top, left, mirrored = draws[:, :3].unbind(-1)
+    height, width = x.shape[-2:]
+    rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
+    columns = left.unsqueeze(1) + _order(width, mirrored)
+    turned = rotated(x, draws[:, 3:], fill) if _LATER.read(crop, "rotation") else x
+    return cropped(turned, rows, columns, crop.padding, fill)
 
 
 @dataclass(frozen=True)

@@ -2,10 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal._compat.later_fields import LaterFields
 from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.period.base import ConstantPeriod, Period, check_period
@@ -60,10 +62,15 @@ class Epochs(Period, DrawsEpochs):
 
     __repr__ = stable_repr
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Leave a subclass with its own `steps` the name `max_epochs`, if it defines that name."""
+        super().__init_subclass__(**options)
+        _LATER.adapt_subclass(cls)
+
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
         check_number("epochs", self.epochs, "; for example epochs=1", above=0)
-        if self.max_epochs is not None:
+        if _LATER.read(self, "max_epochs") is not None:
             advice = "; clients draw a whole number from epochs to max_epochs"
             check_whole("epochs", self.epochs, 1, advice)
             check_whole("max_epochs", self.max_epochs, int(self.epochs), advice)
@@ -75,7 +82,7 @@ class Epochs(Period, DrawsEpochs):
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
         # The small allowance keeps 1.1 * 50 = 55.00000000000001 from becoming 56.
-        most = self.max_epochs or self.epochs
+        most = _LATER.read(self, "max_epochs") or self.epochs
         return np.maximum(1, np.ceil(most * epoch - 1e-9)).astype(np.int64)
 
     def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
@@ -84,6 +91,9 @@ class Epochs(Period, DrawsEpochs):
         uniforms = unit_interval(client_keys(seed, Purpose.EPOCHS, clients, round_index))
         extra = np.floor(uniforms * (self.max_epochs - self.epochs + 1))
         return (self.epochs + extra) / self.max_epochs
+
+
+_LATER = LaterFields(Epochs, ("steps",))
 
 
 @dataclass(frozen=True)
