@@ -1,7 +1,7 @@
-"""Optimizer buffers that every round resets to zero, which clients therefore do not store.
+"""Optimizer buffers that every round resets to zero, which training therefore need not store.
 
-A stored state has () in their place. A state that has them, as in a checkpoint of version 0.4,
-is valid too, and keeps that form.
+A simulation stores them for its result, unless it is large. Large simulations, Flower nodes and
+the checkpoints of version 0.5 have () in their place. A state keeps its form from round to round.
 """
 
 import torch
@@ -10,7 +10,8 @@ from torch import Tensor
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.slots import InnerOptimiser, Strategy
 from fedlocal.slots.inner.base import Buffered
-from fedlocal.vectors.trees import expand, take, tree_map
+from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.trees import expand, leaves, take, tree_map
 
 
 def are_reset(strategy: Strategy) -> bool:
@@ -36,6 +37,13 @@ def with_buffers(state: ClientState, inner: InnerOptimiser, x: Tensor) -> Client
     own = state.own
     own = own if own.personal == () else own._replace(inner=inner.init(own.personal))
     return state._replace(inner=inner.init(x), own=own)
+
+
+def add_small_buffers(state: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
+    """Return the initial state of one client with its buffers, unless `count` models are large."""
+    size = len(x) + sum(tensor.numel() for tensor in leaves(state.own.personal))
+    is_wanted = are_reset(strategy) and not is_large(count, size)
+    return with_buffers(state, strategy.inner, x) if is_wanted else state
 
 
 def all_with_buffers(states: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:

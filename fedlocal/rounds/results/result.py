@@ -404,8 +404,10 @@ class Result:
     def client_states(self) -> Tree:
         """The clients' states, with every tensor [K, ...]. Each access gathers them again.
 
-        Optimizer buffers that are reset in every round are zeros, as at the start of the next
-        round.
+        Optimizer buffers that are reset in every round have their values after each client's last
+        round. They are not stored if the K models have more than 2^22 trained parameters in total,
+        or if version 0.5 began the run. They are then zeros, with a warning, and () in a pickled
+        result.
         """
         table = self.clients
         if not isinstance(table, ClientTable):
@@ -415,7 +417,10 @@ class Result:
         stored = table.everyone()
         states = all_with_buffers(stored, self.sim.strategy, self.sim.start, len(table))
         if states.inner != () and stored.inner == ():
-            log.warning("client_states.inner is zero: buffers that rounds reset are not stored")
+            log.warning(
+                "client_states.inner is zero: buffers that rounds reset are not stored if the"
+                " clients have more than 2^22 parameters in total, or if version 0.5 began the run"
+            )
         return states
 
     def __repr__(self) -> str:
