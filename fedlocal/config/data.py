@@ -1,8 +1,8 @@
 """Build the dataset and the clients that a configuration describes."""
 
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import replace
@@ -13,11 +13,13 @@ from typing import Any
 
 import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf.errors import InterpolationResolutionError
 from torch import Tensor
 
 from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.components import client_test_of
 from fedlocal.config.errors import made
+from fedlocal.config.named_clients import assume_count, fill_open_settings
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import takes
 from fedlocal.data.clients import Clients
@@ -71,6 +73,32 @@ def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
         shared.clear()
         shared[key] = _loaded(cfg)
     return shared[key]
+
+
+def load_and_decide(
+    cfg: DictConfig, open_keys: Collection[str], stored: Path | None
+) -> tuple[Dataset, str]:
+    """Load the data and let them decide; return them with the line of `fill_open_settings`.
+
+    Data whose own settings refer to `K` are loaded again with the decided value.
+    """
+    before = _resolve_dataset(cfg)
+    with assume_count(cfg) if before is None else nullcontext():
+        dataset = dataset_of(cfg, stored)
+    advice = fill_open_settings(cfg, open_keys, dataset)
+    return dataset if _resolve_dataset(cfg) == before else dataset_of(cfg, stored), advice
+
+
+def _resolve_dataset(cfg: DictConfig) -> str | None:
+    """Return the dataset's settings as text; None if a reference cannot be resolved."""
+    try:
+        settings: Any = OmegaConf.to_container(cfg.dataset, resolve=True)
+    except InterpolationResolutionError:
+        return None
+    if str(settings.get("_target_")).startswith("fedlocal."):
+        # These loaders read it only for data that name no clients.
+        settings.pop("num_clients", None)
+    return repr(settings)
 
 
 def part_to_test(cfg: DictConfig) -> Fold | Site | None:

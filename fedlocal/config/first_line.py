@@ -13,10 +13,12 @@ from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.results.devices import describe_devices
 from fedlocal.rounds.retained import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.slots import Period
+from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.period.around import Around, Grace
 from fedlocal.slots.period.divided import Divided
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.opt_in import opted_in
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.plurals import count_of
 from fedlocal.vectors.running_sums import is_large
@@ -34,16 +36,20 @@ def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
     `about` is the run's description, from `fedlocal.config.compose.about`.
     """
     choices = about["choices"] | {"model": _network(about["choices"], about["config"]["model"])}
-    notes = *_evaluations(job, choices), *_memory(job, choices)
+    notes = *_advise_on_split(job), *_evaluations(job, choices), *_memory(job, choices)
     for line in (*_prepared(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
 
 
 def print_sweep_lines(job: Job) -> None:
     """Print the preprocessing of tabular data and the device, once per sweep."""
-    lines = *_prepared(job, alone=False), describe_devices(job.simulation)
+    lines = *_prepared(job, alone=False), *_advise_on_split(job), describe_devices(job.simulation)
     for line in filter(NOTICES.is_new, lines):
         print(visible(line), flush=True)
+
+
+def _advise_on_split(job: Job) -> list[str]:
+    return [job.split_advice] if job.split_advice else []
 
 
 def _network(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
@@ -144,7 +150,8 @@ def _steps(period: Period) -> str:
     if isinstance(period, ConstantPeriod):
         return f"H={period.period}"
     if isinstance(period, Epochs):
-        most = "" if period.max_epochs is None else f" to {period.max_epochs}"
+        is_drawn = period.max_epochs is not None and opted_in(period, "steps", DrawsEpochs)
+        most = f" to {period.max_epochs}" if is_drawn else ""
         return f"{period.epochs:g}{most} local epoch{'s' * (period.epochs != 1 or bool(most))}"
     if isinstance(period, Around):
         return f"{'' if isinstance(period, Grace) else 'up to '}{_steps(period.within)}"

@@ -6,7 +6,8 @@ gave under the key `OPEN`, and the build of a run fills them in and removes the 
 
 import logging
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,6 +24,7 @@ log = logging.getLogger(__name__)
 
 OPEN = "_from_data_"
 NATURAL = "partitions.natural"
+DEFAULT_COUNT = 8
 # Datasets of fedlocal whose files may name clients. Those of users may do so, too.
 _MAY_NAME = (
     "csv", "femnist", "heart_disease", "huggingface", "imagefolder", "instructions", "leaf", "npz",
@@ -59,25 +61,62 @@ def refers_to_partition(settings: DictConfig | ListConfig) -> bool:
     return re.search(r"\$\{\s*\.*partition\b", str(OmegaConf.to_container(settings))) is not None
 
 
+def refers_to_count(cfg: DictConfig) -> bool:
+    """Return whether a setting refers to `K`, other than a loader's `num_clients`."""
+    text = str(OmegaConf.to_container(cfg)).replace("'num_clients': '${K}'", "")
+    return re.search(r"\$\{[^{}]*\bK\b", text) is not None
+
+
+@contextmanager
+def assume_count(cfg: DictConfig) -> Iterator[None]:
+    """Let a `K` of null have the default value inside the context, so that references resolve."""
+    if cfg.K is not None:
+        yield
+        return
+    cfg.K = DEFAULT_COUNT
+    try:
+        yield
+    finally:
+        cfg.K = None
+
+
 def take_open_settings(cfg: DictConfig) -> list[str]:
     """Remove the list of open settings from a configuration, and return it."""
     with open_dict(cfg):
         return [*cfg.pop(OPEN, ())]
 
 
-def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> None:
-    """Set the open `keys`, and a `K` of null, from the client ids of the data."""
-    count = _count_named(cfg, dataset)
+def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> str:
+    """Set the open `keys`, and a `K` of null, from the client ids of the data.
+
+    Returns:
+        A line that says how to get the default split of version 0.4; "" if the run has that split.
+    """
+    count, earlier = _count_named(cfg, dataset), _describe_split(cfg)
     if cfg.K is None:
         cfg.K = count or _default_count(dataset)
+        earlier = _describe_split(cfg)
     if not count:
-        return
+        return ""
     # Another scheme may be unable to fill as many clients as the data name.
     can_fill = count * (cfg.partition.get("min_size") or 0) <= len(dataset.y_train)
     if "K" in keys and ("partition" in keys or is_natural(cfg) or can_fill):
         cfg.K = count
     if "partition" in keys and count >= cfg.K:
         use_natural(cfg)
+    if (split := _describe_split(cfg)) == earlier:
+        return ""
+    chosen, advice = (" ".join(one[key] for key in keys) for one in (split, earlier))
+    return (
+        f"the client ids of the data chose {chosen}; for the default split of fedlocal 0.4,"
+        f" add {advice}"
+    )
+
+
+def _describe_split(cfg: DictConfig) -> dict[str, str]:
+    """Return the override of each key that the data may decide."""
+    scheme = str(OmegaConf.select(cfg, "partition._target_")).rpartition(".")[2]
+    return {"partition": f"partition={scheme}", "K": f"K={cfg.K}"}
 
 
 def is_natural(cfg: DictConfig) -> bool:
@@ -130,7 +169,7 @@ def _count_named(cfg: DictConfig, dataset: "Dataset") -> int:
 def _default_count(dataset: "Dataset") -> int:
     """Return the number of client ids; without any 8, or fewer if there are fewer examples."""
     examples = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
-    return _count_ids(dataset) or min(8, examples)
+    return _count_ids(dataset) or min(DEFAULT_COUNT, examples)
 
 
 def _count_ids(dataset: "Dataset") -> int:

@@ -1,0 +1,105 @@
+"""References to K follow the data, and a run says how to get the split of version 0.4."""
+
+import json
+import re
+
+import numpy as np
+import pytest
+
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
+
+QUICK = ("device=cpu", "model=logistic", "rounds=1", "H=1")
+TABLE = "dataset=csv dataset.path=t.csv dataset.client=site"
+ARRAYS = "dataset=npz dataset.path=a.npz"
+OWN = "dataset=own dataset._target_=sites_of_mine.load"
+LOADER = """
+import numpy as np, torch
+from fedlocal.data import Dataset
+
+def load():
+    data = np.load("a.npz")
+    x, y = torch.tensor(data["x_train"]).float(), torch.tensor(data["y_train"])
+    return Dataset(
+        name="mine", x_train=x, y_train=y, x_test=x, y_test=y, num_classes=2,
+        client_ids=data["client_ids"],
+    )
+"""
+
+
+@pytest.fixture(autouse=True)
+def data(here):
+    """Write 360 examples of 12 clients in three forms."""
+    x, ids = np.random.default_rng(0).normal(size=(360, 2)), np.arange(360) % 12
+    np.savez("a.npz", x_train=x, y_train=(x[:, 0] > 0).astype(int), client_ids=ids)
+    rows = "".join(f"{a},{b},s{i},{int(a > 0)}\n" for (a, b), i in zip(x, ids, strict=True))
+    (here / "t.csv").write_text(f"a,b,site,label\n{rows}")
+    (here / "sites_of_mine.py").write_text(LOADER)
+
+
+def test_easgd_runs_as_with_the_count_given(summary):
+    line = *TABLE.split(), *QUICK, "strategy=easgd"
+    decided, given = summary(*line), summary(*line, "K=12")
+    assert decided["config"]["strategy"]["alpha"] == 2 / 14
+    assert decided["params_sha256"] == given["params_sha256"]
+
+
+@pytest.mark.parametrize("dataset", [TABLE, ARRAYS])
+def test_an_experiment_refers_to_the_decided_count(dataset, here, summary):
+    (here / "conf/experiment").mkdir(parents=True)
+    (here / "conf/experiment/mine.yaml").write_text(
+        "# @package _global_\n"
+        # It is 0, which is refused, for the default count.
+        "H: ${floor_div:${K},10}\n"
+        "participation: ${div:6,${K}}\n"
+        "dataset: {train_limit: '${mul:20,${K}}'}\n"
+    )
+    line = "--config-dir=conf", *dataset.split(), *QUICK[:-1], "experiment=mine"
+    decided, given = summary(*line), summary(*line, "K=12")
+    assert (decided["config"]["H"], decided["config"]["participation"]) == (1, 0.5)
+    assert decided["partition_sha256"] == given["partition_sha256"]
+    assert decided["params_sha256"] == given["params_sha256"]
+
+
+def test_settings_are_checked_with_the_decided_count():
+    negative = "\"batch_size='${add:10,${mul:-1,${K}}}'\""
+    with pytest.raises(ConfigError, match="batch_size must be a whole number >= 0, got -2"):
+        build(compose(f"{ARRAYS} {negative}").cfg)
+    with pytest.raises(ConfigError, match=r"dataset\.test_fraction must be a number"):
+        build(compose(f"{TABLE} strategy=easgd dataset.test_fraction=half").cfg)
+
+
+@pytest.mark.parametrize(
+    ("line", "count", "scheme"),
+    [
+        (ARRAYS, 8, "dirichlet"),
+        (OWN, 8, "dirichlet"),
+        (f"{ARRAYS} K=4", 4, "dirichlet"),
+        (f"{ARRAYS} partition=iid", 8, "iid"),
+    ],
+)
+def test_the_advice_gives_the_split_of_data_without_ids(line, count, scheme, cli, here, summary):
+    """Version 0.4 ignored the ids, unless the partition was `natural`."""
+    outcome = cli(*line.split(), *QUICK, "hydra.run.dir=today")
+    found = re.search(r"default split of fedlocal 0\.4, add (.*)", outcome.out)
+    assert found, outcome.out + outcome.err
+    outcome = cli(*line.split(), *QUICK, *found[1].split(), "hydra.run.dir=advised")
+    assert "fedlocal 0.4" not in outcome.out
+    today, advised = (
+        json.loads((here / name / "summary.json").read_text()) for name in ("today", "advised")
+    )
+    np.savez("plain.npz", **{key: np.load("a.npz")[key] for key in ("x_train", "y_train")})
+    given = [] if scheme == "dirichlet" else [f"partition={scheme}"]
+    earlier = summary("dataset=npz", "dataset.path=plain.npz", *QUICK, f"K={count}", *given)
+    if line == OWN:
+        # This loader holds out no test examples.
+        (here / "plain_of_mine.py").write_text(LOADER.replace('data["client_ids"]', "None"))
+        earlier = summary("dataset=own", "dataset._target_=plain_of_mine.load", *QUICK)
+    assert today["partition_sha256"] != advised["partition_sha256"] == earlier["partition_sha256"]
+
+
+def test_a_sweep_advises_once_and_an_unchanged_split_never(cli):
+    assert cli("-m", *ARRAYS.split(), *QUICK, "seed=0,1").out.count("split of fedlocal 0.4") == 1
+    outcome = cli(*TABLE.split(), *QUICK)
+    assert outcome.code == 0 and "fedlocal 0.4" not in outcome.out
