@@ -150,7 +150,6 @@ class GridSweeper(BasicSweeper):
         from fedlocal.cli.sweep_jobs import placed
         from fedlocal.cli.sweep_size import check_sweep_size
         from fedlocal.config.arguments import targets_of_own
-        from fedlocal.config.baselines import with_baselines
         from fedlocal.config.per_strategy import is_users_variable, without_other_methods
         from fedlocal.utils.escaping import visible
 
@@ -158,8 +157,13 @@ class GridSweeper(BasicSweeper):
         check_sweep_size(overrides)
         (jobs,) = BasicSweeper.split_arguments(overrides, None)
         jobs = targets_of_own(jobs)
+        notes = list[str]()
         if self.config.get("baselines") is True:
-            jobs = with_baselines([[x for x in job if x.lower() != BASELINES] for job in jobs])
+            # It imports torch.
+            from fedlocal.cli.baseline_jobs import add_baselines
+
+            jobs = [[x for x in job if x.lower() != BASELINES] for job in jobs]
+            jobs, notes = add_baselines(jobs, self.config, self._composed)
         sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
         lines, unused = list[str](), list[str]()
         if not is_users_variable(OmegaConf.to_container(self.config)):
@@ -172,7 +176,7 @@ class GridSweeper(BasicSweeper):
         shared = [one.lstrip("+") for one in jobs[0] if all(one in job for job in jobs)]
         if len(jobs) > 1:
             lines.insert(0, f"{len(jobs)} jobs" + f", all with {' '.join(shared)}" * bool(shared))
-        self._lines = [*map(visible, [*lines, *unused])]
+        self._lines = [*map(visible, [*lines, *notes, *unused])]
         return [*BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size)]
 
     def _composed(self, job: Sequence[str]) -> DictConfig | None:

@@ -1,9 +1,9 @@
 """`baselines=true`: add sweep jobs for centralized training and for local-only training."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 BASELINES = ("pooled", "local_only")
-# Settings that concern the method or its messages, which a baseline is not given.
+# Settings that concern the method or its messages, which a baseline is not given as they are.
 OF_METHOD = (
     *("strategy", "name", "uplink", "downlink", "mixing", "sampling", "companion", "correction"),
     *("period", "privacy", "attack", "faults", "deadline", "availability", "participation"),
@@ -16,8 +16,20 @@ def is_of_method(key: str) -> bool:
     return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in OF_METHOD)
 
 
-def with_baselines(jobs: Sequence[Sequence[str]]) -> list[list[str]]:
+def is_of_optimizer(key: str) -> bool:
+    """Return whether a key belongs to the group that chooses the client optimizer."""
+    return key.partition(".")[0] == "inner"
+
+
+def with_baselines(
+    jobs: Sequence[Sequence[str]],
+    complete: Callable[[Sequence[str], Sequence[str]], Sequence[str]] = lambda _, plain: plain,
+) -> list[list[str]]:
     """Return the jobs of a sweep and their baselines, all tested in every client.
+
+    Args:
+        jobs: Overrides of each job.
+        complete: Returns a job's baseline, given the job and the baseline with plain SGD.
 
     Raises:
         ValueError: The length of the runs is given in rounds, which the baselines do not have.
@@ -35,10 +47,11 @@ def with_baselines(jobs: Sequence[Sequence[str]]) -> list[list[str]]:
             " takes as many steps as the other methods"
         )
     tested = [[*job, *["evaluate.clients=true"] * ("evaluate.clients" not in keys)] for job in jobs]
+    common = [[one for one in job if not is_of_method(override_key(one))] for job in tested]
     added = dict.fromkeys(
-        (f"strategy={method}", *(one for one in job if not is_of_method(override_key(one))))
+        (*complete(job, [f"strategy={method}", *others]),)
         for method in BASELINES
-        for job in tested
+        for job, others in zip(tested, common, strict=True)
     )
     there = {frozenset(job) for job in tested}
     return [*tested, *([*job] for job in added if frozenset(job) not in there)]

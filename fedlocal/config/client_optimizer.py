@@ -21,7 +21,7 @@ from fedlocal.slots.inner import sgd as plain_or_momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.inner.desynced import Desynced
-from fedlocal.slots.mixing.gradient_step import GradientStep
+from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
 from fedlocal.slots.strategy import Strategy
 
 Choice = partial[Buffered]
@@ -34,7 +34,7 @@ DEFINED_BY_SGD = {
     "strategies.mime": "its local steps apply the server's optimizer",
     "strategies.minibatch_sgd": (
         "the mean of the clients' Adam steps is not an Adam step along the mean gradient, which"
-        " strategy=adamw takes"
+        " strategy=adamw and strategy=pooled take"
     ),
     "strategies.qffl": "its server takes 1 / lr as the Lipschitz constant of the gradients",
     "strategies.qg_dsgdm": "its quasi-global momentum is the clients' optimizer",
@@ -86,6 +86,8 @@ def with_inner(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy
     """
     if cfg.get("inner") is None:
         return strategy
+    if _is_baseline(cfg):
+        return _equip_baseline(cfg, strategy, make)
     if not is_standard(cfg):
         return _with_optimizer(strategy, _in_place_of_adamw(cfg, strategy.inner))
     choice: Choice = made("inner", cfg.inner, _convert_="all")
@@ -93,6 +95,30 @@ def with_inner(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy
     if isinstance(own, SGD):
         return _in_place_of_sgd(cfg, strategy, choice, make)
     return _with_optimizer(strategy, _from_adamw(cfg, strategy.inner, choice))
+
+
+def _is_baseline(cfg: DictConfig) -> bool:
+    """Return whether the strategy is `local_only` or `pooled`."""
+    target, weights = cfg.strategy._target_, cfg.strategy.get("weights")
+    is_pooled = (target, weights) == ("strategies.minibatch_sgd", "examples")
+    return is_pooled or target == "strategies.local_only"
+
+
+def _equip_baseline(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]) -> Strategy:
+    """Return a baseline with any optimizer that a method may have; `pooled` steps on the server."""
+    own: Any = strategy.inner
+    choice: Choice | None = made("inner", cfg.inner, _convert_="all") if is_standard(cfg) else None
+    if choice is not None and choice.func is plain_or_momentum:
+        return make(**choice.keywords)
+    _check_without_momentum(cfg, own)
+    optimizer: Any = (choice or AdamW)(own.lr, "keep", weight_decay=own.weight_decay)
+    optimizer = optimizer if choice else _in_place_of_adamw(cfg, optimizer)
+    if isinstance(optimizer, AdamW):
+        # A configuration has lists, and a component must be hashable.
+        optimizer = replace(optimizer, betas=_pair(optimizer.betas))
+    if cfg.strategy._target_ == "strategies.local_only":
+        return replace(strategy, inner=optimizer)
+    return replace(strategy, inner=optimizer, mixing=PooledGradientStep(replace(optimizer, lr=1.0)))
 
 
 def unwrapped(inner: InnerOptimiser) -> InnerOptimiser:
@@ -169,11 +195,15 @@ def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
     if reason := _LINEAR if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
         raise _refusal(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
     own = unwrapped(strategy.inner)
+    _check_without_momentum(cfg, own)
+    if type(own) is not SGD:
+        raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
+
+
+def _check_without_momentum(cfg: DictConfig, own: InnerOptimiser) -> None:
     if isinstance(own, Momentum):
         key = f"strategy.{_momentum_key(cfg.strategy)}"
         raise _refusal(cfg, f"{key}={own.momentum} applies only to SGD", f"{key}=0 and inner.betas")
-    if type(own) is not SGD:
-        raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
 
 
 def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffers:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from operator import getitem
 from typing import NamedTuple
 
-from fedlocal.config.baselines import BASELINES, is_of_method
+from fedlocal.config.baselines import BASELINES, is_of_method, is_of_optimizer
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
     ADDED,
@@ -225,6 +225,8 @@ def _open_keys(group: Group) -> list[str]:
     unread = _among(["H"], run.summary.get("used", ()))
     if resolved_value(run, "strategy") in BASELINES:
         left_out = (key for key in group.settings if key not in overrides(run))
+        # A baseline with one optimizer does not stand for that with another.
+        left_out = (key for key in left_out if not is_of_optimizer(key))
         unread += [k for k in left_out if is_of_method(k) and _root(k) not in ("strategy", NAME)]
     return _among(unread, group.settings)
 

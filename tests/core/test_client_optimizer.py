@@ -117,7 +117,7 @@ def test_the_manual_names_the_methods_that_refuse():
     page = (CONF.parent / "docs/methods.md").read_text()
     table = page.partition("| refuses Adam |")[2].partition("\n\n")[0]
     named = {name for row in table.splitlines()[2:] for name in row.split("|")[1].split("`")[1::2]}
-    assert named == {*REFUSED, "pooled"}
+    assert named == {*REFUSED}
 
 
 @pytest.mark.parametrize("line", ["scaffold inner=sgd", "mime inner=sgd", "des_loc inner=adamw"])

@@ -47,3 +47,25 @@ class GradientStep(Mixing, ReadsSums):
             gradient = gradient * (info.clip_norm / norm).clamp(max=1.0)
         x, state = self.optimiser.step(anchor[0], gradient, state, info.lr)
         return x - anchor, state
+
+
+@dataclass(frozen=True)
+class PooledGradientStep(GradientStep, ReadsSums):
+    """One optimizer step along an estimate of the gradient over the examples of all clients.
+
+    A client's gradient is weighted by its number of training examples, whatever its batch size.
+    """
+
+    def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
+        return counts / counts.sum()
+
+    def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+        # The round has multiplied each weight by the number of targets in the client's batch.
+        shares = info.weights / info.batch_sizes
+        return (shares / shares.sum(),)
+
+    def mix(
+        self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Tree]:
+        (weights,) = self.sum_weights(state, clients, info)
+        return super().mix(state, anchor, received, clients, info._replace(weights=weights))

@@ -1,0 +1,144 @@
+"""Add the baselines of `baselines=true` to a sweep, each trained like the job it is added for."""
+
+import json
+from collections.abc import Collection, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.cli.kept_settings import SWEEP, record_first_version
+from fedlocal.cli.sweep_jobs import Composer, Job
+from fedlocal.config.arguments import override_text
+from fedlocal.config.baseline_settings import (
+    Settings,
+    Training,
+    describe_training,
+    match_optimizer,
+    match_rounds,
+)
+from fedlocal.config.baselines import is_of_optimizer, override_key, with_baselines
+from fedlocal.config.per_strategy import PER_STRATEGY, for_strategy, is_users_variable
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.formats import FORMAT, parse_release
+from fedlocal.utils.reading import parsing, read_json
+
+# In the folder of a sweep that a version before 0.6 began: whether its baselines use plain SGD.
+RECORD = "baselines.json"
+# Keys of `inner` that the file of each option has; others must be added with ++.
+_OF_MUON = ("inner.momentum", "inner.nesterov", "inner.adjust_lr", "inner.exclude")
+_OF_ADAM = ("inner.betas", "inner.eps", "inner._target_")
+_OFFERED = {"muon": _OF_MUON, "adam": _OF_ADAM, "adamw": _OF_ADAM}
+
+
+def add_baselines(
+    jobs: Sequence[Job], sweep: DictConfig, compose: Composer
+) -> tuple[list[list[str]], list[str]]:
+    """Return the jobs of a sweep with their baselines, and messages about them for the user.
+
+    Args:
+        jobs: Overrides of each job.
+        sweep: Configuration of the sweep.
+        compose: Composes overrides.
+    """
+    if _began_with_plain_sgd(folder := Path(sweep.hydra.sweep.dir)):
+        line = (
+            f"the baselines in {folder} use plain SGD whatever the clients' optimizer, as at the"
+            " start of the sweep; in a new folder they use the clients' optimizer"
+        )
+        return with_baselines(jobs), [line]
+    matcher = _Matcher(sweep, compose)
+    return with_baselines(jobs, matcher.complete), [*matcher.lines]
+
+
+def _began_with_plain_sgd(folder: Path) -> bool:
+    """Return whether a version before 0.6 began the baselines in a folder."""
+    if not (path := folder / RECORD).is_file():
+        version = record_first_version(folder)
+        if version is None or parse_release(version) >= (0, 6) or not (folder / SWEEP).is_file():
+            return False
+        # Each start of the sweep replaces Hydra's record.
+        with parsing(folder / SWEEP, "Hydra's record of a sweep"):
+            is_plain = OmegaConf.select(OmegaConf.load(folder / SWEEP), "baselines") is True
+        write_atomically(path, json.dumps({"format": FORMAT, "plain_sgd": is_plain}) + "\n")
+    with parsing(path, "the optimizer of a sweep's baselines"):
+        return read_json(path)["plain_sgd"] is True
+
+
+class _Matcher:
+    """Gives baselines the settings of their jobs, and collects lines on what it cannot match."""
+
+    def __init__(self, sweep: DictConfig, compose: Composer) -> None:
+        written: Any = OmegaConf.to_container(sweep)
+        self._is_variable = is_users_variable(written)
+        self._of_recipe = [*flatten({PER_STRATEGY: written.get(PER_STRATEGY)})]
+        self._compose, self._describe = compose, cache(self._describe_job)
+        self.lines = dict[str, None]()
+
+    def complete(self, job: Job, baseline: Job) -> list[str]:
+        """Return the overrides of a baseline, which begin with its strategy, for a job."""
+        name, method = baseline[0].partition("=")[2], self._describe((*job,))
+        prefix = f"{PER_STRATEGY}.{name}."
+        keys = [*self._of_recipe, *map(override_key, job)]
+        own = {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}
+        is_tuned = any(key == "lr" or key.split(".")[0] in ("inner", "strategy") for key in own)
+        shared = _list_shared_overrides(job, None if is_tuned else method)
+        overrides = [baseline[0], *(one for one in job if one in baseline[1:] or one in shared)]
+        if method is None or (found := self._describe((*overrides,))) is None:
+            return overrides
+        self._note_differences(method, is_tuned)
+        settings = ({} if is_tuned else match_optimizer(method, found)) | match_rounds(
+            method, found
+        )
+        return [*overrides, *self._write(settings, own, prefix, method.optimizer.get("inner"))]
+
+    def _describe_job(self, job: tuple[str, ...]) -> Training | None:
+        chosen = [one.partition("=")[2] for one in job if override_key(one) == "strategy"]
+        is_mixed = chosen and not self._is_variable
+        cfg = self._compose(for_strategy(job, chosen[-1]) if is_mixed else job)
+        try:
+            return None if cfg is None else describe_training(cfg)
+        except Exception:
+            # The job reports its own error.
+            return None
+
+    def _note_differences(self, method: Training, is_tuned: bool) -> None:
+        who = f"strategy={method.cfg.hydra.runtime.choices.strategy}"
+        if not method.optimizer and not is_tuned:
+            self.lines[
+                f"the baselines of {who} use SGD, because no option of inner= is its client"
+                f" optimizer; +{PER_STRATEGY}.pooled.KEY=VALUE changes a baseline"
+            ] = None
+        if method.steps is None:
+            self.lines[
+                f"{who} may take another number of local steps than its baselines, because its"
+                " rounds have no fixed length; compare the column local_steps"
+            ] = None
+
+    def _write(self, settings: Settings, own: Collection[str], prefix: str, inner: Any) -> Job:
+        """Return settings as those of one strategy, which reports do not take for conditions."""
+        overrides = list[str]()
+        for key in (key for key in settings if key not in own):
+            is_new = key.startswith("inner.") and key not in _OFFERED.get(inner, ())
+            start = "++" if is_new else "" if self._is_variable else f"+{prefix}"
+            overrides.append(f"{start}{key}={override_text(settings[key])}")
+        return overrides
+
+
+def _list_shared_overrides(job: Job, method: Training | None) -> list[str]:
+    """Return the overrides of a job that mean the same for the optimizer of a baseline."""
+    values = {} if method is None else method.optimizer | {"strategy.lr": method.lr}
+
+    def is_shared(key: str) -> bool:
+        if is_of_optimizer(key):
+            return True
+        # The momentum of some methods is that of their server.
+        return method is not None and key in values and values[key] == _select(method.cfg, key)
+
+    return [one for one in job if is_shared(override_key(one))]
+
+
+def _select(cfg: DictConfig, key: str) -> Any:
+    return OmegaConf.select(cfg, key, throw_on_resolution_failure=False)

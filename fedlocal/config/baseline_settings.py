@@ -1,0 +1,131 @@
+"""The settings with which a baseline trains like a method: optimizer, length and schedule."""
+
+from collections.abc import Iterator
+from dataclasses import fields
+from math import ceil
+from typing import Any, NamedTuple
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
+from fedlocal.config.errors import made
+from fedlocal.config.named_clients import assume_count
+from fedlocal.config.unused_settings import unread
+from fedlocal.slots.correction import decay_of
+from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
+from fedlocal.slots.inner.adamw import LayeredAdamW
+from fedlocal.slots.inner.muon import Muon
+
+Settings = dict[str, Any]
+
+
+class Training(NamedTuple):
+    """How the clients of a job train.
+
+    Attributes:
+        cfg: The job's configuration.
+        optimizer: The settings that give a baseline the same optimizer; empty if none do.
+        lr: The learning rate.
+        rounds: The number of rounds.
+        steps: The local steps of the run; None if they depend on the data or on the run.
+    """
+
+    cfg: DictConfig
+    optimizer: Settings
+    lr: Any
+    rounds: int
+    steps: int | None
+
+
+def describe_training(cfg: DictConfig) -> Training:
+    """Build the strategy of a job, and return how its clients train."""
+    with assume_count(cfg):
+        make = made("strategy", cfg.strategy, _convert_="all", _partial_=True)
+        strategy = make()
+        if cfg.get("inner") is None or is_standard(cfg):
+            inner = unwrapped(with_inner(cfg, strategy, make).inner)
+            optimizer = _describe_optimizer(inner, decay_of(strategy.correction))
+        else:
+            # The option takes over the settings of the strategy's AdamW, unless it has its own.
+            inner = strategy.inner
+            own = _describe_optimizer(inner, 0.0) | {"inner": cfg.hydra.runtime.choices.inner}
+            own.pop("inner._target_", None)
+            optimizer = own | {f"inner.{key}": value for key, value in cfg.inner.items()}
+        period = made("period", cfg.get("period"), _convert_="all") or strategy.period
+        rounds = strategy.rounds or cfg.rounds
+        lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
+        return Training(cfg, optimizer, lr, rounds, period.steps_in(rounds))
+
+
+def _describe_optimizer(inner: Any, decay: float) -> Settings:
+    """Return the settings of an optimizer; `decay` is the weight decay of the corrections."""
+    if not isinstance(inner, SGD | AdamW):
+        return {}
+    has_momentum = isinstance(inner, Momentum)
+    settings: Settings = {
+        "strategy.momentum": inner.momentum if has_momentum else 0.0,
+        "strategy.nesterov": inner.nesterov if has_momentum else False,
+        "strategy.weight_decay": inner.weight_decay + decay,
+    }
+    if isinstance(inner, SGD):
+        return {"inner": "sgd"} | settings
+    option = "muon" if isinstance(inner, Muon) else "adam" if isinstance(inner, Adam) else "adamw"
+    names = ["betas", "eps"]
+    if isinstance(inner, Muon):
+        inherited = {one.name for one in fields(LayeredAdamW)}
+        names += [one.name for one in fields(Muon) if one.repr and one.name not in inherited]
+    if isinstance(inner, LayeredAdamW) and inner.decayed != "all":
+        names.append("decayed")
+        if not isinstance(inner, Muon):
+            settings["inner._target_"] = f"{LayeredAdamW.__module__}.{LayeredAdamW.__name__}"
+    values = {f"inner.{name}": getattr(inner, name) for name in names}
+    lists = {key: [*value] for key, value in values.items() if isinstance(value, tuple)}
+    return {"inner": option} | settings | values | lists
+
+
+def match_optimizer(method: Training, baseline: Training) -> Settings:
+    """Return the settings that a baseline lacks for a method's optimizer, with its learning rate.
+
+    A baseline that has the optimizer already keeps the learning rate of the sweep.
+    """
+    own = baseline.optimizer
+    lacking = {key: value for key, value in method.optimizer.items() if own.get(key) != value}
+    if "inner._target_" in lacking:
+        # This class takes no null for a default.
+        lacking |= {key: method.optimizer[key] for key in ("inner.betas", "inner.eps")}
+    # An option of `inner` may change the default of `lr`.
+    if isinstance(method.lr, int | float) and lacking:
+        lacking |= {"lr": method.lr} if "inner" in lacking or method.lr != baseline.lr else {}
+    return lacking
+
+
+def match_rounds(method: Training, baseline: Training) -> Settings:
+    """Return the settings that count rounds, converted to the rounds of a baseline."""
+    settings, rounds = Settings(), baseline.rounds
+    if method.steps and baseline.steps and "steps" in unread(baseline.cfg):
+        # A file has fixed the rounds, and those of a baseline may have fewer local steps.
+        rounds = ceil(method.steps * baseline.rounds / baseline.steps)
+        settings = {"rounds": rounds} if rounds != baseline.rounds else {}
+    if rounds == method.rounds:
+        return settings
+    with assume_count(method.cfg):
+        return settings | dict(_convert_rate(method.cfg, baseline.cfg, rounds / method.rounds))
+
+
+def _convert_rate(method: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
+    """Yield the keys and values of a schedule for a baseline with `ratio` times as many rounds."""
+    rate, target = method.get("rate"), OmegaConf.select(baseline, "rate._target_")
+    if rate is None or rate._target_ != target or not target.startswith("fedlocal."):
+        return
+    if target.endswith(".ExponentialRate"):
+        yield "rate.factor", rate.factor ** (1 / ratio)
+    if "shift" in rate and OmegaConf.is_interpolation(rate, "shift"):
+        yield "rate.shift", rate.shift
+    written: Any = OmegaConf.to_container(rate)
+    # A reference to `rounds` follows the baseline's rounds.
+    if "at" in written and "${rounds}" not in str(written["at"]):
+        yield "rate.at", [ceil(one * ratio) for one in rate.at]
+    for key in ("rounds", "rate.rounds"):
+        value = OmegaConf.select(rate, key)
+        if value is not None and "${rounds}" not in str(written):
+            yield f"rate.{key}", ceil(value * ratio)
