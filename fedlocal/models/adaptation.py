@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from difflib import get_close_matches
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -15,6 +16,7 @@ from fedlocal.models.normalisation import batch_norm_to_group_norm
 from fedlocal.models.shapes import check_choice, check_sizes, image_shape
 from fedlocal.utils.checks import suggest
 from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.reading import lfs_advice
 
 log = logging.getLogger(__name__)
 
@@ -128,6 +130,7 @@ def loading(name: str, advice: str) -> Iterator[None]:
     except Exception as error:
         if is_out_of_memory(error):
             raise
+        advice = lfs_advice(Path(name.removeprefix("local-dir:"))) or advice
         raise ValueError(f"cannot load model {name} ({_reason(error)}); {advice}") from error
 
 

@@ -84,6 +84,15 @@ def test_a_folder_of_transformers(tmp_path):
         _loaded(str(tmp_path))
 
 
+def test_a_folder_of_timm(tmp_path):
+    pytest.importorskip("timm")
+    (tmp_path / "config.json").write_text('{"architecture": "test_resnet", "pretrained_cfg": {}}')
+    write_pointer(tmp_path / "model.safetensors")
+    line = f"dataset.flat=false model=timm model.name=local-dir:{tmp_path} model.pretrained=true"
+    with pytest.raises(ConfigError, match=f"model.safetensors {ADVICE}"):
+        build(compose(line).cfg)
+
+
 def test_a_failure_in_a_folder_keeps_its_own_reason(tmp_path):
     write_pointer(tmp_path / "unused.bin")
     with pytest.raises(ValueError, match=rf"\(no config\); .*{ADVICE}"), parsing(tmp_path, "it"):
