@@ -151,7 +151,8 @@ def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
 
 def _warn_of_overlap(dataset: Dataset, key: str) -> None:
     """Warn if a setting holds out random examples of a dataset whose examples overlap."""
-    if dataset.name == "shakespeare":
+    has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
+    if has_characters and dataset.name in ("shakespeare", "tiny_shakespeare", "text", "leaf"):
         log.warning(
             "%s holds out random windows, which overlap the training windows, so their scores are"
             " too high; the dataset's own test set with partition=natural has no overlap",

@@ -1,0 +1,11 @@
+"""Random validation windows of a text overlap its training windows."""
+
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+
+
+def test_validation_windows_of_a_text_get_a_warning(tmp_path, caplog):
+    (tmp_path / "a.txt").write_text("to be or not to be " * 40)
+    line = f"dataset=text dataset.path={tmp_path}/a.txt dataset.speakers=false partition=iid K=2"
+    build(compose(f"{line} dataset.sequence_length=20 dataset.validation_fraction=0.2").cfg)
+    assert "dataset.validation_fraction holds out random windows" in caplog.text
