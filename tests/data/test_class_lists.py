@@ -1,11 +1,13 @@
 """Sets that are joined by class number are compared by their class names."""
 
 import pytest
+from torch import nn
 from torch.utils.data import Subset
 
-from fedlocal import Clients
+from fedlocal import Clients, simulate
 from fedlocal.data import csv
 from fedlocal.data.loaders.custom import as_dataset
+from strategies import fedavg
 from tests.data.test_hugging_face import pytestmark, table  # noqa: F401
 from tests.data.user_files import pictures
 
@@ -22,6 +24,14 @@ def test_hugging_face_clients_and_test_sets(caplog):
     assert "class 0 is 'cat' in client 0, but 'dog' in client 1" in caplog.text
     as_dataset((pets("cat", "dog"), pets("cat", "fox")), "mine")
     assert "'dog' in dataset mine: the train set, but 'fox' in dataset mine: the" in caplog.text
+
+
+@pytest.mark.parametrize("role", ["test", "validation", "client_test"])
+def test_the_evaluation_sets_of_simulate(role, caplog):
+    other = pets("cat", "fox")
+    sets = {role: [other] if role == "client_test" else other}
+    simulate(nn.Linear(1, 2), [pets("cat", "dog")], fedavg(0.1, 1), 1, device="cpu", **sets)
+    assert f"class 1 is 'dog' in client 0, but 'fox' in {role}" in caplog.text
 
 
 def test_image_folders_as_clients(tmp_path, caplog):
