@@ -9,6 +9,7 @@ import numpy as np
 
 from fedlocal.cli.provenance import Origin, code_sha256
 from fedlocal.config.build import Job
+from fedlocal.config.image_format import IMAGE_FORMAT
 from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.config.protocol import with_examples
 from fedlocal.data.folds import Fold, Site
@@ -49,6 +50,8 @@ def write_data(job: Job, folder: Path) -> None:
         write_atomically(folder / PREPARATION, job.preparation.to_json())
     if job.vocabulary is not None:
         write_atomically(folder / VOCABULARY, job.vocabulary.to_json())
+    if job.images is not None:
+        write_atomically(folder / IMAGE_FORMAT, job.images.to_json())
     if job.overview is not None and job.simulation.account is None:
         write_atomically(folder / TABLE_1, job.overview.to_csv())
 

@@ -29,9 +29,34 @@ def said(cli, here):
     return run
 
 
+def test_lost_resizing_and_scaling_are_named(said, here, stored):  # noqa: F811
+    said(*IMAGES, *PRETRAINED, "hydra.run.dir=first")
+    plain = *IMAGES, "model=timm", "model.name=test_resnet", *CONTINUED, "model.buffers=frozen"
+    scaling = "{mean:[0.2,0.4,0.6],std:[0.5,0.5,0.5]}"
+    assert (
+        f"their size was 48x48 and is 28x28; their scaling was {scaling} and is"
+        " {mean:[0],std:[1]}; use model.pretrained=true, as in that run"
+    ) in said(*plain)
+    same = "model.image_size=48", f"dataset.normalize={scaling}", "hydra.run.dir=third"
+    assert "was trained" not in said(*plain, *same)
+    first, third = (
+        json.loads((here / f"{n}/summary.json").read_text()) for n in ("first", "third")
+    )
+    assert third["test_loss"] == pytest.approx(first["test_loss"], rel=1e-4)
+
+
+def test_another_scaling_of_the_dataset_is_named(said, cli, here):
+    said(*IMAGES, "model=logistic", "dataset.normalize=symmetric", "hydra.run.dir=first")
+    text = said(*IMAGES, "model=logistic", *CONTINUED)
+    assert "is {mean:[0],std:[1]}; use 'dataset.normalize={mean:[0.5],std:[0.5]}'" in text
+    (here / "first" / IMAGE_FORMAT).write_text('{"format": 5, "images": {"size": 3}}')
+    line = cli(*IMAGES, "model=logistic", *CONTINUED, "hydra.run.dir=third").refused
+    assert "as the image format of a run" in line
+
+
 def test_a_run_without_a_stored_image_format_is_compared_by_settings(said, here, stored):  # noqa: F811
     said(*IMAGES, *PRETRAINED, "hydra.run.dir=first")
-    (here / "first" / IMAGE_FORMAT).unlink(missing_ok=True)
+    (here / "first" / IMAGE_FORMAT).unlink()
     text = said(*IMAGES, "model=timm", "model.name=test_resnet", *CONTINUED)
     assert "was trained with model.pretrained=true, but this run has model.pretrained=false" in text
     rescaled = *PRETRAINED, "dataset.normalize=symmetric", *CONTINUED, "hydra.run.dir=third"
