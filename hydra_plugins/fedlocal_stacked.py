@@ -7,7 +7,6 @@ from functools import partial
 from math import ceil
 from typing import Any
 
-from hydra.core.config_store import ConfigStore
 from hydra.core.utils import JobReturn, run_job, setup_globals
 from hydra.errors import HydraException
 from hydra.types import HydraContext
@@ -15,17 +14,6 @@ from omegaconf import DictConfig, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from hydra_plugins.fedlocal_sweeps import Job, LocalLauncher
-
-ConfigStore.instance().store(
-    group="hydra/launcher",
-    name="stacked",
-    node={
-        "_target_": "hydra_plugins.fedlocal_stacked.StackedLauncher",
-        "jobs_at_once": 32,
-        "n_jobs": 1,
-    },
-    provider="fedlocal",
-)
 
 
 class StackedLauncher(LocalLauncher):

@@ -20,14 +20,20 @@ from hydra._internal.config_repository import (
     IConfigRepository,
 )
 from hydra._internal.hydra import Hydra
+from hydra.core.plugins import Plugins
 
 
 def _places(repo: IConfigRepository) -> tuple[str, ...]:
-    return tuple(f"{source.provider} {source.path}" for source in repo.get_sources())
+    # The same name then stands for another file.
+    is_legacy = getattr(getattr(repo, "delegate", None), "has_legacy_recipes", False)
+    places = (f"{source.provider} {source.path}" for source in repo.get_sources())
+    return (*places, *["legacy"] * is_legacy)
 
 
 def compose_once() -> None:
     """Keep what is composed; only what succeeds is kept, so refusals are Hydra's own."""
+    # Hydra's search for plugins defines their classes anew, so it must precede the tests' imports.
+    Plugins.instance()
     _keep_files()
     _keep_defaults()
     _keep_merged()

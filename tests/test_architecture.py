@@ -55,6 +55,7 @@ HYDRA = (
     "fedlocal/config/compose.py",
     "fedlocal/config/data.py",
     "fedlocal/config/errors.py",
+    "fedlocal/config/hydra_state.py",
     "fedlocal/config/loader.py",
     "fedlocal/config/model.py",
     "fedlocal/config/own_clients.py",

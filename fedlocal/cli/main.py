@@ -45,6 +45,7 @@ from fedlocal.config.arguments import (
 )
 from fedlocal.config.compose import Composed, about, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.named_clients import refers_to_partition
 from fedlocal.config.search import use_goal_direction
 from fedlocal.config.unused_settings import tell_unread
@@ -75,6 +76,7 @@ def main() -> None:
     In a sweep the other jobs continue; the code of a bug takes precedence.
     """
     keep_outputs()
+    extend_hydra()
     codes, typed = [0], sys.argv[1:]
     SweepReport.folder = None
     logging.getLogger(SEARCH).addFilter(is_news)

@@ -11,12 +11,12 @@ from typing import Any, cast, get_args, get_type_hints
 import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-import fedlocal.config.resolvers  # noqa: F401 - what the configuration computes with
 from fedlocal._compat.member_clashes import ours
 from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
 from fedlocal.config.errors import OURS, made
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.partitions_used import Partition
+from fedlocal.config.resolvers import register_resolvers
 from fedlocal.config.target_lookup import function_of, locate
 from fedlocal.data.dataset import NO_TOKEN, Dataset, owners_of
 from fedlocal.data.held_out import HeldOut
@@ -35,6 +35,9 @@ from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
 
 log = logging.getLogger(__name__)
+
+# For the defaults with which `predict` builds an unfinished run.
+register_resolvers()
 
 
 def strategy_of(cfg: DictConfig) -> Strategy:

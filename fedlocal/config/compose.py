@@ -5,22 +5,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hydra import compose as hydra_compose
-from hydra import initialize_config_module
 from hydra.core.hydra_config import HydraConfig
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
-import fedlocal.config.loader  # Hydra composes with it
-import fedlocal.config.resolvers  # what the configuration computes with
-import fedlocal.config.yaml_files  # noqa: F401 - Hydra reads options once
 from fedlocal.config.arguments import digits_as_text, with_limit
 from fedlocal.config.errors import ConfigError, one_line
+from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.named_clients import OPEN, is_natural
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.per_strategy import ordinary
 from fedlocal.config.protocol import RECORD
+from fedlocal.config.resolvers import qualify_resolvers
 from fedlocal.config.unused_settings import tell_unread, used
 from fedlocal.config.users_names import OWN
 from fedlocal.utils.published import PUBLISHED
@@ -36,7 +34,7 @@ class Composed(NamedTuple):
 
 
 def compose(line: str) -> Composed:
-    """Compose the configuration as the command does.
+    """Compose the configuration as the command does, and leave Hydra's state as it is.
 
     Args:
         line: Overrides as in a shell, for example "strategy=vrl_sgd K=4".
@@ -46,7 +44,7 @@ def compose(line: str) -> Composed:
     """
     try:
         overrides = with_limit([*map(digits_as_text, shlex.split(line))])
-        with initialize_config_module(version_base="1.3", config_module="fedlocal.conf"):
+        with borrow_hydra():
             cfg = hydra_compose("config", overrides, return_hydra_config=True)
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
         raise ConfigError(one_line(error)) from error
@@ -55,6 +53,7 @@ def compose(line: str) -> Composed:
     own = overrides_of(cfg)
     with open_dict(cfg):
         del cfg["hydra"]
+    qualify_resolvers(cfg)
     composed = Composed(cfg, own, choices)
     tell_unread(*composed)
     return composed

@@ -1,4 +1,4 @@
-"""Hydra's configuration loader with fedlocal's additions; registered with Hydra at import.
+"""Hydra's configuration loader with fedlocal's additions.
 
 It gives precedence to the user's own names, lets named clients choose the partition, applies the
 settings of the run's strategy, and records the run's published results.
@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
-import hydra._internal.hydra
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.types import RunMode
@@ -135,8 +134,3 @@ def _with_optional_plus(override: str) -> str:
     """
     is_added = override.partition("=")[0] in {f"+{key}" for key in LATER_DEFAULTS}
     return f"+{override}" if is_added else override
-
-
-# Hydra makes its loader there.
-MAKER: Any = hydra._internal.hydra
-MAKER.ConfigLoaderImpl = Loader

@@ -1,13 +1,14 @@
-"""OmegaConf resolvers for arithmetic and computed defaults, registered at import.
+"""OmegaConf resolvers for arithmetic and computed defaults.
 
 For example `${div:2,${add:${K},2}}`.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, ListConfig, OmegaConf
 
 from fedlocal.config.search import optimization_direction
 
@@ -48,12 +49,45 @@ def search_direction(metric: str | None, mode: str, *, _root_: DictConfig | None
     return optimization_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
 
-OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)
-OmegaConf.register_new_resolver("add", lambda a, b: a + b, replace=True)
-OmegaConf.register_new_resolver("div", lambda a, b: a / b, replace=True)
-OmegaConf.register_new_resolver("ceil_div", lambda a, b: -(-a // max(b, 1)), replace=True)
-OmegaConf.register_new_resolver("floor_div", lambda a, b: a // max(b, 1), replace=True)
-OmegaConf.register_new_resolver("goal_metric", goal_metric, replace=True)
-OmegaConf.register_new_resolver("as_ending", as_ending, replace=True)
-OmegaConf.register_new_resolver("search_direction", search_direction, replace=True)
-OmegaConf.register_new_resolver("records_folder", records_folder, replace=True)
+RESOLVERS: dict[str, Callable[..., Any]] = {
+    "mul": lambda a, b: a * b,
+    "add": lambda a, b: a + b,
+    "div": lambda a, b: a / b,
+    "ceil_div": lambda a, b: -(-a // max(b, 1)),
+    "floor_div": lambda a, b: a // max(b, 1),
+    "goal_metric": goal_metric,
+    "as_ending": as_ending,
+    "search_direction": search_direction,
+    "records_folder": records_folder,
+}
+_NAMESPACE = "fedlocal."
+# The beginning of a call of one of them. An odd number of backslashes escapes it.
+_CALL = re.compile(rf"(?<!\\)((?:\\\\)*\$\{{\s*)(?=(?:{'|'.join(RESOLVERS)})\s*:)")
+
+
+def register_resolvers(namespace: str = "") -> None:
+    """Register the resolvers with OmegaConf, in place of any others of the same names."""
+    for name, resolver in RESOLVERS.items():
+        OmegaConf.register_new_resolver(namespace + name, resolver, replace=True)
+
+
+def qualify_resolvers(cfg: DictConfig) -> None:
+    """Rewrite `${div:...}` as `${fedlocal.div:...}`, which no resolver of the caller can replace.
+
+    OmegaConf looks up a resolver whenever a value is read, long after composition.
+
+    >>> cfg = OmegaConf.create({"a": [{"b": "${div:1,${add:1,3}}"}]})
+    >>> qualify_resolvers(cfg)
+    >>> cfg, cfg.a[0].b
+    ({'a': [{'b': '${fedlocal.div:1,${fedlocal.add:1,3}}'}]}, 0.25)
+    """
+    register_resolvers(_NAMESPACE)
+    _qualify(cfg, OmegaConf.to_container(cfg, resolve=False))
+
+
+def _qualify(node: DictConfig | ListConfig, written: Any) -> None:
+    for key, value in written.items() if isinstance(written, dict) else enumerate(written):
+        if isinstance(value, dict | list):
+            _qualify(node[key], value)
+        elif isinstance(value, str) and _CALL.search(value):
+            node[key] = _CALL.sub(rf"\1{_NAMESPACE}", value)

@@ -1,4 +1,4 @@
-"""Hydra configuration sources that decode and cache YAML files, registered at import.
+"""Hydra configuration sources that decode and cache YAML files.
 
 A user's file is decoded like all other user files. Files in packages are read once, since a sweep
 composes the configuration of each job twice, from thirty files.
@@ -11,25 +11,22 @@ from importlib.resources import as_file, files
 from pathlib import Path
 from typing import Any, ClassVar
 
-from hydra._internal.sources_registry import SourcesRegistry
-from hydra.core.plugins import Plugins
+from hydra._internal.core_plugins.file_config_source import FileConfigSource
+from hydra._internal.core_plugins.importlib_resources_config_source import (
+    ImportlibResourcesConfigSource,
+)
 from hydra.plugins.config_source import ConfigResult
 from omegaconf import OmegaConf
 
 from fedlocal.config.nesting import check_yaml_depth
 from fedlocal.utils.reading import read_text
 
-# Hydra registers its own sources with its plugins.
-Plugins.instance()
-SOURCES = SourcesRegistry.instance()
-Packages: Any = SOURCES.resolve("pkg")
-Folders: Any = SOURCES.resolve("file")
 # Lines that may precede `# @package`: comments, directives and the start of the document.
 _PREAMBLE = re.compile(r"\s*(#.*)?|%.*|---\s*(#.*)?")
 _PACKAGE = re.compile(r"(?:---)?\s*#\s*@package\s+(\S+)\s*")
 
 
-class Decoded(Folders):
+class Decoded(FileConfigSource):
     """Files in a folder, such as one of `hydra.searchpath`."""
 
     def load_config(self, config_path: str) -> Any:
@@ -39,7 +36,7 @@ class Decoded(Folders):
         return _read(self, Path(self.path, self._normalize_file_name(config_path)))
 
 
-class ReadOnce(Packages):
+class ReadOnce(ImportlibResourcesConfigSource):
     """Files in a package."""
 
     _results: ClassVar[dict[tuple[str, str], bytes]] = {}
@@ -55,6 +52,12 @@ class ReadOnce(Packages):
                     result = _read(self, path)
             self._results[key] = pickle.dumps(result)
         return pickle.loads(self._results[key])
+
+
+def replace_source(source: Any) -> Any:
+    """Return fedlocal's source for the folder or package of one of Hydra's; others as they are."""
+    kind = {"file": Decoded, "pkg": ReadOnce}.get(source.scheme())
+    return source if kind is None else kind(source.provider, source.full_path())
 
 
 def _read(source: Any, path: Path) -> ConfigResult:
@@ -88,8 +91,3 @@ def _package(text: str) -> str | None:
         if not _PREAMBLE.fullmatch(line):
             break
     return None
-
-
-# Processes of a sweep register Hydra's own once more, which may have no other name.
-ReadOnce.__name__, Decoded.__name__ = Packages.__name__, Folders.__name__
-SOURCES.types["pkg"], SOURCES.types["file"] = ReadOnce, Decoded

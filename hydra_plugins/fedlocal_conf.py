@@ -1,0 +1,29 @@
+"""The Hydra plugin for programs that initialize Hydra with fedlocal's configuration themselves."""
+
+from importlib.util import find_spec
+from pathlib import Path
+
+from hydra.core.config_search_path import ConfigSearchPath
+from hydra.plugins.search_path_plugin import SearchPathPlugin
+
+_CONF = Path(__file__).resolve().parents[1] / "conf"
+
+
+class ConfDetector(SearchPathPlugin):
+    """Extends Hydra if the primary configuration is fedlocal's, and for no other application."""
+
+    def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
+        """See Hydra, which calls this method before it creates its loader."""
+        if any(one.provider == "main" and _is_conf(one.path) for one in search_path.get_path()):
+            from fedlocal.config.hydra_state import extend_hydra
+
+            extend_hydra()
+
+
+def _is_conf(place: str) -> bool:
+    """Return whether an entry of the search path is fedlocal's folder conf/."""
+    if place == "pkg://conf":
+        # An application may have its own package of this name.
+        spec = find_spec("conf")
+        return spec is not None and Path(spec.origin or "").resolve().parent == _CONF
+    return place == "pkg://fedlocal.conf" or Path(place.removeprefix("file://")).resolve() == _CONF
