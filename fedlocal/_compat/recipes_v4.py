@@ -2,7 +2,11 @@
 
 import re
 
-_REPAIRED = re.compile(r"(?<![\w/])(fl_simulator_cifar10|pfl_cifar10)\b")
+_NAMES = "(fl_simulator_cifar10|pfl_cifar10)"
+_REPAIRED = re.compile(rf"(?<![\w/]){_NAMES}\b")
+# The override with which a user's files extend the earlier versions. No run keeps its key.
+LEGACY_KEY = "_recipes_"
+LEGACY = f"+{LEGACY_KEY}=legacy"
 
 
 def as_legacy(override: str) -> str:
@@ -12,6 +16,15 @@ def as_legacy(override: str) -> str:
     ('experiment=legacy/pfl_cifar10', 'name=pfl_cifar10')
     """
     return _REPAIRED.sub(r"legacy/\1", override) if is_experiment(override) else override
+
+
+def as_legacy_file(path: str) -> str:
+    """Return the file of a repaired recipe's earlier version; any other file as it is.
+
+    >>> as_legacy_file("experiment/pfl_cifar10")
+    'experiment/legacy/pfl_cifar10'
+    """
+    return re.sub(rf"^/?experiment/{_NAMES}(\.yaml)?$", r"experiment/legacy/\1", path)
 
 
 def is_experiment(override: str) -> bool:

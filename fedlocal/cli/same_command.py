@@ -5,6 +5,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal._compat.recipes_v4 import LEGACY
 from fedlocal.cli.provenance import TARGET, Origin, given, same_part
 from fedlocal.config.baselines import override_key
 from fedlocal.config.named_clients import OPEN
@@ -41,7 +42,7 @@ def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
 
 def _by_key(origin: Origin) -> dict[str, str]:
     """Return the last override of each key that must stay, which is the one that counts."""
-    return {override_key(one): one.lstrip("+") for one in given(origin)}
+    return {override_key(one): one.lstrip("+") for one in given(origin) if one != LEGACY}
 
 
 def _is_as_stored(cfg: DictConfig, key: str, stored: Mapping[str, Any]) -> bool:

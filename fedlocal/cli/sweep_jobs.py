@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from fedlocal._compat.recipes_v4 import LEGACY
 from fedlocal.cli.kept_settings import former_version
 from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin
 from fedlocal.config.baselines import override_key
@@ -104,6 +105,9 @@ def _matched(
         return cfg
 
     texts = {number: origin.overrides for number, origin in earlier.items()}
+    if any(LEGACY in job for job in jobs):
+        # Runs of earlier versions had these recipes without the override.
+        texts = {number: [*dict.fromkeys([*text, LEGACY])] for number, text in texts.items()}
     places = {at: at for at, job in enumerate(jobs) if [*job] == texts.get(at)}
     for bound in (False, True):
         used = {*places.values()}

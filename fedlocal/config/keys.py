@@ -25,6 +25,19 @@ def has_extensions(cfg: DictConfig) -> bool:
     )
 
 
+def deterministic_of(cfg: DictConfig) -> bool | None:
+    """Return the setting `deterministic`; None if it is a variable of the user, as before 0.5.
+
+    >>> deterministic_of(OmegaConf.create({"deterministic": 3, "H": "${deterministic}"})) is None
+    True
+    """
+    if cfg.deterministic is None or isinstance(cfg.deterministic, bool):
+        return cfg.deterministic
+    # Without a reference to it, the value is a mistake that `cudnn_mode` refuses.
+    is_variable = "${deterministic" in str(OmegaConf.to_container(cfg, resolve=False))
+    return None if is_variable else cfg.deterministic
+
+
 def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
     """Name top-level keys that nothing reads, and refuse keys of a group without option.
 

@@ -1,7 +1,8 @@
 """Hydra's configuration loader with fedlocal's additions.
 
 It gives precedence to the user's own names, lets named clients choose the partition, applies the
-settings of the run's strategy, and records the run's published results.
+settings of the run's strategy, removes those of replaced parts, and records the run's published
+results.
 """
 
 import re
@@ -12,15 +13,23 @@ from typing import Any
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.types import RunMode
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf, open_dict
 
+from fedlocal._compat.added_keys import is_added
+from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
 from fedlocal.config.method_composition import with_method_settings
 from fedlocal.config.named_clients import mark_open_settings
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.own_clients import overrides_of, with_own_clients
 from fedlocal.config.protocol import record_published
-from fedlocal.config.replaced_options import drop_foreign_settings
+from fedlocal.config.replaced_options import (
+    ConfigFile,
+    drop_foreign_settings,
+    drop_overridden_method_settings,
+    drop_unexpected_settings,
+)
 from fedlocal.config.users_names import CONF, OWN, UsersFirst, led_apart, users_variables
+from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 
 
@@ -41,8 +50,10 @@ class Loader(ConfigLoaderImpl):
         **named: Any,
     ) -> DictConfig:
         """See Hydra; a run gets the settings of its strategy, and its published results."""
+        loaded: list[list[str]] = []
 
         def load(given: list[str]) -> DictConfig:
+            loaded.append(given)
             return self._with_clients(config_name, given, run_mode, *more, **named)
 
         @cache
@@ -59,7 +70,10 @@ class Loader(ConfigLoaderImpl):
         if run_mode != RunMode.RUN:
             return with_method_settings(load, overrides, strategies, is_sweep=True)
         cfg = with_method_settings(load, overrides, strategies)
+        # With the settings of the strategy.
+        applied = loaded[-1]
         drop_foreign_settings(cfg, protocol)
+        drop_unexpected_settings(cfg, applied, lambda: self._read_files(config_name, applied))
         record_published(cfg, protocol)
         return cfg
 
@@ -90,6 +104,9 @@ class Loader(ConfigLoaderImpl):
         if run_mode != RunMode.RUN:
             return composed()
         cfg = with_own_clients(composed, is_chosen)
+        with open_dict(cfg):
+            cfg.pop(LEGACY_KEY, None)
+        drop_overridden_method_settings(cfg, lambda: self._read_files(config_name, overrides))
         typed = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in overrides_of(cfg)}
         mark_open_settings(cfg, lambda: {*typed, *self._set_by_files(config_name, overrides)})
         return cfg
@@ -105,6 +122,23 @@ class Loader(ConfigLoaderImpl):
             yield from [entry.package.partition(".")[0]] if entry.package else map(str, file.config)
             yield from (str(getattr(one, "group", "")).lstrip("/") for one in file.defaults_list)
 
+    def _read_files(self, config_name: str | None, overrides: list[str]) -> list[ConfigFile]:
+        """Return the files of a composition in the order of merging, without those of Hydra."""
+        files: list[ConfigFile] = []
+        _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
+        for entry in self.compute_defaults_list(config_name, overrides, RunMode.RUN).defaults:
+            path = str(entry.config_path)
+            if path.startswith("hydra/") or (file := repo.load_config(path)) is None:
+                continue
+            written: Any = OmegaConf.to_container(file.config, resolve=False)
+            choices = {
+                str(getattr(one, "group", "")).lstrip("/"): getattr(one, "value", None)
+                for one in file.defaults_list
+            }
+            placed = {entry.package: written} if entry.package else written
+            files.append(ConfigFile(path, flatten(placed), choices))
+        return files
+
     def _parse_overrides_and_create_caching_repo(
         self, config_name: str | None, overrides: list[str]
     ) -> tuple[Any, Any]:
@@ -115,6 +149,7 @@ class Loader(ConfigLoaderImpl):
         given = [one.replace(f"{OWN}.", "") for one in overrides]
         repo: Any
         parsed, repo = super()._parse_overrides_and_create_caching_repo(config_name, given)
+        repo.delegate.has_legacy_recipes = LEGACY in overrides
         if variables := known | {*users_variables(given, repo)}:
             repo.delegate.variables = variables
         led = [led_apart(one, variables) for one in given]
@@ -132,5 +167,6 @@ def _with_optional_plus(override: str) -> str:
     >>> _with_optional_plus("+deterministic=true")
     '++deterministic=true'
     """
-    is_added = override.partition("=")[0] in {f"+{key}" for key in LATER_DEFAULTS}
-    return f"+{override}" if is_added else override
+    key = override.partition("=")[0]
+    is_later = key.startswith("+") and (key[1:] in LATER_DEFAULTS or is_added(key[1:]))
+    return f"+{override}" if is_later else override

@@ -44,7 +44,9 @@ def with_method_settings(
     if plain == [*overrides] and PER_STRATEGY not in cfg.keys():
         return cfg
     written: Any = OmegaConf.to_container(cfg, resolve=False)
-    if is_users_variable(written, *overrides):
+    # A stored run has values in place of the references to a variable.
+    is_scalar = plain == [*overrides] and not isinstance(written[PER_STRATEGY], dict)
+    if is_scalar or is_users_variable(written, *overrides):
         return load([*overrides])
     settings = method_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
     if is_sweep:

@@ -1,14 +1,51 @@
-"""Keep a recipe's settings of one option from reaching the option that the user chose instead."""
+"""Keep the settings of an option or a recipe from reaching what the user chose in its place.
 
-from collections.abc import Callable
+Only settings that the user did not give are removed.
+"""
 
-from omegaconf import DictConfig, open_dict
+import logging
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
+from inspect import Parameter, signature
+from typing import Any, NamedTuple
 
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys
+from fedlocal._compat.recipes_v4 import as_legacy_file
+from fedlocal.config.arguments import override_text
 from fedlocal.config.baselines import override_key
+from fedlocal.config.errors import OURS
 from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.per_strategy import PER_STRATEGY
+from fedlocal.config.target_lookup import locate
+from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.published import PUBLISHED
 
+log = logging.getLogger(__name__)
+
 _GROUPS = ("dataset", "model", "partition", "augment", "period", "rate")
+_TARGET = "_target_"
+
+
+class ConfigFile(NamedTuple):
+    """A file of a composition.
+
+    Attributes:
+        path: Its name, such as "model/cnn".
+        settings: The values that it sets, by their dotted keys in the whole configuration.
+        choices: The options that its defaults list selects, by group.
+    """
+
+    path: str
+    settings: Mapping[str, Any]
+    choices: Mapping[str, Any]
+
+    @property
+    def is_recipe(self) -> bool:
+        """Whether the file has a block `published`."""
+        return f"{PUBLISHED}.recipe" in self.settings
 
 
 def drop_foreign_settings(
@@ -33,3 +70,184 @@ def drop_foreign_settings(
             for key in ({*stated} & {*cfg[group]}) - {*offered}:
                 if f"{group}.{key}" not in typed:
                     del cfg[group][key]
+
+
+def drop_unexpected_settings(
+    cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
+) -> None:
+    """Remove the settings that were written for another `_target_` than the one that runs.
+
+    These are a recipe's settings of a part that the user replaced, and the keys that an option
+    gained after users could replace its `_target_`.
+
+    Args:
+        cfg: The configuration of a run; changed in place.
+        overrides: The overrides that it was composed from.
+        read_files: Returns its files, in the order in which they were merged.
+    """
+    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    settings = flatten({key: value for key, value in written.items() if key != "hydra"})
+    if not _may_replace(settings, overrides, cfg.hydra.runtime.choices):
+        return
+    files, text = read_files(), str(settings)
+    # The last file that sets a key decides its value.
+    setters = {key: file for file in files for key in file.settings}
+    unexpected = [
+        *(key for key in _of_replaced_parts(cfg, files, setters) if not _is_accepted(cfg, key)),
+        *(key for file in files for key in _of_later_releases(cfg, file, setters)),
+    ]
+    for key in dict.fromkeys(unexpected):
+        if not _is_typed(key, overrides) and f"${{{key}}}" not in text:
+            group, _, name = key.rpartition(".")
+            _warn_of_own_default(cfg, key, settings.get(key))
+            with open_dict(node := OmegaConf.select(cfg, group)):
+                del node[name]
+
+
+def drop_overridden_method_settings(
+    cfg: DictConfig, read_files: Callable[[], list[ConfigFile]]
+) -> None:
+    """Remove the `per_strategy` settings of a repaired recipe whose keys an extending file sets.
+
+    These recipes had no such settings in release 0.4, so the file's values applied.
+
+    Args:
+        cfg: The configuration of a run; changed in place.
+        read_files: Returns its files, in the order in which they were merged.
+    """
+    if not _has(cfg, f"{PUBLISHED}.recipe") or not _has(cfg, PER_STRATEGY):
+        return
+    if cfg.hydra.runtime.choices.get("experiment") == cfg[PUBLISHED].recipe:
+        return
+    files = read_files()
+    places = {key: place for place, file in enumerate(files) for key in file.settings}
+
+    def is_overridden(strategy: str, key: str) -> bool:
+        place = places.get(f"{PER_STRATEGY}.{strategy}.{key}", 0)
+        is_repaired = as_legacy_file(files[place].path) != files[place].path
+        return is_repaired and places.get(key, 0) > place
+
+    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    methods = written[PER_STRATEGY]
+    for strategy, settings in methods.items() if isinstance(methods, dict) else ():
+        flat = flatten(settings) if isinstance(settings, dict) else {}
+        if overridden := {key for key in flat if is_overridden(strategy, key)}:
+            cfg[PER_STRATEGY][strategy] = {k: v for k, v in flat.items() if k not in overridden}
+
+
+def _may_replace(
+    settings: Mapping[str, Any], overrides: Sequence[str], choices: Mapping[str, Any]
+) -> bool:
+    """Return False for the usual command, whose files need not be read again."""
+    targets = (str(value) for key, value in settings.items() if key.endswith(_TARGET))
+    return (
+        bool(choices.get("experiment"))
+        or f"{PUBLISHED}.recipe" in settings
+        or any(_TARGET in one or "hydra.searchpath" in one for one in overrides)
+        or not all(target.startswith(OURS) for target in targets)
+    )
+
+
+def _of_replaced_parts(
+    cfg: DictConfig, files: Sequence[ConfigFile], setters: Mapping[str, ConfigFile]
+) -> Iterator[str]:
+    """Yield the keys that a recipe sets or selects for a part that has since been replaced."""
+    recipes = [file for file in files if file.is_recipe]
+    for recipe, group in ((recipe, group) for recipe in recipes for group in _GROUPS):
+        if not (option := recipe.choices.get(group)) or not _has(cfg, f"{group}.{_TARGET}"):
+            continue
+        own = [recipe]
+        if cfg.hydra.runtime.choices.get(group) == option:
+            own += [file for file in files if file.path.startswith(f"{group}/")]
+            if not _has_other_target(cfg, group, *own):
+                continue
+        for name in map(str, cfg[group].keys()):
+            # A reference, such as ${batch_size}, may stand for a value that the user gave.
+            is_plain = not name.startswith("_") and not OmegaConf.is_interpolation(cfg[group], name)
+            if is_plain and setters.get(f"{group}.{name}") in own:
+                yield f"{group}.{name}"
+
+
+def _of_later_releases(
+    cfg: DictConfig, file: ConfigFile, setters: Mapping[str, ConfigFile]
+) -> Iterator[str]:
+    """Yield the keys that the option in a file has gained, and that its new target does not get."""
+    for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
+        is_passed = _is_accepted if table is PASSED_IF_ACCEPTED else _is_required
+        for key in added_keys(file.path, table):
+            # The keys of a nested mapping are set one by one.
+            inside = [one for name, one in setters.items() if f"{name}.".startswith(f"{key}.")]
+            is_default = {one.path for one in inside} == {file.path} and _has(cfg, key)
+            if is_default and _has_other_target(cfg, key.rpartition(".")[0], file):
+                yield from [] if is_passed(cfg, key) else [key]
+
+
+def _has(cfg: DictConfig, key: str) -> bool:
+    group, _, name = key.rpartition(".")
+    node = OmegaConf.select(cfg, group, throw_on_resolution_failure=False)
+    return isinstance(node, DictConfig) and name in node.keys()
+
+
+def _has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
+    """Return whether a group has an importable `_target_` that none of the files set."""
+    key = f"{group}.{_TARGET}"
+    target = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
+    originals = [file.settings[key] for file in files if key in file.settings]
+    if target is None or target in originals:
+        return False
+    try:
+        return all(locate(group, one) is not locate(group, target) for one in originals)
+    except ValueError:
+        # Building the run reports it.
+        return False
+
+
+def _is_typed(key: str, overrides: Sequence[str]) -> bool:
+    """Return whether an override sets a key, a part of it, or a mapping that contains it."""
+    entry = re.compile(rf"[{{,]\s*{re.escape(key.rpartition('.')[2])}\s*:")
+    return any(
+        f"{typed}.".startswith(f"{key}.") or (key.startswith(f"{typed}.") and entry.search(one))
+        for one, typed in zip(overrides, map(override_key, overrides), strict=True)
+    )
+
+
+def _is_accepted(cfg: DictConfig, key: str) -> bool:
+    # It imports torch, which help and completion do not need.
+    from fedlocal.config.type_checks import accepts
+
+    group, _, name = key.rpartition(".")
+    try:
+        return accepts(group, OmegaConf.select(cfg, group), name)
+    except ValueError:
+        # Building the run reports a target that cannot be imported.
+        return True
+
+
+def _is_required(cfg: DictConfig, key: str) -> bool:
+    parameter = _find_parameter(cfg, key)
+    return parameter is not None and parameter.default is Parameter.empty
+
+
+def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
+    """Return the parameter that a key sets; None if the target names none."""
+    group, _, name = key.rpartition(".")
+    try:
+        target = locate(group, OmegaConf.select(cfg, f"{group}.{_TARGET}"))
+        return signature(target).parameters.get(name)
+    except ValueError:
+        return None
+
+
+def _warn_of_own_default(cfg: DictConfig, key: str, value: Any) -> None:
+    """Warn if a target's own default differs from the value that it no longer gets."""
+    if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != value:
+        target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
+        _warn_once(
+            f"{target} keeps its own default {parameter.name}={parameter.default!r}; for the"
+            f" default of the option, give {key}={override_text(value)}"
+        )
+
+
+@cache
+def _warn_once(line: str) -> None:
+    log.warning("%s", line)

@@ -72,24 +72,7 @@ def _check_group(name: str, group: Any) -> None:
     """Check a group and its nested groups against the signatures of their targets."""
     if not isinstance(group, DictConfig):
         return
-    keys = [str(key) for key in group if not str(key).startswith("_")]
-    hints: dict[str, Any] = dict.fromkeys(keys, Any)
-    if "_target_" in group:
-        target = locate(name, group["_target_"])
-        hints = _parameters(target) | _seed(name, keys)
-        if name == "companion":
-            # Null means the value of the method's local steps.
-            hints |= {key: hints[key] | None for key in OF_STEPS if key in hints}
-        if name == "model":
-            # The group has options of the run in addition to the model's arguments.
-            hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
-        if name == "dataset":
-            hints |= {"validation_fraction": float}
-            hints |= {
-                key: str | int | None if key == "held_out" else int | None
-                for key in OF_EVERY_DATASET
-                if not takes(name, group, key)
-            }
+    keys, hints = _keys(group), _settings(name, group)
     for key in keys:
         if key not in hints and Parameter.VAR_KEYWORD not in hints.values():
             near = suggestion(group, name, key, [*hints])
@@ -98,6 +81,37 @@ def _check_group(name: str, group: Any) -> None:
             )
         _require(f"{name}.{key}", group[key], hints.get(key, Any))
         _check_group(f"{name}.{key}", group[key])
+
+
+def accepts(name: str, group: DictConfig, key: str) -> bool:
+    """Return whether a group may have a key, for its target or for the run."""
+    hints = _settings(name, group)
+    return key in hints or Parameter.VAR_KEYWORD in hints.values()
+
+
+def _keys(group: DictConfig) -> list[str]:
+    return [str(key) for key in group if not str(key).startswith("_")]
+
+
+def _settings(name: str, group: DictConfig) -> dict[str, Any]:
+    """Return the annotation of each setting that a group may have."""
+    if "_target_" not in group:
+        return dict.fromkeys(_keys(group), Any)
+    hints = _parameters(locate(name, group["_target_"])) | _seed(name, _keys(group))
+    if name == "companion":
+        # Null means the value of the method's local steps.
+        hints |= {key: hints[key] | None for key in OF_STEPS if key in hints}
+    if name == "model":
+        # The group has options of the run in addition to the model's arguments.
+        hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
+    if name == "dataset":
+        hints |= {"validation_fraction": float}
+        hints |= {
+            key: str | int | None if key == "held_out" else int | None
+            for key in OF_EVERY_DATASET
+            if not takes(name, group, key)
+        }
+    return hints
 
 
 def _seed(name: str, keys: list[str]) -> dict[str, Any]:

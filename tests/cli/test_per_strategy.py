@@ -1,6 +1,7 @@
 """`+per_strategy.NAME.KEY=VALUE`: each method of a sweep with its own settings."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -9,6 +10,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.report.comparison_keys import contest_of
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
+from fedlocal.utils.reading import read_json
 
 SMALL = "dataset=synthetic model=logistic K=3 H=2 rounds=3".split()
 RECIPE = """# @package _global_
@@ -127,3 +129,11 @@ def test_a_setting_of_a_method_that_does_not_run_is_named(cli):
 def test_a_variable_of_this_name_stays_the_users():
     cfg = compose("+per_strategy.a.rate=0.3 lr=${per_strategy.a.rate}").cfg
     assert cfg.lr == 0.3
+
+
+def test_a_run_with_a_variable_of_this_name_resumes(cli, summary):
+    given = "+per_strategy=0.05", "lr=${per_strategy}", "K=2", "H=1"
+    expected = summary(*given, "rounds=2", name="whole")["params_sha256"]
+    summary(*given, "rounds=1", "checkpoint.keep=true")
+    assert cli("resume=run", "rounds=2").code == 0
+    assert read_json(Path("run/summary.json"))["params_sha256"] == expected

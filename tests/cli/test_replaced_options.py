@@ -17,3 +17,48 @@ def test_settings_that_the_option_has_or_the_user_types_stay():
     cfg = compose("experiment=fl_simulator_cifar10 model=resnet18_gn dataset=npz").cfg
     assert "norm" not in cfg.model and cfg.dataset.normalize == "standard"
     assert compose("experiment=fl_simulator_cifar10 model=own model.norm=x").cfg.model.norm == "x"
+
+
+def extend(here, defaults, settings=""):
+    """Write an experiment file, and return the overrides that select it."""
+    (here / "mine/experiment").mkdir(parents=True)
+    text = f"# @package _global_\ndefaults: [{defaults}]\n{settings}\n"
+    (here / "mine/experiment/e.yaml").write_text(text)
+    return f"hydra.searchpath=[file://{here}/mine] experiment=e"
+
+
+@pytest.mark.parametrize(
+    ("recipe", "choice"),
+    [
+        ("pfl_cifar10", "dataset: digits"),
+        ("fl_simulator_cifar10", "model: resnet18_gn"),
+        ("fl_simulator_cifar10", "partition: iid"),
+        ("fl_simulator_cifar10", "augment: resized_crop"),
+        ("fl_simulator_cifar10", "augment: none"),
+        ("fl_simulator_cifar10", "period: constant"),
+        ("fl_simulator_cifar10", "rate: cosine"),
+        ("fedmlb_cifar100", "model: logistic"),
+    ],
+)
+def test_a_file_replaces_an_option_as_the_command_line_does(here, recipe, choice):
+    group, option = choice.split(": ")
+    typed = compose(f"experiment={recipe} {group}={option}").cfg
+    assert compose(extend(here, f"{recipe}, override /{choice}")).cfg[group] == typed[group]
+
+
+def test_a_setting_of_the_extending_file_stays(here):
+    given = extend(here, "pfl_cifar10, override /model: logistic", "model: {variant: pfl}")
+    assert compose(given).cfg.model.variant == "pfl"
+
+
+def test_a_replaced_target_gets_the_settings_of_the_recipe_that_it_accepts():
+    given = "experiment=fl_simulator_cifar10 model._target_=fedlocal.models.resnet18_gn"
+    model = compose(given).cfg.model
+    assert model.groups == 2 and not {"name", "norm", "pretrained"} & {*model}
+
+
+def test_a_key_of_the_extending_file_precedes_the_recipes_setting_for_a_method(here):
+    given = extend(here, "fl_simulator_cifar10, override /strategy: feddyn", "rate: {factor: 0.9}")
+    cfg = compose(given).cfg
+    assert (cfg.rate.factor, cfg.strategy.alpha) == (0.9, 0.1)
+    assert compose("experiment=fl_simulator_cifar10 strategy=feddyn").cfg.rate.factor == 0.9995

@@ -1,0 +1,113 @@
+"""Keys that an option gained after its first release, which a user's `_target_` may not expect.
+
+`fedlocal/config/replaced_options.py` reads both tables. A new key belongs in the second one.
+"""
+
+# Keys added up to release 0.4, and each `reading`. A user's target gets those that it accepts.
+PASSED_IF_ACCEPTED = {
+    "clock/constant": "seconds_per_example",
+    "clock/exponential": "seconds_per_example",
+    "clock/pareto": "seconds_per_example",
+    "clock/shifted_exponential": "seconds_per_example",
+    "clock/trace": "seconds_per_example",
+    "dataset/csv": "missing units indicators positive group split_by test_from preparation reading",
+    "dataset/heart_disease": "preparation",
+    "dataset/huggingface": "preparation reading train_split test_split validation_split",
+    "dataset/imagefolder": "background clients reading",
+    "dataset/instructions": "reading",
+    "dataset/leaf": "preparation reading",
+    "dataset/libsvm": "task",
+    "dataset/npz": "task reading",
+    "dataset/on_nodes": "columns preparation group missing units positive indicators tested learnt",
+    "dataset/text": "reading preparation",
+    "dataset/text_csv": "target reading preparation encoding",
+    "dataset/tokens": "reading",
+    "metrics/macro_f1": "macro_f1.absent",
+    "metrics/r2": "r2.constant",
+    "mixing/fltrust": "public",
+    "mixing/none": "public",
+    "model/mlp": "batch_norm",
+    "rate/cosine": "after",
+    "rate/warmup_cosine": "rate.after",
+    "strategy/adacomm": "weights",
+    "strategy/anytime_minibatch": "momentum nesterov weight_decay",
+    "strategy/bmuf": "local_momentum local_nesterov weight_decay buffers weights",
+    "strategy/cser": "nesterov weight_decay",
+    "strategy/diloco": "buffers weights momentum nesterov decayed uplink downlink",
+    "strategy/double_compression": "nesterov weight_decay weights",
+    "strategy/double_squeeze": "momentum nesterov weight_decay buffers weights",
+    "strategy/ef_sign_sgd": "nesterov weight_decay weights",
+    "strategy/fedavg": "nesterov",
+    "strategy/feddyn": "momentum nesterov",
+    "strategy/fednova": "nesterov",
+    "strategy/fedopt": "momentum nesterov weight_decay",
+    "strategy/fedproto": "by_steps",
+    "strategy/fedprox": "momentum nesterov weight_decay",
+    "strategy/mime": "nesterov weight_decay",
+    "strategy/post_local_sgd": "buffers weights",
+    "strategy/power_sgd": "nesterov weights",
+    "strategy/qsparse_local_sgd": "nesterov weight_decay weights",
+    "strategy/scaffold": "momentum nesterov weight_decay",
+    "strategy/sign_sgd": "nesterov weight_decay",
+    "strategy/slowmo": "weights",
+    "strategy/sparq_sgd": "momentum nesterov",
+    "strategy/squarm_sgd": "nesterov",
+    "strategy/vrl_sgd": "momentum nesterov weight_decay buffers weights",
+}
+# Keys added later. A user's target gets those that it requires, and keeps its own defaults.
+PASSED_IF_REQUIRED = {
+    "augment/crop_flip": "padding_mode fill rotation crop_probability",
+    "dataset/cifar10": "normalize merge_test",
+    "dataset/cifar100": "normalize merge_test",
+    "dataset/emnist": "normalize merge_test",
+    "dataset/fashion_mnist": "normalize merge_test",
+    "dataset/huggingface": "repo subset revision download normalize",
+    "dataset/imagefolder": "normalize",
+    "dataset/imagenet": "normalize",
+    "dataset/instructions": "fields",
+    "dataset/kmnist": "normalize merge_test",
+    "dataset/leaf": "normalize",
+    "dataset/libsvm": "test",
+    "dataset/mnist": "normalize merge_test",
+    "dataset/npz": "normalize merge_test",
+    "dataset/svhn": "normalize merge_test",
+    "dataset/tiny_imagenet": "normalize",
+    "dataset/tokens": "token_dtype",
+    "model/cnn": "padding",
+    "model/dropout_cnn": "variant",
+    "model/lenet5": "projection",
+    "model/logistic": "init",
+    "model/resnet18_gn": "init",
+    "partition/dirichlet": "self_balancing",
+    "period/epochs": "max_epochs",
+    "runtime/flower": "min_nodes secure_aggregation",
+    "strategy/decoupled_diloco": "merge",
+    "strategy/demo": "mean_over",
+    "strategy/ef21": "first_message",
+    "strategy/ef21_bc": "first_message",
+    "strategy/local_adam": "bias_correction",
+    "strategy/scaffold": "weights",
+    "strategy/sparse_loco": "mean_over",
+}
+
+
+def added_keys(option: str, table: dict[str, str]) -> list[str]:
+    """Return the keys that a table lists for an option, each with the name of its group.
+
+    >>> added_keys("model/cnn", PASSED_IF_REQUIRED)
+    ['model.padding']
+    """
+    return [f"{option.partition('/')[0]}.{key}" for key in table.get(option, "").split()]
+
+
+_ALL = frozenset(
+    key
+    for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED)
+    for option in table
+    for key in added_keys(option, table)
+)
+
+
+def is_added(key: str) -> bool:
+    """Return whether some option gained a key, such as `model.padding`."""
+    return key in _ALL

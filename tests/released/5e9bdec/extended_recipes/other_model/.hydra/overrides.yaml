@@ -1,0 +1,5 @@
+- dataset=npz
+- dataset.path=images.npz
+- experiment=other_model
+- rounds=1
+- checkpoint.keep=true

@@ -1,0 +1,6 @@
+- dataset=npz
+- dataset.path=images.npz
+- experiment=other_model
+- seed=0
+- rounds=1
+- checkpoint.keep=True
