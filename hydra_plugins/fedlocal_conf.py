@@ -14,7 +14,9 @@ class ConfDetector(SearchPathPlugin):
 
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
         """See Hydra, which calls this method before it creates its loader."""
-        if any(one.provider == "main" and _is_conf(one.path) for one in search_path.get_path()):
+        places = (one.path for one in search_path.get_path() if one.provider == "main")
+        # Hydra also finds this plugin if a checkout of an earlier version comes first on the path.
+        if any(map(_is_conf, places)) and find_spec("fedlocal.config.hydra_state"):
             from fedlocal.config.hydra_state import extend_hydra
 
             extend_hydra()
