@@ -52,7 +52,9 @@ class StackedLauncher(LocalLauncher):
     def _deterministic(self) -> bool | None:
         """The setting of the sweep; a job with another one runs by itself, without taking turns."""
         assert self.config is not None
-        return self.config.deterministic
+        from fedlocal.config.keys import deterministic_of
+
+        return deterministic_of(self.config)
 
     def _job(self, number: int, overrides: Sequence[str], held: list[int]) -> JobReturn:
         from fedlocal.cli.main import attempt

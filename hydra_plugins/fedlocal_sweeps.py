@@ -16,29 +16,11 @@ from typing import Any
 
 from hydra._internal.core_plugins.basic_launcher import BasicLauncher
 from hydra._internal.core_plugins.basic_sweeper import BasicSweeper
-from hydra.core.config_store import ConfigStore
 from hydra.core.utils import JobReturn, JobStatus
 from hydra.errors import HydraException
 from hydra.types import HydraContext
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
-
-ConfigStore.instance().store(
-    group="hydra/sweeper",
-    name="grid",
-    node={
-        "_target_": "hydra_plugins.fedlocal_sweeps.GridSweeper",
-        "max_batch_size": None,
-        "params": None,
-    },
-    provider="fedlocal",
-)
-ConfigStore.instance().store(
-    group="hydra/launcher",
-    name="local",
-    node={"_target_": "hydra_plugins.fedlocal_sweeps.LocalLauncher", "n_jobs": 1},
-    provider="fedlocal",
-)
 
 # A setting whose value is a plain number.
 NUMBER = re.compile(r"(?!hydra\.)([a-zA-Z_]\w*(?:\.\w+)*=)(-?(?:0|[1-9]\d*)(\.\d+)?(e-?\d+)?)")

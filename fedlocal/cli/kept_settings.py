@@ -9,6 +9,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal._compat.added_keys import is_added
 from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin, same_part
 from fedlocal.cli.same_command import has_value, is_same_command
 from fedlocal.config.arguments import override_text
@@ -251,4 +252,5 @@ def _is_own(cfg: DictConfig, key: str) -> bool:
     """
     own = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")
-    return key in own or (name in BROUGHT and any(one.startswith(f"{group}.") for one in own))
+    is_later = name in BROUGHT or is_added(key)
+    return key in own or (is_later and any(one.startswith(f"{group}.") for one in own))

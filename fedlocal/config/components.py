@@ -16,7 +16,6 @@ from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
 from fedlocal.config.errors import OURS, made
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.partitions_used import Partition
-from fedlocal.config.resolvers import register_resolvers
 from fedlocal.config.target_lookup import function_of, locate
 from fedlocal.data.dataset import NO_TOKEN, Dataset, owners_of
 from fedlocal.data.held_out import HeldOut
@@ -35,9 +34,6 @@ from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
 
 log = logging.getLogger(__name__)
-
-# For the defaults with which `predict` builds an unfinished run.
-register_resolvers()
 
 
 def strategy_of(cfg: DictConfig) -> Strategy:

@@ -175,6 +175,9 @@ def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     plain: Any = OmegaConf.to_container(cfg)
     unobserved = {key: _defaults()[key] for key in ("evaluate", "goal", "checkpoint")}
     unobserved["evaluate"]["clients"] = False
+    # These defaults need fedlocal's resolvers, which `predict` does not register.
+    unobserved["evaluate"]["every"] = unobserved["checkpoint"]["every"] = 1
+    unobserved["goal"]["metric"] = None
     partition = {"_target_": "partitions.iid", "_partial_": True, "seed": None}
     changes = {"dataset": dataset, "partition": partition, "metrics": {}} | unobserved
     try:

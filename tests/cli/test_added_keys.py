@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys
+from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.config.compose import compose
 from tests.released.surface import conf_of
 
@@ -110,3 +111,23 @@ def test_every_added_key_is_listed():
                 if is_own and f"{group}._target_" in keys and not name.startswith("_"):
                     missing.add((option, key))
     assert not missing, "add these keys to PASSED_IF_REQUIRED in fedlocal/_compat/added_keys.py"
+
+
+def test_a_stored_run_keeps_an_added_key_that_it_began_with(here, cli, summary):
+    given = "K=2", "H=1", "model=cnn", "model._target_=mine.padded"
+    expected = summary(*given, "model.padding=true", "rounds=2", name="whole")["params_sha256"]
+    summary(*given, "model.padding=true", "rounds=1", "checkpoint.keep=true")
+    # Release 0.5 passed the key without an override.
+    origin = load_origin(here / "run")
+    overrides = [one for one in origin.overrides if "padding" not in one]
+    save_origin(here / "run", origin._replace(overrides=overrides))
+    done = cli("resume=run", "rounds=2")
+    assert done.code == 0, done.err
+    assert json.loads((here / "run/summary.json").read_text())["params_sha256"] == expected
+
+
+def test_a_variable_of_a_file_may_have_the_name_deterministic(here, cli, summary):
+    text = "# @package _global_\ndeterministic: 3\nH: ${deterministic}\n"
+    given = write_option(here, "experiment/e", text).split()
+    assert summary(*given, "K=2", "rounds=1", "checkpoint.keep=true")["local_steps"] == 3
+    assert cli("resume=run", "rounds=2").code == 0
