@@ -17,6 +17,7 @@ from fedlocal.config.arguments import quoted
 from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.per_strategy import ordinary
 from fedlocal.utils.escaping import is_number
+from fedlocal.utils.formats import parse_release
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +44,8 @@ def with_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
         if legacy != given and any(map(_names_legacy_recipe, _origins_in(folder))):
             chosen = " ".join(filter(is_experiment, given := legacy))
             log.warning("%s continues with %s, the recipe that it began with", folder, chosen)
-        is_earlier = LEGACY in origin.overrides or _version_of(origin) < _REPAIRED_IN
+        began = parse_release(origin.versions["fedlocal"])
+        is_earlier = LEGACY in origin.overrides or began < _REPAIRED_IN
         if is_earlier and (recipes := " and ".join(sorted({*_find_repaired_recipes(given)}))):
             log.warning("%s continues with %s, the recipe that it began with", folder, recipes)
             given = _with_override(given, LEGACY)
@@ -60,10 +62,6 @@ def _origins_in(folder: Path) -> Iterator[Origin]:
 
 def _names_legacy_recipe(origin: Origin) -> bool:
     return any("legacy/" in one for one in filter(is_experiment, origin.overrides))
-
-
-def _version_of(origin: Origin) -> tuple[int, ...]:
-    return tuple(map(int, origin.versions["fedlocal"].split(".")[:2]))
 
 
 def _with_override(arguments: list[str], override: str) -> list[str]:
