@@ -141,7 +141,7 @@ def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
         stored: Settings that the run began with; none leaves the defaults, as up to version 0.4.
     """
     keys, scheme, lines = take_open_settings(cfg), f"partition.{TARGET}", list[str]()
-    if "K" in keys and cfg.K is not None:
+    if "K" in (stored if cfg.K is None else keys):
         cfg.K = stored.get("K", cfg.K)
         lines.append(f"K={cfg.K}")
     if "partition" in keys and stored.get(scheme) == NATURAL:

@@ -46,7 +46,7 @@ from fedlocal.config.arguments import (
 from fedlocal.config.compose import Composed, about, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import extend_hydra
-from fedlocal.config.named_clients import refers_to_partition
+from fedlocal.config.named_clients import assume_count, refers_to_partition
 from fedlocal.config.search import use_goal_direction
 from fedlocal.config.unused_settings import tell_unread
 from fedlocal.report.sweep import FAILED, SweepReport, show_failed
@@ -144,10 +144,10 @@ def prepare_job(
         if type(handler) is logging.StreamHandler:
             handler.addFilter(NOTICES)
     folder = Path(HydraConfig.get().runtime.output_dir)
-    keep_settings(cfg, _composed(cfg).overrides, folder)
+    keep_settings(cfg, _fill_overrides(cfg), folder)
     if isinstance(cfg.K, int) and cfg.K >= MANY and _sweep() is None and not _rank():
         tell(f"preparing {cfg.K:,} clients")
-    job = build(cfg, stored_reading(cfg, _composed(cfg).overrides, folder))
+    job = build(cfg, stored_reading(cfg, _fill_overrides(cfg), folder))
     if job.simulation.train is None:
         raise ConfigError(
             f"dataset={_composed(cfg).choices['dataset']} needs SuperNodes that hold the data;"
@@ -284,6 +284,12 @@ def _composed(cfg: DictConfig) -> Composed:
     conf = HydraConfig.get()
     given: Any = OmegaConf.to_container(conf.overrides.task)
     return Composed(cfg, filled_in(given, cfg), group_choices(conf.runtime.choices))
+
+
+def _fill_overrides(cfg: DictConfig) -> list[str]:
+    """Return the overrides of a job whose data may not have decided `K` yet."""
+    with assume_count(cfg):
+        return _composed(cfg).overrides
 
 
 def _partition(cfg: DictConfig) -> list[str]:

@@ -14,13 +14,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal._compat.recipes_v4 import LEGACY
 from fedlocal.cli.kept_settings import former_version
 from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin
 from fedlocal.config.baselines import override_key
+from fedlocal.config.compose import filled_in
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.named_clients import NATURAL, OPEN, take_open_settings, use_natural
+from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.unused_settings import TOP, unread
 from fedlocal.utils.escaping import is_number
@@ -108,7 +111,11 @@ def _matched(
     if any(LEGACY in job for job in jobs):
         # Runs of earlier versions had these recipes without the override.
         texts = {number: [*dict.fromkeys([*text, LEGACY])] for number, text in texts.items()}
-    places = {at: at for at, job in enumerate(jobs) if [*job] == texts.get(at)}
+    places = {
+        at: at
+        for at, job in enumerate(jobs)
+        if at in earlier and ([*job] == texts[at] or _is_filled_in(job, earlier[at], compose))
+    }
     for bound in (False, True):
         used = {*places.values()}
         waiting = [at for at in range(len(jobs)) if at not in places]
@@ -124,6 +131,19 @@ def _matched(
                 places[at] = at if at in same else same[0]
                 used.add(places[at])
     return places
+
+
+def _is_filled_in(job: Job, run: Origin, compose: Composer) -> bool:
+    """Return whether a run has a job's overrides, with the `K` of its data in their references."""
+    cfg = compose(job) if any("${K}" in one for one in job) else None
+    if cfg is None or not (cfg.K is None or "K" in cfg.get(OPEN, ())):
+        return False
+    cfg.K = run.config["K"]
+    try:
+        return filled_in(overrides_of(cfg), cfg) == run.overrides
+    except OmegaConfBaseException:
+        # Another reference may need the job's own folder.
+        return False
 
 
 def _as_decided(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:

@@ -1,5 +1,6 @@
 """Compose a configuration from a list of overrides, without running the command."""
 
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -21,6 +22,7 @@ from fedlocal.config.protocol import RECORD
 from fedlocal.config.resolvers import qualify_resolvers
 from fedlocal.config.unused_settings import tell_unread, used
 from fedlocal.config.users_names import OWN
+from fedlocal.utils.escaping import is_number
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.used_settings import used_settings, with_used
 
@@ -77,11 +79,22 @@ def filled_in(overrides: Sequence[str], cfg: DictConfig) -> list[str]:
         place = "given overrides"
         whole: Any = OmegaConf.create(settings | {place: [value for _, _, value in pairs]})
         texts = ["null" if value is None else str(value) for value in whole[place]]
+        # A nested reference needs quotes, which would turn its number into a text.
+        texts = [
+            text[1:-1] if _is_quoted_number(value, text) else text
+            for (_, _, value), text in zip(pairs, texts, strict=True)
+        ]
         overrides = [
             key + equals + text for (key, equals, _), text in zip(pairs, texts, strict=True)
         ]
     # A sweep keeps what refers to the user's own names.
     return [one.replace(f"{OWN}.", "") for one in overrides]
+
+
+def _is_quoted_number(written: str, filled: str) -> bool:
+    """Return whether a value is a quoted call of a resolver that gave a number."""
+    is_call = re.fullmatch(r"""(['"])\$\{\w+:.*\}\1""", written) is not None
+    return is_call and is_number(filled[1:-1])
 
 
 def group_choices(choices: Mapping[str, str]) -> dict[str, str]:

@@ -62,6 +62,19 @@ def test_an_experiment_refers_to_the_decided_count(dataset, here, summary):
     assert decided["params_sha256"] == given["params_sha256"]
 
 
+@pytest.mark.parametrize("given", ["strategy=easgd", "participation='${div:6,${K}}'"])
+def test_a_typed_reference_runs_and_resumes(given, cli, summary):
+    assert summary(*TABLE.split(), *QUICK, given)["config"]["K"] == 12
+    outcome = cli("resume=run", "rounds=2")
+    assert outcome.code == 0 and "keeps" not in outcome.out + outcome.err
+
+
+def test_a_sweep_that_refers_to_the_count_resumes_in_its_folders(cli):
+    line = "-m", *ARRAYS.split(), *QUICK, "seed=0,1", "batch_size=${K}", "hydra.sweep.dir=s"
+    assert cli(*line).code == 0
+    assert "2 of 2 runs are in" in cli("resume=s").out
+
+
 def test_settings_are_checked_with_the_decided_count():
     negative = "\"batch_size='${add:10,${mul:-1,${K}}}'\""
     with pytest.raises(ConfigError, match="batch_size must be a whole number >= 0, got -2"):
