@@ -201,10 +201,11 @@ def _model(path: Path, cfg: DictConfig, preparation: Preparation) -> nn.Module:
     # As in the run: the file lacks random tensors that are no part of the model's state_dict.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(cfg.get("seed") or 0)
-        model = model_maker(cfg)((len(preparation.feature_names),), outputs).float().eval()
+        model = model_maker(cfg)((len(preparation.feature_names),), outputs).float()
     check_unchanged(path)
     load_weights(model, path)
-    return model
+    # After loading: `eval()` may cache values of the weights.
+    return model.eval()
 
 
 def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:

@@ -52,6 +52,31 @@ class Memoized(Plain):
         return self.layer.weight.detach().clone()
 
 
+class FilledByEval(Plain):
+    def train(self, mode=True):
+        self.cached = None if mode else self.layer.weight.detach().clone()
+        return super().train(mode)
+
+    def evaluated_weight(self):
+        return self.cached
+
+
+class Merging(Plain):
+    """Adds a trained offset to its frozen weight in eval mode."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer.weight.requires_grad_(False)
+        self.offset = nn.Parameter(torch.zeros(3, 8))
+
+    def train(self, mode=True):
+        self.layer.weight.data += (self.training - mode) * self.offset.data
+        return super().train(mode)
+
+    def forward(self, x):
+        return self.layer(x) + self.training * F.linear(x, self.offset)
+
+
 class TinyViTAttention(nn.Module):
     def __init__(self):
         super().__init__()
@@ -77,13 +102,14 @@ def run(kind, strategy, **options):
 @torch.no_grad()
 def loss_of(model, examples):
     """Return the loss of a new model with these weights, which a stale cache cannot affect."""
-    (x, y), new = examples, type(model)().double().eval()
+    (x, y), new = examples, type(model)().double()
     new.load_state_dict(model.state_dict())
+    new.eval()
     assert torch.equal(model(x), new(x))
     return pytest.approx(float(F.cross_entropy(new(x), y)), rel=1e-10)
 
 
-@pytest.mark.parametrize("kind", [NeverCleared, InBuffer, Memoized, TinyViTAttention])
+@pytest.mark.parametrize("kind", [NeverCleared, InBuffer, Memoized, FilledByEval, TinyViTAttention])
 def test_global_scores_are_those_of_the_returned_model(kind):
     result, sets = run(kind, fedavg(0.5, 3))
     for name in ("test", "validation"):
@@ -92,7 +118,7 @@ def test_global_scores_are_those_of_the_returned_model(kind):
         assert score["loss"] == loss_of(result.model, examples)
 
 
-@pytest.mark.parametrize("kind", [NeverCleared, TinyViTAttention])
+@pytest.mark.parametrize("kind", [NeverCleared, FilledByEval, TinyViTAttention])
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
@@ -126,6 +152,11 @@ def test_the_check_of_accumulation_leaves_no_cache():
     result, sets = run(WithDropout, fedavg(0.5, 3), accumulate=2)
     assert result.model.cached is None
     assert result.history[-1]["test_loss"] == loss_of(result.model, sets["test"])
+
+
+def test_a_model_that_merges_into_frozen_weights_is_refused():
+    with pytest.raises(ValueError, match=r"eval\(\) changes the frozen parameter layer\.weight"):
+        run(Merging, fedavg(0.5, 3))
 
 
 def test_a_model_without_a_cache_is_not_copied():

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedlocal.data.examples import examples, placed
 from fedlocal.objective import Layout, Start, check_test
 from fedlocal.objective.class_means import NAME as CLASS_MEANS
-from fedlocal.objective.evaluation_state import clear_caches
+from fedlocal.objective.evaluation_state import training_mode
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.evaluations.client_scores import fine_tuned
 from fedlocal.rounds.evaluations.evaluated_model import companion_models
@@ -115,10 +115,10 @@ def filled(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn
 
 def fill(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
     """See `filled`; the model itself is changed and returned."""
-    for spec, values in given_parts(layout, x, parts):
-        assign(model, values, spec)
-    # The model may have been called with its earlier parameters.
-    clear_caches(model)
+    # The model may have cached values of its earlier parameters.
+    with training_mode(model):
+        for spec, values in given_parts(layout, x, parts):
+            assign(model, values, spec)
     return model
 
 

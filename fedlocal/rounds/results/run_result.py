@@ -6,6 +6,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedlocal.objective.class_means import without_class_means
+from fedlocal.objective.evaluation_state import training_mode
 from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
 from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
@@ -77,10 +78,11 @@ def unfilled_model(sim: Simulation) -> nn.Module:
 def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     """Return the evaluated model as a module in eval mode."""
     model = unfilled_model(sim)
-    if sim.hooks.exchanges is None:
-        assign(model, consensus(sim, state), sim.objective.spec)
-    if sim.averaged_buffers != ():
-        assign(model, state.server.buffers, sim.objective.layout.buffers)
+    with training_mode(model):
+        if sim.hooks.exchanges is None:
+            assign(model, consensus(sim, state), sim.objective.spec)
+        if sim.averaged_buffers != ():
+            assign(model, state.server.buffers, sim.objective.layout.buffers)
     return model
 
 
