@@ -13,10 +13,13 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec, spec_from_file_location
 from pathlib import Path
+from time import time_ns
 from types import ModuleType
 from typing import Any
 
 HOME = Path(__file__).parents[2]
+# Nanoseconds since the epoch; `import fedlocal` imports this module.
+IMPORTED_AT = time_ns()
 PACKAGES = ("strategies", "partitions", "conf")
 
 

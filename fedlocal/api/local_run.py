@@ -8,6 +8,7 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
+from fedlocal.api.call_settings import find_changed_settings, save_settings
 from fedlocal.api.changed_draws import changed_draws
 from fedlocal.api.private_calls import from_checkpoint, mark_killed, without_checkpoint
 from fedlocal.rounds.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
@@ -25,6 +26,8 @@ from fedlocal.rounds.run_loop import Progress, continued, initial_progress, run
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
+from fedlocal.utils.source_code import strip_digest
+from fedlocal.utils.version import __version__
 
 CHECKPOINT = "checkpoint"
 # Number of checkpoints of a run by default.
@@ -54,6 +57,8 @@ def run_to_result(
             first = initial_progress(sim)
         else:
             first = resumed(sim, Path(resume), schedule.every)
+        if resume is not None:
+            save_settings(Path(resume) / CHECKPOINT, sim)
         sim = as_resumed(sim, first)
         checks = progress_checks(guard_of(sim).loss)
         followers = [*callbacks, *checks, *_display(progress_bar, sim)]
@@ -118,9 +123,10 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
     progress = continued(sim, saved.progress)
     if saved.identity.version == now.version:
         return progress
-    compared = "but its method and settings cannot be shown to be"
-    if has_same_settings(saved.identity, sim):
-        compared = "and so are its method and settings"
+    compared = "and so are its method and settings"
+    if not has_same_settings(saved.identity, sim):
+        _check_settings(sim, folder, saved.identity.version)
+        compared = "but not all of its settings can be compared"
     if sim.account is not None:
         progress = from_checkpoint(sim, saved._replace(progress=progress), place, every)
         compared = "and so are its method and privacy settings"
@@ -130,6 +136,20 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
         file=sys.stderr,
     )
     return progress
+
+
+def _check_settings(sim: Simulation, folder: Path, version: str) -> None:
+    """Raise ValueError if another commit of this version began the run with other settings.
+
+    Another version may have corrected a default, so its settings are not compared.
+    """
+    if strip_digest(version) != __version__:
+        return
+    if changes := find_changed_settings(folder / CHECKPOINT, sim):
+        raise ValueError(
+            f"resume={folder} holds the checkpoint of another run: {'; '.join(changes[:3])}; use"
+            " the same settings as before, or another folder"
+        )
 
 
 @contextmanager

@@ -7,8 +7,9 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
+from time import time_ns
 
-from fedlocal._compat.package_shadowing import HOME
+from fedlocal._compat.package_shadowing import HOME, IMPORTED_AT
 from fedlocal.utils.version import __version__
 
 OWN_PACKAGES = ("fedlocal", "strategies", "partitions")
@@ -27,10 +28,19 @@ def hash_own_sources() -> Mapping[str, str]:
     return dict(pair for package in OWN_PACKAGES for pair in hash_sources(HOME / package))
 
 
+@cache
 def identify_code() -> str:
-    """Return the version with a digest of the code, such as `0.6.0+3f2a9c41d07e`."""
-    digest = hashlib.sha256(repr(sorted(hash_own_sources().items())).encode())
-    return f"{__version__}+{digest.hexdigest()[:12]}"
+    """Return the version with a digest of the code, such as `0.6.0+3f2a9c41d07e`.
+
+    A process whose files have changed since it imported fedlocal, such as a notebook after
+    `git pull`, runs unknown code. Its digest equals that of no other process.
+    """
+    sources = hash_own_sources()
+    changed_at = [(HOME / name).stat().st_mtime_ns for name in sources]
+    now = time_ns()
+    is_stale = any(IMPORTED_AT < time <= now for time in changed_at)
+    described = repr((sorted(sources.items()), IMPORTED_AT if is_stale else None))
+    return f"{__version__}+{hashlib.sha256(described.encode()).hexdigest()[:12]}"
 
 
 def strip_digest(code: str) -> str:

@@ -5,6 +5,7 @@ import importlib.metadata
 import json
 import shutil
 import subprocess
+import time
 import tomllib
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.report.runs import read_rows, with_present_settings
 from fedlocal.rounds.callbacks import StopAtSignal
 from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint, save_checkpoint
+from fedlocal.slots.inner import SGD
 from fedlocal.utils import source_code
 from strategies import fedavg
 from tests.released.stored import (
@@ -86,7 +88,11 @@ class Clone:
     def edit(self, name="fedlocal/server.py"):
         with (self.home / name).open("a") as file:
             file.write("# changed\n")
+        self.forget()
+
+    def forget(self):
         source_code.hash_own_sources.cache_clear()
+        source_code.identify_code.cache_clear()
 
     def pull(self):
         self.edit()
@@ -98,8 +104,8 @@ class Clone:
 def clone(tmp_path_factory, monkeypatch):
     home = tmp_path_factory.mktemp("clone")
     monkeypatch.setattr(source_code, "HOME", home)
-    yield Clone(home)
-    source_code.hash_own_sources.cache_clear()
+    yield (created := Clone(home))
+    created.forget()
 
 
 def kill_after(round_number, monkeypatch, call):
@@ -236,7 +242,7 @@ def test_a_private_call_restarts_after_any_change_of_the_code(here, clone, monke
     assert (result.history[5]["train_loss"] == whole.history[5]["train_loss"]) is (change is None)
 
 
-def test_a_call_says_whether_its_settings_were_compared(here, clone, capsys):
+def test_a_call_says_whether_its_settings_were_compared(here, clone, capsys, monkeypatch):
     model, clients = torch.nn.Linear(2, 2), [(torch.eye(2), torch.arange(2))] * 2
 
     def simulate(lr, rounds):
@@ -250,4 +256,20 @@ def test_a_call_says_whether_its_settings_were_compared(here, clone, capsys):
     clone.pull()
     assert "its data are the same, and so are its method and settings" in simulate(0.1, 2)
     clone.pull()
-    assert "but its method and settings cannot be shown to be" in simulate(0.2, 3)
+    with pytest.raises(ValueError, match=r"another run: strategy\.inner\.lr: 0\.1 -> 0\.2; use"):
+        simulate(0.2, 3)
+    # As if the commit had added a field to a component.
+    monkeypatch.setattr(SGD, "__repr__", lambda self: "SGD(with a new field)")
+    assert "but not all of its settings can be compared" in simulate(0.1, 3)
+
+
+def test_code_that_changed_after_its_import_equals_no_other_code(clone, monkeypatch):
+    monkeypatch.setattr(source_code, "IMPORTED_AT", time.time_ns() - 10**10)
+    stale = source_code.identify_code()
+    # A new process imports the changed files.
+    monkeypatch.setattr(source_code, "IMPORTED_AT", time.time_ns())
+    clone.forget()
+    assert (fresh := source_code.identify_code()) != stale
+    monkeypatch.setattr(source_code, "IMPORTED_AT", time.time_ns())
+    clone.forget()
+    assert source_code.identify_code() == fresh

@@ -259,7 +259,8 @@ def check_repeats(strict: bool) -> None:
         raise ValueError(
             "checkpoint.strict=false may repeat a round with other code and the same noise, and"
             " the difference of both results would reveal the clients' data without noise; leave"
-            " it true"
+            " it true, and undo the edits; a committed change of fedlocal's own files restarts the"
+            " run with new noise"
         )
 
 
