@@ -393,6 +393,8 @@ def test_a_rule_that_loses_the_example_weights_is_told_the_remedy():
         simulate(fedavg(0.1, H), mixing=Mean())
     with pytest.warns(UserWarning, match=words):
         simulate(replace(fedavg(0.1, H), mixing=Mean()))
+    with pytest.warns(UserWarning, match=words):
+        simulate(replace(fedavg(0.1, H), inner=local_sgd(0.2, H).inner, mixing=Mean()))
     with pytest.warns(UserWarning, match=r"mixing=Screened.*weights='examples'"):
         simulate(fedavg(0.1, H), mixing=Screened())
     for rule in (ByExamples(), Screened(weights="examples")):

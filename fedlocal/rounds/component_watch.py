@@ -36,9 +36,9 @@ class _Part(NamedTuple):
     value: Any
     on_clients: bool
 
-    def record(self, largest: int) -> Snapshot:
+    def record(self, largest: int, is_deep: bool = True) -> Snapshot:
         own = [kind for kind in type(self.value).__mro__ if not is_builtin(kind)]
-        return Snapshot(self.value, largest, own)
+        return Snapshot(self.value, largest, own, is_deep)
 
 
 class ComponentWatch:
@@ -51,21 +51,21 @@ class ComponentWatch:
     def __init__(self, strategy: Strategy) -> None:
         self._parts = _find_parts(strategy)
         self._unreported = self._parts
-        self._is_training = False
+        self._rounds = 0
         self.reason = ""
 
     @contextmanager
     def observe(self) -> Iterator[None]:
         """Report the components that change in the block, which is a round."""
-        self._is_training = True
-        before = [(part, part.record(_COPIED_OFTEN)) for part in self._unreported]
+        self._rounds += 1
+        before = self._record_in_round()
         yield
         self._report(before)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
         """Like `observe`, but undo the changes if they give a `reason`, for a second attempt."""
-        before = [(part, part.record(_COPIED_OFTEN)) for part in self._unreported]
+        before = self._record_in_round()
         yield
         self._report(before)
         for _, snapshot in before if self.reason else ():
@@ -78,7 +78,7 @@ class ComponentWatch:
         Args:
             reports: Whether the changes are reported.
         """
-        largest = _COPIED_OFTEN if self._is_training and not self.reason else _COPIED_ONCE
+        largest = _COPIED_OFTEN if self._rounds and not self.reason else _COPIED_ONCE
         before = [(part, part.record(largest)) for part in self._parts]
         try:
             yield
@@ -86,6 +86,11 @@ class ComponentWatch:
         finally:
             for _, snapshot in before:
                 snapshot.restore()
+
+    def _record_in_round(self) -> list[tuple[_Part, Snapshot]]:
+        # A deep record of a component that holds a network can take longer than a round.
+        is_deep = self._rounds.bit_count() <= 1
+        return [(part, part.record(_COPIED_OFTEN, is_deep)) for part in self._unreported]
 
     def _report(self, before: list[tuple[_Part, Snapshot]]) -> None:
         for part, snapshot in before:

@@ -1,7 +1,7 @@
 """Warn where a user's component would not do what its author expects."""
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from difflib import SequenceMatcher
 from inspect import getattr_static, isfunction
 from types import CodeType
@@ -10,7 +10,6 @@ from weakref import WeakValueDictionary
 
 from fedlocal.slots.component import Component
 from fedlocal.slots.custom import find_custom, is_builtin
-from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing.base import Mixing, WeightedMean
 from fedlocal.slots.mixing.private import PrivateMean
 
@@ -20,23 +19,23 @@ _DECLARATIONS = {"batched_fields", "breaks", "learns", "requires", "unstated"}
 _MISSPELLED = 0.85
 _NEAREST = 3
 
-# The client optimizers of strategies that weight clients by their examples, by id.
+# The client optimizers and periods of strategies that weight clients by their examples, by id.
 # `dataclasses.replace` hands only the components on to the new strategy, so they carry this fact.
-_OF_WEIGHTED = WeakValueDictionary[int, InnerOptimiser]()
+_OF_WEIGHTED = WeakValueDictionary[int, Component]()
 
 
-def record_weights(inner: InnerOptimiser, mixing: Mixing) -> None:
+def record_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
     """Remember whether a new strategy weights by examples, for `warn_of_lost_weights`."""
     by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
-    if by_examples and isinstance(inner, InnerOptimiser):
-        _OF_WEIGHTED[id(inner)] = inner
+    if by_examples:
+        _OF_WEIGHTED.update({id(one): one for one in carriers if isinstance(one, Component)})
 
 
-def warn_of_lost_weights(inner: InnerOptimiser, mixing: Mixing) -> None:
+def warn_of_lost_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
     """Warn if a user's rule with default weights has replaced the mean weighted by examples."""
-    kind = type(mixing)
+    kind, was_weighted = type(mixing), any(id(one) in _OF_WEIGHTED for one in carriers)
     # The guarantee of a private mean needs equal weights.
-    if id(inner) not in _OF_WEIGHTED or is_builtin(kind) or isinstance(mixing, PrivateMean):
+    if not was_weighted or is_builtin(kind) or isinstance(mixing, PrivateMean):
         return
     owner = next(base for base in kind.__mro__ if "weigh" in vars(base))
     if owner is Mixing:

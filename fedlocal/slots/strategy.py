@@ -78,7 +78,7 @@ class Strategy:
 
     def __post_init__(self) -> None:
         """Raise ValueError if a component requires a guarantee that another one breaks."""
-        record_weights(self.inner, self.mixing)
+        record_weights((self.inner, self.period), self.mixing)
         check_example_weights(self.correction, self.mixing, self.sampling)
         for slot, component in self.components():
             for broken in sorted(component.requires & self.timing.breaks, key=str):

@@ -42,20 +42,23 @@ class Snapshot:
     ([1], '')
     """
 
-    def __init__(self, root: object, largest: int, classes: Iterable[type] = ()) -> None:
+    def __init__(
+        self, root: object, largest: int, classes: Iterable[type] = (), is_deep: bool = True
+    ) -> None:
         """Record an object.
 
         Args:
             root: The object.
-            largest: Number of elements up to which an array is copied. Of a larger array about
-                as many elements are compared, and its changes are not undone.
+            largest: Number of elements up to which an array or a container is copied. Of a larger
+                one about as many elements are compared, and its changes are not undone.
             classes: Classes whose attributes count as those of the object.
+            is_deep: False records the attributes and their own contents, and nothing below these.
         """
         self._largest = largest
         self._records: list[_Record] = []
         self._seen = {id(root)}
         for owner in (root, *filter(_has_own_attributes, classes)):
-            self._add_attributes(owner, "self", _LEVELS)
+            self._add_attributes(owner, "self", _LEVELS if is_deep else 1)
 
     def find_change(self) -> str:
         """Return the path of something that has changed, such as self.steps; "" if nothing has."""
@@ -102,6 +105,9 @@ def _record_contents(value: Any, path: str, largest: int) -> _Record | None:
 
     if isinstance(value, Tensor | np.ndarray):
         return _record_array(value, path, largest)
+    if isinstance(value, dict | list | deque | set) and len(value) > largest:
+        items = value.values() if isinstance(value, dict) else value
+        return record(lambda: (len(value), *islice(items, largest)), lambda _: None, _is_same)
     if isinstance(value, dict):
         refill = partial(_refill, value, value.update)
         return record(lambda: dict(value), refill, lambda a, b: not _list_differences(a, b))

@@ -227,7 +227,8 @@ def test_importance_sampling_by_the_last_updates_has_the_full_mean_after_several
     for script in product(product((False, True), repeat=2), repeat=2):
         sampling = Scripted()
         vars(sampling).update(script=script, likely=[])
-        result = simulate(few, fedavg(LR, H), 2, sampling=sampling, **options)
+        with pytest.warns(UserWarning, match=r"Scripted changes self\.likely"):
+            result = simulate(few, fedavg(LR, H), 2, sampling=sampling, **options)
         expected += np.prod(sampling.likely) * result.params.numpy()
         total += np.prod(sampling.likely)
         chances |= {*sampling.likely}
