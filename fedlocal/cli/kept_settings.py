@@ -23,6 +23,7 @@ from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import (
     BROUGHT,
     FORMAT,
+    KNOWN,
     READING,
     find_lacking_settings,
     parse_release,
@@ -109,7 +110,7 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
 def _keep_data(
     cfg: DictConfig, overrides: Sequence[str], folder: Path, first: Origin, began: str | None
 ) -> list[str]:
-    """Keep the clients and `dataset.reading` that a run or sweep began with; return overrides.
+    """Keep the clients, added keys and reading that a run or sweep began with; return overrides.
 
     Args:
         cfg: Configuration of the run; changed in place.
@@ -122,15 +123,29 @@ def _keep_data(
         return []
     version = began or first.versions["fedlocal"]
     is_former = _is_former(version) or _is_former(first.versions["fedlocal"])
-    clients = _keep_clients(cfg, {}) if is_former else []
+    kept = [*(_keep_clients(cfg, {}) if is_former else ()), *_keep_added_keys(cfg, first)]
     reading = None if READING in map(override_key, overrides) else _reading(cfg, first, version)
     if reading in (None, OmegaConf.select(cfg, READING)):
-        return clients
+        return kept
     OmegaConf.update(cfg, READING, reading)
     log.warning(
         "%s uses %s=%s, which is how fedlocal %s read the data", folder, READING, reading, version
     )
-    return [*clients, f"{READING}={reading}"]
+    return [*kept, f"{READING}={reading}"]
+
+
+def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
+    """Give a user's `_target_` the keys that it got in the first job; return them as overrides."""
+    stored, present = flatten(first.config), _flatten_unresolved(cfg)
+    given, lines = set(map(override_key, first.overrides)), list[str]()
+    for key in (key for key in stored if is_added(key) and key not in {*present, *given}):
+        target = f"{key.rpartition('.')[0]}.{TARGET}"
+        if stored.get(target) == present.get(target) and not str(stored.get(target)).startswith(
+            KNOWN
+        ):
+            OmegaConf.update(cfg, key, stored[key], force_add=True)
+            lines.append(f"{key}={override_text(stored[key])}")
+    return lines
 
 
 def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:

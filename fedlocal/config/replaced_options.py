@@ -7,7 +7,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
-from inspect import Parameter, signature
+from inspect import CO_VARKEYWORDS, Parameter, signature
 from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -224,17 +224,29 @@ def _is_accepted(cfg: DictConfig, key: str) -> bool:
 
 
 def _is_required(cfg: DictConfig, key: str) -> bool:
-    parameter = _find_parameter(cfg, key)
-    return parameter is not None and parameter.default is Parameter.empty
+    """Return whether a target has no default for a key, or looks it up in its `**kwargs`."""
+    if (parameter := _find_parameter(cfg, key)) is not None:
+        return parameter.default is Parameter.empty
+    target = _find_target(cfg, key)
+    code = getattr(target.__init__ if isinstance(target, type) else target, "__code__", None)
+    has_kwargs = code is not None and bool(code.co_flags & CO_VARKEYWORDS)
+    return has_kwargs and key.rpartition(".")[2] in getattr(code, "co_consts", ())
+
+
+def _find_target(cfg: DictConfig, key: str) -> Any:
+    """Return the class or function that gets a key; None if it cannot be imported."""
+    group = key.rpartition(".")[0]
+    try:
+        return locate(group, OmegaConf.select(cfg, f"{group}.{_TARGET}"))
+    except ValueError:
+        return None
 
 
 def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
     """Return the parameter that a key sets; None if the target names none."""
-    group, _, name = key.rpartition(".")
     try:
-        target = locate(group, OmegaConf.select(cfg, f"{group}.{_TARGET}"))
-        return signature(target).parameters.get(name)
-    except ValueError:
+        return signature(_find_target(cfg, key)).parameters.get(key.rpartition(".")[2])
+    except (TypeError, ValueError):
         return None
 
 

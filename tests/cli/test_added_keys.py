@@ -27,6 +27,9 @@ def required(input_shape, num_outputs, padding):
 def forwarding(input_shape, num_outputs, **options):
     return small(input_shape, num_outputs, **options)
 
+def looking_up(input_shape, num_outputs, **options):
+    return padded(input_shape, num_outputs, options["padding"])
+
 def initialized(input_shape, num_outputs, init='he'): ...
 
 def method(lr, period, nesterov=True): ...
@@ -56,6 +59,7 @@ def write_option(here, name, text):
         ("padded +model.padding=3", 70),
         ("padded model.padding=true", 66),
         ("required", 66),
+        ("looking_up", 66),
     ],
 )
 def test_a_target_gets_an_added_key_if_it_is_given_or_required(summary, given, inputs):
@@ -124,6 +128,18 @@ def test_a_stored_run_keeps_an_added_key_that_it_began_with(here, cli, summary):
     done = cli("resume=run", "rounds=2")
     assert done.code == 0, done.err
     assert json.loads((here / "run/summary.json").read_text())["params_sha256"] == expected
+
+
+def test_new_jobs_of_a_stored_sweep_keep_an_added_key(here, cli):
+    given = "-m", *SHORT, "model=cnn", "model._target_=mine.padded", "hydra.sweep.dir=sweep"
+    assert cli(*given, "seed=0", "model.padding=true").code == 0
+    origin = load_origin(here / "sweep/0")
+    overrides = [one for one in origin.overrides if "padding" not in one]
+    versions = origin.versions | {"fedlocal": "0.5.0"}
+    save_origin(here / "sweep/0", origin._replace(overrides=overrides, versions=versions))
+    assert cli(*given, "seed=0,1").code == 0
+    sizes = [json.loads(one.read_text())["num_parameters"] for one in here.glob("*/*/summary.json")]
+    assert sizes == [670, 670]
 
 
 def test_a_variable_of_a_file_may_have_the_name_deterministic(here, cli, summary):
