@@ -89,9 +89,14 @@ class _Matcher:
         if method is None or (found := self._describe((*overrides,))) is None:
             return overrides
         self._note_differences(method, is_tuned)
-        settings = ({} if is_tuned else match_optimizer(method, found)) | match_rounds(
-            method, found
-        )
+        optimizer = match_optimizer(method, found)
+        if is_tuned and optimizer:
+            self.lines[
+                f"{name} has its own settings in {PER_STRATEGY}, so its optimizer differs from that"
+                f" of strategy={method.cfg.hydra.runtime.choices.strategy} in"
+                f" {', '.join(key for key in optimizer if key != 'lr')}"
+            ] = None
+        settings = ({} if is_tuned else optimizer) | match_rounds(method, found)
         return [*overrides, *self._write(settings, own, prefix, method.optimizer.get("inner"))]
 
     def _describe_job(self, job: tuple[str, ...]) -> Training | None:

@@ -78,7 +78,7 @@ def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resi
     if stored.pretrained != now.pretrained:
         advice = f"model.pretrained={str(stored.pretrained).lower()}, as in that run"
     log.warning(
-        "%s was trained on other images, so its weights do not fit this run's: %s; use %s",
+        "%s was trained on another image format, so its weights do not fit this run: %s; use %s",
         *(weights, "; ".join(differences), advice),
     )
 

@@ -117,7 +117,7 @@ def warn_of_unloaded_weights(name: str, architecture: str) -> None:
     """Warn that a name selects weights, although only its architecture is used."""
     log.warning(
         "model.name=%s names pretrained weights, which are not loaded without"
-        " model.pretrained=true; to train from scratch, model.name=%s names only the architecture",
+        " model.pretrained=true; if that is intended, model.name=%s names only the architecture",
         *(name, architecture),
     )
 

@@ -93,8 +93,9 @@ def test_a_tuned_baseline_keeps_its_settings(baselines):
     [
         (f"fedavg strategy._target_={__name__}.with_lars", "use SGD, because"),
         ("fedavg strategy.epochs=2", "another number of local steps"),
+        ("diloco +per_strategy.pooled.lr=0.3", "differs from that of strategy=diloco in inner"),
     ],
-    ids=["optimizer", "epochs"],
+    ids=["optimizer", "epochs", "tuned"],
 )
 def test_a_sweep_says_what_it_cannot_match(line, said, baselines):
     assert said in "".join(baselines(f"strategy={line}")[1])

@@ -16,6 +16,7 @@ TOKENS = np.random.default_rng(0).integers(0, 50, 400).astype("<u2")
 RUN = (
     *("dataset=tokens", "dataset.path=train.bin", "dataset.context=8", "model=causal_lm"),
     *("model.name=base", "K=3", "H=2", "rounds=3", "batch_size=4", "lr=1"),
+    "dataset.token_dtype=uint16",
 )
 TINY = {"vocab_size": 50, "bos_token_id": 0, "eos_token_id": 0}
 WIDTHS = {"hidden_size": 32, "intermediate_size": 16, "num_attention_heads": 2}

@@ -148,7 +148,7 @@ def test_named_weights_that_are_not_loaded_get_a_warning(caplog, make, name, arc
     make(CIFAR, 2, name)
     (line,) = caplog.messages
     assert line.startswith(f"model.name={name} names pretrained weights, which are not loaded")
-    assert f"model.pretrained=true; to train from scratch, model.name={architecture} names" in line
+    assert f"model.pretrained=true; if that is intended, model.name={architecture} names" in line
 
 
 @pytest.mark.parametrize(("is_dynamic", "positions"), [(False, 5), (True, 101)])
@@ -164,6 +164,4 @@ def test_a_transformer_from_a_folder_takes_another_size(tmp_path, caplog, is_dyn
     assert ours.pos_embed.shape[1] == positions and torch.equal(ours(x), plain(x))
     assert "not loaded" not in caplog.text
     models.timm(CIFAR, 4, name, image_size=32)
-    assert (
-        "without model.pretrained=true; to train from scratch, model.name=test_vit" in caplog.text
-    )
+    assert "without model.pretrained=true; if that is intended, model.name=test_vit" in caplog.text
