@@ -1,4 +1,5 @@
 import json
+import logging
 import os
 import shutil
 import subprocess
@@ -60,7 +61,11 @@ def cli(here, monkeypatch, capsys):
             code = stop.code
         return Outcome(code, *capsys.readouterr())
 
-    return call
+    yield call
+    # Hydra's handler writes to this test's captured output, which is closed in the next test.
+    for handler in [*logging.root.handlers]:
+        if type(handler) is logging.StreamHandler:
+            logging.root.removeHandler(handler)
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ from tests.runs import MEASURED, final
 RUN = (
     "dataset=tokens dataset.path=train.bin dataset.context=8 dataset.test_windows=4 model.layers=1"
     " model.width=8 model.heads=1 K=3 H=2 rounds=2 batch_size=4 evaluate.train_examples=4"
-    " checkpoint.every=1"
+    " checkpoint.every=1 dataset.token_dtype=uint16"
 )
 WINDOWS = 80_000
 DIGESTS = "rounds.checkpoints.fingerprint"
