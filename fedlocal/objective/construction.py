@@ -186,9 +186,11 @@ def objective_of(
         layout.buffers.flat(named, like) if traits.changed else (),
     )
     initial = shared.flat(named, like)
-    objective = isolate_evaluations(objective, initial, own, x[torch.from_numpy(few).to(x.device)])
+    rows = torch.from_numpy(few).to(x.device)
+    inputs, _ = trimmed(objective.trimming, x[rows], y[rows])
+    objective = isolate_evaluations(objective, initial, own, inputs)
     start = Start(objective, initial, own)
-    check_gradient(*start, torch.from_numpy(few).to(x.device))
+    check_gradient(*start, rows)
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
         check_accumulation(
