@@ -16,6 +16,7 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.extensions.order import extended
+from fedlocal.rounds.reset_buffers import are_reset, without_buffers
 from fedlocal.rounds.retained import single_update_readers
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
@@ -60,11 +61,15 @@ def assert_same_bits(one, other):
 
 def check_paths(make, block):
     """Compare a streamed run with one that holds a stack, and with the path of small cohorts."""
-    small = final(make())
+    small = final(sim := make())
     with as_if_large(block):
         streamed, stacked = final(make()), final(with_stack(make()))
     assert_same_bits(held(streamed), held(stacked))
-    assert largest_difference(streamed, small) < 1e-12
+    server, clients = held(small)
+    # Only a small run stores the buffers that every round resets.
+    expected = server, without_buffers(clients) if are_reset(sim.strategy) else clients
+    pairs = zip(leaves(held(streamed)), leaves(expected), strict=True)
+    assert max(float((x - y).abs().max()) for x, y in pairs if x.numel()) < 1e-12
     assert (streamed.uplink_bytes, streamed.sim_seconds) == (small.uplink_bytes, small.sim_seconds)
 
 
