@@ -5,6 +5,7 @@ settings of the run's strategy, removes those of replaced parts, and records the
 results.
 """
 
+import logging
 import re
 from collections.abc import Iterator
 from functools import cache
@@ -17,6 +18,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal._compat.added_keys import is_added
 from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
+from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import with_method_settings
 from fedlocal.config.named_clients import mark_open_settings
 from fedlocal.config.nesting import check_override_depth
@@ -31,6 +33,9 @@ from fedlocal.config.replaced_options import (
 from fedlocal.config.users_names import CONF, OWN, UsersFirst, led_apart, users_variables
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
+from fedlocal.utils.published import PUBLISHED
+
+log = logging.getLogger(__name__)
 
 
 class Loader(ConfigLoaderImpl):
@@ -70,6 +75,15 @@ class Loader(ConfigLoaderImpl):
         if run_mode != RunMode.RUN:
             return with_method_settings(load, overrides, strategies, is_sweep=True)
         cfg = with_method_settings(load, overrides, strategies)
+        if LEGACY not in overrides and (layer := find_legacy_layer(cfg)):
+            log.warning(
+                "the run uses experiment=legacy/%s, not the published protocol, because only the"
+                " network of that earlier recipe has the layer %s",
+                *(cfg[PUBLISHED].recipe, layer),
+            )
+            return self.load_configuration(
+                config_name, [*overrides, LEGACY], run_mode, *more, **named
+            )
         # With the settings of the strategy.
         applied = loaded[-1]
         drop_foreign_settings(cfg, protocol)

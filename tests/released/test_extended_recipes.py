@@ -3,9 +3,13 @@
 import json
 import shutil
 from pathlib import Path
+from zlib import crc32
 
 import pytest
+from safetensors.torch import save_file
 
+from fedlocal import models
+from fedlocal.config.compose import compose
 from fedlocal.report.groups import groups_of
 from fedlocal.report.runs import read_run
 from tests.cli.conftest import cli, here, summary  # noqa: F401 - fixtures
@@ -66,3 +70,41 @@ def test_a_new_run_has_the_repaired_recipe_and_keeps_it(ends, cli, summary, name
     config = json.loads(Path("run/summary.json").read_text())["config"]
     assert config["dataset"]["normalize"] == "standard"
     assert ("variant" in config["model"]) == (name == "same_model")
+
+
+def write_experiment(recipe, model):
+    text = f"# @package _global_\ndefaults: [{recipe}]\nK: 2\nparticipation: 1.0\nmodel: {model}\n"
+    # The tests cache each file by its relative path.
+    name = f"layers_{crc32(text.encode())}"
+    Path(f"mine/experiment/{name}.yaml").write_text(text)
+    return f"experiment={name}"
+
+
+@pytest.mark.parametrize(
+    ("recipe", "model", "target"),
+    [
+        ("pfl_cifar10", "{personal: ['9']}", "cnn"),
+        ("pfl_cifar10", "{initial_weights: old.safetensors}", "cnn"),
+        ("pfl_cifar10", "{personal: ['10'], frozen: ['0']}", "dropout_cnn"),
+        ("fl_simulator_cifar10", "{frozen: ['3.conv1']}", "resnet18_gn"),
+        ("fl_simulator_cifar10", "{frozen: [layer1]}", "torchvision"),
+    ],
+)
+def test_named_layers_choose_the_network_that_has_them(ends, recipe, model, target):
+    save_file(models.cnn((3, 8, 8), 2).state_dict(), "old.safetensors")
+    cfg = compose(f"{DATA[0]} {write_experiment(recipe, model)}").cfg
+    assert cfg.model._target_.rpartition(".")[2].startswith(target)
+
+
+def test_a_file_with_layers_of_the_earlier_network_runs_and_resumes(ends, cli, caplog):  # noqa: F811
+    given = (
+        *DATA,
+        write_experiment("pfl_cifar10", "{frozen: ['9']}"),
+        "checkpoint.keep=true",
+        "rounds=1",
+    )
+    done = cli(*given, "hydra.run.dir=run")
+    assert done.code == 0 and "uses experiment=legacy/pfl_cifar10" in caplog.text, done
+    assert cli("resume=run", "rounds=2").code == 0
+    assert cli("-m", *given, "seed=0,1", "hydra.sweep.dir=seeds").code == 0
+    assert cli("resume=seeds").out.count("(finished before)") == 2
