@@ -20,7 +20,7 @@ Settings = dict[str, Any]
 
 
 class Training(NamedTuple):
-    """How the clients of a job train.
+    """The optimizer and the length of a job's training.
 
     Attributes:
         cfg: The job's configuration.

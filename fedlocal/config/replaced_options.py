@@ -251,7 +251,7 @@ def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
 
 
 def _warn_of_own_default(cfg: DictConfig, key: str, value: Any) -> None:
-    """Warn if a target's own default differs from the value that it no longer gets."""
+    """Warn if a target's own default differs from the value in the option."""
     if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != value:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
         _warn_once(

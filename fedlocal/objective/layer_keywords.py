@@ -56,7 +56,7 @@ def _check_keyword(
     wrong = [name for name in described if name in trained and (name in selected) != belongs]
     if not wrong:
         return
-    layers, last = _listed(wrong), _listed(WORDS["last_layer"](model))
+    layers, last = _list_layers(wrong), _list_layers(WORDS["last_layer"](model))
     problems = {
         "last_layer": f"selects {last}, the module that was registered last, but not {layers},"
         " which the model's output comes from",
@@ -105,7 +105,7 @@ def _norm_parameters(model: nn.Module) -> list[str]:
     ]
 
 
-def _listed(parameters: Iterable[str]) -> str:
+def _list_layers(parameters: Iterable[str]) -> str:
     """Return the names of the parameters' modules; those of the root module are named directly."""
     names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameters)]
     more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""

@@ -43,7 +43,7 @@ def files_of_splits(
             f"{path} has no files of the subset {subset}; check dataset.subset, or add"
             " dataset.download=true"
         )
-    splits = splits or _inferred(path, names, reading)
+    splits = splits or _infer_splits(path, names, reading)
     for some in splits.values():
         _warn_of_missing_shards(path, some)
     return {split: [path / name for name in some] for split, some in splits.items()}
@@ -56,7 +56,7 @@ def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
             log.warning("%s has only %d of the %d shards of %s", path, count, int(total), stem)
 
 
-def _inferred(path: Path, names: Sequence[Path], reading: int) -> dict[str, list[Path]]:
+def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, list[Path]]:
     """Return the splits that follow from the names of the files."""
     if reading < 3:
         splits = _grouped({name: _first_word(str(name), _FORMER) or "all" for name in names})

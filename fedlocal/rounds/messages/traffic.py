@@ -50,7 +50,10 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
         if isinstance(strategy.downlink, TracksDirection) and plan.round_index == 0:
             # The first direction is zero.
             unsent += optional_nbytes(formats.whole.layout[0], formats.model.sample.dtype)
-        up, down = _encoded(sim, uploads), formats.broadcast_nbytes(plan.current) - unsent
+        up, down = (
+            _count_encoded_bytes(sim, uploads),
+            formats.broadcast_nbytes(plan.current) - unsent,
+        )
         exchanges = strategy.correction.needs_gradient_exchange
         return _add_exchange(sim, plan, up, down) if exchanges else (up, down)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
@@ -58,7 +61,7 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     shortest = formats.upload.shortest - (served.reports - served.optional)
     reports = np.clip(uploads - shortest, 0, served.reports)
     among_them = links if len(uploads) == count else links[plan.invited][:, plan.invited]
-    each = _encoded(sim, uploads - reports)
+    each = _count_encoded_bytes(sim, uploads - reports)
     return _add_server(sim, plan, reports, among_them.sum(1) * each, each @ among_them)
 
 
@@ -122,7 +125,7 @@ def _has_neighbors(sim: Simulation) -> bool:
     return hasattr(mixing, "graph") or (links is not None and bool(links.sum()))
 
 
-def _encoded(sim: Simulation, uploads: IntArray) -> IntArray:
+def _count_encoded_bytes(sim: Simulation, uploads: IntArray) -> IntArray:
     """Return the lengths of uploads as they travel, if the aggregation rule encodes them."""
     mixing, x = sim.strategy.mixing, sim.start
     if not isinstance(mixing, EncodesMessages):

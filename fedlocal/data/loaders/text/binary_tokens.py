@@ -30,7 +30,7 @@ _SAME_DISTRIBUTION = 0.2
 
 
 class BinaryFormat(NamedTuple):
-    """How .bin files are read.
+    """Options for reading .bin files.
 
     Attributes:
         token_dtype: dtype of the files without a header; None assumes uint16.

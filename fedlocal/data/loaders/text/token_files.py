@@ -33,7 +33,7 @@ def read_streams(
         paths: The files.
         tokenizer: See `fedlocal.data.tokens`.
         most: Number of tokens that are taken from the start of each file; None for all.
-        form: How .bin files are read.
+        form: Options for reading .bin files.
         reads_json: Whether a JSON file stands for the texts of its records.
 
     Raises:
