@@ -16,9 +16,7 @@ import fedlocal
 from fedlocal.flower.user_app.optimiser import check_method, check_states, sends_models
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.messages import traffic
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.runtime import Distributed, Vmapped
 from fedlocal.slots import Companion, Correction, Mixing
 from fedlocal.slots.adapters import Adapters
@@ -358,18 +356,6 @@ def test_local_only_counts_a_gradient_exchange_and_nothing_without_it():
     ledger = simulate(replace(local_only(0.1, H), correction=Gathers())).ledger
     assert plain.uplink_bytes == plain.downlink_bytes == 0
     assert ledger.uplink_bytes == ledger.downlink_bytes == K * ROUNDS * (P * 8 + OVERHEAD)
-
-
-def test_a_run_that_began_without_these_bytes_resumes_without_them(caplog):
-    sim = ragged.simulation(replace(local_only(0.1, H), correction=Exchanges()), Vmapped())
-
-    def resume(first):
-        return run(replace(sim, rounds=2), run(first, initial_progress(first))).state.uplink_bytes
-
-    begun = replace(sim, rounds=1)
-    assert resume(begun) == 2 * len(sim.clients) * (5 * 8 + OVERHEAD) and not caplog.text
-    assert resume(begun.with_computed(traffic.measure_server_bytes, traffic.ServerBytes())) == 0
-    assert "counts bytes as the earlier version" in caplog.text
 
 
 class Mean(Mixing):

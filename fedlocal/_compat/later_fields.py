@@ -7,12 +7,18 @@ only sets another default for the field means the base class's field.
 
 import logging
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass, fields, make_dataclass
 from functools import cache
 from inspect import isfunction
 from typing import Any
 
 log = logging.getLogger(__name__)
+
+# Attribute of a subclass that uses the name of a later field for its own purpose.
+_HAS_CLASH = "_fedlocal_has_field_clash"
+# Attribute of an instance from `share_later_fields`.
+_IS_SHARED = "_fedlocal_shares_fields"
 
 
 @dataclass(frozen=True, eq=False)
@@ -29,7 +35,8 @@ class LaterFields:
 
     def read(self, instance: Any, name: str) -> Any:
         """Return a later field as the base class means it."""
-        return getattr(self.base if self.is_taken(type(instance), name) else instance, name)
+        is_taken = self.is_taken(type(instance), name) and not hasattr(instance, _IS_SHARED)
+        return getattr(self.base if is_taken else instance, name)
 
     def is_taken(self, kind: type, name: str) -> bool:
         """Return whether a subclass uses the name of a later field for its own purpose."""
@@ -38,6 +45,8 @@ class LaterFields:
     def adapt_subclass(self, kind: type) -> None:
         """Keep the later fields from hiding or reordering the members of a new subclass."""
         taken, annotated = _find_taken_names(self, kind), _list_annotated(kind)
+        if taken:
+            setattr(kind, _HAS_CLASH, True)
         for name in sorted(taken & {*vars(kind), *annotated}):
             if not any(_reads(one, name) for one in _list_subclasses(self.base, kind)):
                 log.warning(
@@ -46,7 +55,7 @@ class LaterFields:
                     *(kind.__name__, name, self.base.__name__, self.base.__name__),
                 )
             if name not in annotated:
-                setattr(kind, name, _ProtectedMember(vars(kind)[name]))
+                setattr(kind, name, _ProtectedMember(vars(kind)[name], getattr(self.base, name)))
         if taken.intersection(annotated[1:]):
             # A dataclass takes the order of its arguments from its most distant base.
             first = [one.name for one in fields(kind) if one.name not in _list_later(self.base)]
@@ -54,14 +63,24 @@ class LaterFields:
             kind.__bases__ += (make_dataclass("FieldOrder", order, frozen=True),)
 
 
+def share_later_fields(instance: Any) -> Any:
+    """Return an object whose base class and subclass read the same later fields, as in 0.5."""
+    if not hasattr(type(instance), _HAS_CLASH) or hasattr(instance, _IS_SHARED):
+        return instance
+    shared = copy(instance)
+    vars(shared)[_IS_SHARED] = True
+    return shared
+
+
 class _ProtectedMember:
     """A method, property or constant that the base class's `__init__` cannot replace."""
 
-    def __init__(self, member: Any) -> None:
+    def __init__(self, member: Any, field_default: Any) -> None:
         self._member = member
+        self._field_default = field_default
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        member = self._member
+        member = self._field_default if hasattr(instance, _IS_SHARED) else self._member
         return member.__get__(instance, owner) if hasattr(member, "__get__") else member
 
     def __set__(self, instance: Any, value: Any) -> None:

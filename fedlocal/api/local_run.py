@@ -15,6 +15,10 @@ from fedlocal.rounds.callbacks import Callback, Callbacks, Checkpoints, StopAtSi
 from fedlocal.rounds.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
 from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import has_same_settings, identity_of
+from fedlocal.rounds.checkpoints.legacy_behavior import (
+    record_legacy_behavior,
+    restore_legacy_behavior,
+)
 from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.privacy.checks import why_not_resumed
@@ -97,6 +101,8 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
         return initial_progress(sim)
     if saved is None:
         return without_checkpoint(sim, place, (every, ceil(sim.rounds / CHECKPOINTS)))
+    saved = record_legacy_behavior(sim, saved)
+    sim = restore_legacy_behavior(sim, saved.progress.state)
     now = identity_of(sim, saved.identity)
     if difference := saved.identity.difference(now):
         other = saved.identity.version != now.version

@@ -37,6 +37,10 @@ from fedlocal.rounds.callbacks.progress_checks import (
 )
 from fedlocal.rounds.checkpoints.checkpoint import copied_to, has_checkpoint, load_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import has_same_settings, identity_of
+from fedlocal.rounds.checkpoints.legacy_behavior import (
+    record_legacy_behavior,
+    restore_legacy_behavior,
+)
 from fedlocal.rounds.checkpoints.private_resume import as_resumed
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
@@ -232,6 +236,8 @@ def resumable_progress(
             f"{folder} holds this run, finished after {count_of(len(rows), 'round')}, and no"
             " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
         )
+    saved = record_legacy_behavior(job.simulation, saved)
+    job = replace(job, simulation=restore_legacy_behavior(job.simulation, saved.progress.state))
     now = identity_of(job.simulation, saved.identity)
     difference = saved.identity.difference(now)
     if not saved.identity.data and digest(load_npz(folder / PARTITION)) != digest(job.partition):

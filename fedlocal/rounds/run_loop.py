@@ -100,7 +100,7 @@ def run(
             begun, also if that round fails. A large cohort then frees them one by one, and the
             server's state may hold `SharedRows`.
     """
-    sim = with_count_of(_as_began(sim, progress), progress.records)
+    sim = with_count_of(_as_began(sim, progress), progress.state)
     if release and stores_rows_once(sim):
         progress = progress._replace(state=with_shared_rows(sim.strategy, progress.state))
     else:

@@ -193,7 +193,8 @@ class ChangeCheck(Callback):
         self._changes = changes
 
     def on_round(self, run: Snapshot) -> None:
-        self._changes.check()
+        # A resumed run may have another runner than the run that was built.
+        self._changes.check(run._sim.cohort)
 
 
 def snapshot_keepers(callbacks: Iterable[object]) -> list[str]:

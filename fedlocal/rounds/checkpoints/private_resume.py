@@ -8,6 +8,9 @@ from pathlib import Path
 
 from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.rounds.checkpoints.legacy_behavior import (
+    restore_legacy_behavior,
+)
 from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
 from fedlocal.rounds.privacy.restarts import Restart, restarted
 from fedlocal.rounds.run_loop import Progress
@@ -33,6 +36,7 @@ def restarts_of(progress: Progress) -> list[Restart]:
 
 def as_resumed(sim: Simulation, progress: Progress) -> Simulation:
     """Return the run with the random draws, accounting and length that follow from its restarts."""
+    sim = restore_legacy_behavior(sim, progress.state)
     resumed = restarted(sim, restarts_of(progress))
     # Callbacks and the final report hold the runner of the run as it was built.
     return sim if resumed is sim else resumed.with_runner_of(sim)

@@ -1,7 +1,5 @@
 """The bytes that each client sends and receives in a synchronous round."""
 
-import logging
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -9,15 +7,16 @@ import numpy as np
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.messages.formats import unsent_nbytes
 from fedlocal.rounds.messages.packing import OVERHEAD, nbytes, optional_nbytes
-from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EncodesMessages, TracksDirection
 from fedlocal.slots.mixing.own_controls import has_own
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import Tree
 
-log = logging.getLogger(__name__)
-
+# Key in `RunState.extensions` of a run that counts bytes as versions before 0.6 did.
+LEGACY_COUNT = "legacy byte count"
 # The bytes that some clients send, and those that they receive.
 Traffic = tuple[IntArray, IntArray]
 
@@ -62,6 +61,9 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     reports = np.clip(uploads - shortest, 0, served.reports)
     among_them = links if len(uploads) == count else links[plan.invited][:, plan.invited]
     each = _count_encoded_bytes(sim, uploads - reports)
+    if strategy.correction.needs_gradient_exchange and not served.exchanges:
+        # The legacy count sends the gradients to the neighbors.
+        each, _ = _add_exchange(sim, plan, each, each)
     return _add_server(sim, plan, reports, among_them.sum(1) * each, each @ among_them)
 
 
@@ -104,17 +106,21 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
     )
 
 
-def with_count_of(sim: Simulation, records: Sequence[RoundRecord]) -> Simulation:
-    """Return a resumed run that counts bytes as its records do, which 0.5 may have written."""
-    trained = next((record for record in records if record.steps.any()), None)
-    if trained is None or trained.uplink_bytes.any() or trained.downlink_bytes.any():
+def differs_from_legacy_count(sim: Simulation, state: RunState) -> bool:
+    """Return whether versions before 0.6 counted other bytes for the rounds after this state."""
+    mixing = sim.strategy.mixing
+    if sim.strategy.timing is Timing.ASYNCHRONOUS or measure_server_bytes(sim) == ServerBytes():
+        return False
+    if mixing.message_counts(state.server.mixing, state.server.mixing) is not None:
+        return True
+    remaining = range(state.round_index, sim.rounds)
+    return any(mixing.links(index, len(sim.clients)) is not None for index in remaining)
+
+
+def with_count_of(sim: Simulation, state: RunState) -> Simulation:
+    """Return a run that counts bytes as the run that led to this state did."""
+    if LEGACY_COUNT not in state.extensions:
         return sim
-    if sim.once(measure_server_bytes) == ServerBytes():
-        return sim
-    log.warning(
-        "the resumed run counts bytes as the earlier version that started it did: reports and"
-        " broadcasts cost nothing where clients send no models; start the run again to count them"
-    )
     return sim.with_computed(measure_server_bytes, ServerBytes())
 
 

@@ -1,0 +1,10 @@
+- dataset=digits
+- model=logistic
+- strategy=fedavg
+- K=2
+- H=2
+- rounds=40
+- dtype=float64
+- device=cpu
+- checkpoint.every=1
+- ++uplink._target_=corrected_parts.build_uplink

@@ -1,0 +1,45 @@
+"""Unfinished runs of `corrected_parts.py`, and the ends of uninterrupted ones.
+
+python -m tests.released.stored_corrected_parts tests/released/409c62e/corrected_parts TREE
+"""
+
+import json
+import shutil
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.released.stored import ENDS, _finish, _interrupt, _python, _start, end_of
+
+PARTS = Path(__file__).with_name("corrected_parts.py")
+RUN = (
+    "dataset=digits model=logistic strategy=fedavg K=2 H=2 rounds=40 dtype=float64 device=cpu"
+    " checkpoint.every=1 ++uplink._target_=corrected_parts.build_uplink"
+).split()
+PROGRAM = """
+import json
+from corrected_parts import CASES, train
+for case in CASES:
+    train(case, 2, case)
+with open("ends.json", "w") as file:
+    json.dump({case: train(case, 6) for case in CASES}, file)
+"""
+
+
+def store(target: Path, tree: Path) -> None:
+    """Write the folders with the code in `tree`."""
+    with TemporaryDirectory() as place:
+        here = Path(place)
+        shutil.copy(PARTS, here)
+        _finish(_python(tree, here, PROGRAM))
+        _finish(_start(tree, here, *RUN, "hydra.run.dir=whole"))
+        ends = json.loads((here / "ends.json").read_text())
+        ends["command"] = end_of(here / "whole", ENDS)
+        (here / "ends.json").write_text(json.dumps(ends, indent=1) + "\n")
+        _interrupt(_start(tree, here, *RUN, "hydra.run.dir=command"), here / "command")
+        shutil.rmtree(target, ignore_errors=True)
+        shutil.copytree(here, target, ignore=shutil.ignore_patterns("whole", "*.py", "__pycache__"))
+
+
+if __name__ == "__main__":
+    store(Path(sys.argv[1]), Path(sys.argv[2]))

@@ -1,0 +1,71 @@
+"""Runs of version 0.5 keep the behavior that 0.6 has corrected, or warn that they cannot."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from torch.nn.functional import cross_entropy
+
+from fedlocal.rounds.checkpoints import legacy_behavior
+from fedlocal.runtime import Vmapped
+from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.released.corrected_parts import KEPT, train
+from tests.released.stored import ENDS, end_of
+from tests.released.stored_corrected_parts import PARTS
+
+
+@pytest.fixture
+def ends(here):  # noqa: F811
+    """Copy the stored folders, and return the ends of uninterrupted runs of 0.5."""
+    shutil.copytree(PARTS.parent / "409c62e/corrected_parts", here, dirs_exist_ok=True)
+    stored = json.loads((here / "ends.json").read_text())
+    return {case: pytest.approx(end, rel=1e-10) for case, end in stored.items()}
+
+
+@pytest.mark.parametrize("case", KEPT)
+def test_a_run_ends_as_in_its_release_after_two_resumes(ends, caplog, case):
+    assert train(case, 6) != ends[case] and "a fault" not in caplog.text
+    train(case, 4, case)
+    assert caplog.text.count("keeps a fault of fedlocal 0.5") == 1
+    assert train(case, 6, case) == ends[case]
+
+
+def test_the_command_keeps_the_behavior(ends, cli):  # noqa: F811
+    shutil.copy(PARTS, ".")
+    done = cli("resume=command")
+    assert done.code == 0 and "the server skips the decode" in done.out + done.err, done
+    assert end_of(Path("command"), ENDS) == ends["command"]
+
+
+def test_an_unaffected_run_gets_no_warning(ends, caplog):
+    assert train("unaffected", 6, "unaffected") == ends["unaffected"]
+    assert "a fault" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:correction=Counts")
+@pytest.mark.parametrize(("case", "words"), [("state_on_self", "calls"), ("cache", "cached")])
+def test_a_behavior_that_no_checkpoint_stores_is_named(ends, caplog, case, words):
+    train(case, 3, case)
+    (warning,) = (line for line in caplog.messages if "changes after round 2" in line)
+    assert words in warning
+
+
+def test_a_run_on_nodes_warns_that_its_components_change(ends, caplog, monkeypatch):
+    monkeypatch.setattr(legacy_behavior, "is_on_nodes", lambda sim: True)
+    assert train("uplink", 6, "uplink") != ends["uplink"]
+    assert "changes after round 2" in caplog.text and "keeps a fault" not in caplog.text
+
+
+def test_a_run_with_legacy_behavior_follows_a_loss_that_a_callback_changes(ends):
+    def resume(folder, runtime):
+        rows = []
+
+        def loss(output, target):
+            return cross_entropy(output, target) * (1 + len(rows))
+
+        shutil.copytree("chain", folder)
+        return train("chain", 6, folder, loss=loss, on_round=rows.append, runtime=runtime)
+
+    traced = resume("traced", Vmapped(program="recorded"))
+    assert traced == pytest.approx(resume("loop", "loop"), rel=1e-10)
