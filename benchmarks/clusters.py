@@ -18,7 +18,7 @@ from benchmarks.timing import about, heading, line
 from fedlocal.data import digits
 from fedlocal.models import mlp
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.results.result import Result
+from fedlocal.runs.results.result import Result
 from fedlocal.slots import Strategy
 from strategies.fedavg import fedavg
 from strategies.ifca import ifca

@@ -24,10 +24,10 @@ import numpy as np
 import torch
 
 from benchmarks.timing import about, heading, line
-from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about as described
 from fedlocal.config.compose import compose
+from fedlocal.jobs.run import run_job
 from fedlocal.tracking import Service
 
 # Of every run, unless a row says otherwise.

@@ -53,8 +53,6 @@ if TYPE_CHECKING:
         SignFlip,
         UpdateAttack,
     )
-    from fedlocal.rounds.callbacks import Callback, Snapshot
-    from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
     from fedlocal.rounds.clock import Clock, Constant, Law, Pareto, RegionClock, ShiftedExponential
     from fedlocal.rounds.clock import read_trace as read_step_times
     from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -67,9 +65,11 @@ if TYPE_CHECKING:
     from fedlocal.rounds.goal import Goal
     from fedlocal.rounds.ledger import Ledger, load_ledger
     from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy, Privacy, TreePrivacy
-    from fedlocal.rounds.results.result import Result
-    from fedlocal.rounds.results.retimed import replay
     from fedlocal.rounds.run_state import Answers, RoundPlan
+    from fedlocal.runs.callbacks import Callback, Snapshot
+    from fedlocal.runs.checkpoints.checkpoint import Checkpointing
+    from fedlocal.runs.results.result import Result
+    from fedlocal.runs.results.retimed import replay
     from fedlocal.runtime import Distributed, Loop, Vmapped
     from fedlocal.slots.strategy import Strategy
     from fedlocal.utils.version import __version__
@@ -171,8 +171,8 @@ HOMES = {
     "Backdoor": "rounds.attacks",
     "BalancedAccuracy": "objective.metrics",
     "BinaryCrossEntropy": "objective.losses",
-    "Callback": "rounds.callbacks",
-    "Checkpointing": "rounds.checkpoints.checkpoint",
+    "Callback": "runs.callbacks",
+    "Checkpointing": "runs.checkpoints.checkpoint",
     "ClientPrivacy": "rounds.privacy",
     "Clients": "data.clients",
     "Clock": "rounds.clock",
@@ -222,11 +222,11 @@ HOMES = {
     "R2": "objective.metrics",
     "RegionClock": "rounds.clock",
     "ResizedCrop": "objective.augment",
-    "Result": "rounds.results.result",
+    "Result": "runs.results.result",
     "RoundPlan": "rounds.run_state",
     "ShiftedExponential": "rounds.clock",
     "SignFlip": "rounds.attacks",
-    "Snapshot": "rounds.callbacks",
+    "Snapshot": "runs.callbacks",
     "Strategy": "slots.strategy",
     "TopKAccuracy": "objective.metrics",
     "Tree": "vectors.trees",
@@ -241,7 +241,7 @@ HOMES = {
     "read_rows": "report.runs",
     "read_runs": "report.runs",
     "read_step_times": "rounds.clock",
-    "replay": "rounds.results.retimed",
+    "replay": "runs.results.retimed",
     "simulate": "api",
 }
 

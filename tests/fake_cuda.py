@@ -31,7 +31,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from fedlocal.rounds.checkpoints import checkpoint
+from fedlocal.runs.checkpoints import checkpoint
 from fedlocal.utils.device import has_float64
 
 NAME = "gpu"

@@ -46,7 +46,7 @@ PARTITIONS = {
 HYDRA = (
     "fedlocal/flower/deploy/allow/literals.py",
     "fedlocal/cli/failures.py",
-    "fedlocal/cli/legacy_recipes.py",
+    "fedlocal/jobs/legacy_recipes.py",
     "fedlocal/cli/main.py",
     "fedlocal/cli/slurm.py",
     "fedlocal/cli/sweep_size.py",

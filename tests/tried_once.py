@@ -16,7 +16,7 @@ from fedlocal import models
 from fedlocal.models import convex
 from fedlocal.objective import construction
 from fedlocal.objective.objective import Objective
-from fedlocal.objective.trimming import TrimmedGradient
+from fedlocal.objective.steps.trimming import TrimmedGradient
 from fedlocal.rounds import simulation
 from fedlocal.rounds.client import Client
 from fedlocal.runtime import execution_plan

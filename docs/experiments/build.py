@@ -21,11 +21,11 @@ from findings import EXPERIMENTS
 from result_table import AXIS, HERE, chosen, collect, last_points, read, settings_of
 from tuning import draw_ranking, ranks
 
-from fedlocal.report.lines import Design
-from fedlocal.report.panels import Curve, Plot, draw_panels, over_setting
-from fedlocal.report.paper_table import paper_table
+from fedlocal.report.analysis.series import COSTS, Series
+from fedlocal.report.figures.lines import Design
+from fedlocal.report.figures.panels import Curve, Plot, draw_panels, over_setting
 from fedlocal.report.printing import name_of
-from fedlocal.report.series import COSTS, Series
+from fedlocal.report.tabular.paper_table import paper_table
 
 PART = re.compile("(?<=<!-- results -->\n).*(?=<!-- end -->)", re.DOTALL)
 MOMENTS = ["mean", "deviation", "seeds"]

@@ -5,8 +5,8 @@ from typing import Any
 
 import pandas as pd
 
-from fedlocal.report.paper_table import paper_table
 from fedlocal.report.printing import name_of
+from fedlocal.report.tabular.paper_table import paper_table
 
 
 def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metric: str) -> str:

@@ -9,9 +9,9 @@ from findings import EXPERIMENTS
 from omegaconf import OmegaConf
 from tuning import at_best
 
-from fedlocal.report.groups import groups_of, varied_settings
+from fedlocal.report.analysis.series import AXES, COSTS, last, metrics_of, series
 from fedlocal.report.runs import Group, read_runs
-from fedlocal.report.series import AXES, COSTS, last, metrics_of, series
+from fedlocal.report.selection.groups import groups_of, varied_settings
 
 HERE = Path(__file__).resolve().parent
 AXIS = {axis.key: axis for axis in AXES}

@@ -14,7 +14,6 @@ from fedlocal.data.clients import Clients
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.attacks import Attack
-from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.availability import Availability, ComeAndGo
@@ -27,6 +26,7 @@ from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.rounds.privacy import Privacy
 from fedlocal.rounds.privacy.accounting import Learnt
 from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots import Companion, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_seed, check_types, check_whole

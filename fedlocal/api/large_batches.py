@@ -6,9 +6,9 @@ from dataclasses import replace
 import torch
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
-from fedlocal.objective.accumulation import is_split
-from fedlocal.objective.accumulation_check import why_not_accumulated
-from fedlocal.objective.target_weights import has_known_weights
+from fedlocal.objective.checks.accumulation_check import why_not_accumulated
+from fedlocal.objective.steps.accumulation import is_split
+from fedlocal.objective.steps.target_weights import has_known_weights
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
 from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE
 from fedlocal.rounds.simulation import Simulation

@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 from fedlocal.api.definition import Environment, Method, Observation, Problem
-from fedlocal.api.local_run import run_to_result
 from fedlocal.api.preparation import prepare
 from fedlocal.data.clients import Clients
 from fedlocal.objective import Loss, StepOptions
@@ -17,10 +16,6 @@ from fedlocal.objective.augment import Augment, NoAugment
 from fedlocal.objective.options import Buffers, ModelOptions
 from fedlocal.objective.precision import Precision
 from fedlocal.rounds.attacks import Attack
-from fedlocal.rounds.callbacks import OnRound, check_callbacks
-from fedlocal.rounds.callbacks.progress_checks import ChangeCheck
-from fedlocal.rounds.checkpoints.changed_values import Changes
-from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.availability import Availability
@@ -31,8 +26,13 @@ from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.privacy import Privacy
-from fedlocal.rounds.results.result import Result
 from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.runs.callbacks import OnRound, check_callbacks
+from fedlocal.runs.callbacks.progress_checks import ChangeCheck
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing
+from fedlocal.runs.local_run import run_to_result
+from fedlocal.runs.results.result import Result
+from fedlocal.runtime.changed_values import Changes
 from fedlocal.slots import Companion, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.determinism import cudnn_mode

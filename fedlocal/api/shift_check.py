@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedlocal.models.causal import CausalLM
 from fedlocal.models.decoder import GPT
-from fedlocal.objective.target_weights import is_mean_over_tokens
+from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.simulation import Simulation
 
 log = logging.getLogger(__name__)

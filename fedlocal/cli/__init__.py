@@ -1,1 +1,1 @@
-"""Command line: start, interrupt, resume and finish runs in their folders."""
+"""The commands: their arguments, sweeps, output and exit codes."""

@@ -8,7 +8,6 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.cli.kept_settings import SWEEP, record_first_version
 from fedlocal.cli.sweep_jobs import Composer, Job
 from fedlocal.config.arguments import override_text
 from fedlocal.config.baseline_settings import (
@@ -20,6 +19,7 @@ from fedlocal.config.baseline_settings import (
 )
 from fedlocal.config.baselines import is_of_optimizer, override_key, with_baselines
 from fedlocal.config.per_strategy import PER_STRATEGY, for_strategy, is_users_variable
+from fedlocal.jobs.kept_settings import SWEEP, record_first_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import FORMAT, parse_release

@@ -15,9 +15,9 @@ from hydra.core.override_parser.types import ChoiceSweep, Override
 from hydra.types import RunMode
 from omegaconf import OmegaConf
 
-from fedlocal.cli.kept_settings import SWEEP
 from fedlocal.config.errors import ConfigError, one_line
 from fedlocal.config.per_strategy import method_setting, ordinary
+from fedlocal.jobs.kept_settings import SWEEP
 from fedlocal.report.listing import ERROR
 from fedlocal.report.sweep import FAILED
 from fedlocal.utils.escaping import visible

@@ -32,7 +32,6 @@ from fedlocal.cli.failures import (
     tell,
 )
 from fedlocal.cli.lazy_help import lazy_help_allowed
-from fedlocal.cli.legacy_recipes import with_legacy_recipes
 from fedlocal.cli.restarts import note_folder, with_former_folder
 from fedlocal.cli.resume_arguments import resume_arguments
 from fedlocal.config.arguments import (
@@ -49,6 +48,7 @@ from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.named_clients import assume_count, refers_to_partition
 from fedlocal.config.search import use_goal_direction
 from fedlocal.config.unused_settings import tell_unread
+from fedlocal.jobs.legacy_recipes import with_legacy_recipes
 from fedlocal.report.sweep import FAILED, SweepReport, show_failed
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.interrupt import Interrupted, defer_signals
@@ -134,10 +134,10 @@ def prepare_job(
         held: Signals held back for jobs that run at once; None if the job holds them back itself.
         stacked: Whether the job is one of a stack.
     """
-    from fedlocal.cli.kept_settings import keep_settings, stored_reading
-    from fedlocal.cli.run import run_without_files
     from fedlocal.cli.stacked_sweep import join_stack
     from fedlocal.config.build import build
+    from fedlocal.jobs.kept_settings import keep_settings, stored_reading
+    from fedlocal.jobs.run import run_without_files
 
     _find_modules_in(HydraConfig.get().runtime.cwd)
     for handler in logging.root.handlers if _sweep() is not None else ():
@@ -179,13 +179,13 @@ def _run(
     sweep: str | None,
     held: list[int] | None,
 ) -> float | None:
-    from fedlocal.cli.run import line_name, run_job
-    from fedlocal.config.first_line import print_first_lines
+    from fedlocal.config.run_banner import print_first_lines
     from fedlocal.data.folds import Site
+    from fedlocal.jobs.run import line_name, run_job
     from fedlocal.report.show import show_published_run, show_rounds, time_spent
-    from fedlocal.rounds.callbacks.progress_bar import rate, status
     from fedlocal.rounds.goal import larger_is_better
-    from fedlocal.rounds.results.result_files import SUMMARY, last, read_divergence
+    from fedlocal.runs.callbacks.progress_bar import rate, status
+    from fedlocal.runs.results.result_files import SUMMARY, last, read_divergence
 
     if job.copies and NOTICES.is_new(f"{job.shared} {job.copies}"):
         shared = "1 example is" if job.shared == 1 else f"{job.shared} examples are"

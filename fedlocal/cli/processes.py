@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 # `distributed.tensor` for the first trace.
 import torch.distributed.tensor  # noqa: F401
 
-import fedlocal.cli.run
 import fedlocal.cli.stacked_sweep
 import fedlocal.config.build
+import fedlocal.jobs.run
 import fedlocal.report.show  # noqa: F401
 from fedlocal.runtime.thread_count import share_cores
 from fedlocal.utils.device import MEMORY_SHARE

@@ -6,13 +6,13 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal.cli.kept_settings import LENGTH, SWEEP
-from fedlocal.cli.provenance import FILE as ORIGIN
-from fedlocal.cli.provenance import FREE, load_origin
 from fedlocal.config.arguments import quoted, users_folders
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.users_names import led_apart, users_groups
+from fedlocal.jobs.kept_settings import LENGTH, SWEEP
+from fedlocal.jobs.provenance import FILE as ORIGIN
+from fedlocal.jobs.provenance import FREE, load_origin
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import parsing
 

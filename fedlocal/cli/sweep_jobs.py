@@ -17,8 +17,6 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal._compat.recipes_v4 import LEGACY
-from fedlocal.cli.kept_settings import former_version
-from fedlocal.cli.provenance import FILE, TARGET, Origin, is_bound, load_origin
 from fedlocal.config.baselines import override_key
 from fedlocal.config.compose import filled_in
 from fedlocal.config.known_keys import top_level
@@ -26,6 +24,8 @@ from fedlocal.config.named_clients import NATURAL, OPEN, take_open_settings, use
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.unused_settings import TOP, unread
+from fedlocal.jobs.kept_settings import former_version
+from fedlocal.jobs.provenance import FILE, TARGET, Origin, is_bound, load_origin
 from fedlocal.utils.escaping import is_number
 
 # Settings that decide which keys a method reads.

@@ -22,8 +22,8 @@ from fedlocal.data.held_out import HeldOut
 from fedlocal.objective import Loss
 from fedlocal.objective.context_argument import BY_NAME, without_context
 from fedlocal.objective.losses import BinaryCrossEntropy, CrossEntropy, loss_for
-from fedlocal.rounds.callbacks import check_callbacks
 from fedlocal.rounds.clock import Clock
+from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.slots import Companion, Component, Correction, InnerOptimiser, Period, Rate
 from fedlocal.slots.compress import Compressor, Identity, has_error_feedback
 from fedlocal.slots.correction import Chain, WeightDecay, decay_of

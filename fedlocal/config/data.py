@@ -29,7 +29,7 @@ from fedlocal.data.held_out import hold_out
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
-from fedlocal.rounds.checkpoints.fingerprint import examples_digest
+from fedlocal.runs.checkpoints.fingerprint import examples_digest
 
 log = logging.getLogger(__name__)
 

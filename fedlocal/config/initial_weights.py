@@ -10,7 +10,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.image_format import IMAGE_FORMAT, ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
-from fedlocal.rounds.results.result_files import SUMMARY
+from fedlocal.runs.results.result_files import SUMMARY
 from fedlocal.utils.reading import parsing, read_json
 
 log = logging.getLogger(__name__)

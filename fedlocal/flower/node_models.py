@@ -12,11 +12,11 @@ from fedlocal.config.compose import about, compose
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
 from fedlocal.rounds.messages.payload import pack_model, unpack_model
-from fedlocal.rounds.results.own_models import filled, own_models
-from fedlocal.rounds.results.pretrained import merged_changes
-from fedlocal.rounds.results.run_result import unfilled_model
-from fedlocal.rounds.results.site_folder import SiteModel, read_site_model, write_site_model
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.own_models import filled, own_models
+from fedlocal.runs.results.pretrained import merged_changes
+from fedlocal.runs.results.run_result import unfilled_model
+from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
 from fedlocal.utils.escaping import visible
 from fedlocal.vectors.trees import take
 

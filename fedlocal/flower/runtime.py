@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 
-from fedlocal.cli.run import CHECKPOINT
 from fedlocal.config.build import Job
 from fedlocal.config.compose import is_command
 from fedlocal.config.errors import ConfigError
@@ -18,10 +17,11 @@ from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_shares import placed
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
+from fedlocal.jobs.run import CHECKPOINT
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.results.devices import WITH_NODES, PlansDevices, describe_devices
 from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.runs.results.devices import WITH_NODES, PlansDevices, describe_devices
 from fedlocal.runtime import Vmapped
 from fedlocal.tracking.stdout import ROUND
 from fedlocal.utils.checks import check_whole
@@ -72,7 +72,7 @@ class FlowerEngine(Engine, PlansDevices):
         """Run the job on Flower and return its rows of metrics.
 
         Every process rebuilds the job from its overrides. The arguments are those of
-        `fedlocal.cli.run.run_job`.
+        `fedlocal.jobs.run.run_job`.
 
         Raises:
             ConfigError: The machine lacks the given GPUs, or is too busy for the engine to start,

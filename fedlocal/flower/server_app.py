@@ -10,14 +10,14 @@ from time import strftime
 from flwr.app import Context, UserConfig
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.cli.kept_settings import record_first_version
-from fedlocal.cli.legacy_recipes import with_legacy_recipes
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
 from fedlocal.flower.message_memory import keep_freeing_messages
 from fedlocal.flower.server.server_run import Place, serve
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
+from fedlocal.jobs.kept_settings import record_first_version
+from fedlocal.jobs.legacy_recipes import with_legacy_recipes
 from fedlocal.utils.escaping import visible
 
 app = ServerApp()

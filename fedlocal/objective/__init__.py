@@ -1,11 +1,11 @@
 """The objective: a user's model and loss as pure functions of flat vectors."""
 
+from fedlocal.objective.checks.padding_check import padding_is_exact
 from fedlocal.objective.construction import Start, check_test, objective_of
-from fedlocal.objective.differentiation import clip_to_norm
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import StepOptions
-from fedlocal.objective.padding_check import padding_is_exact
+from fedlocal.objective.steps.differentiation import clip_to_norm
 
 __all__ = [
     "Layout",

@@ -13,8 +13,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from fedlocal.objective.checks.dry_run import deep_copy
 from fedlocal.objective.context_argument import takes_context
-from fedlocal.objective.dry_run import deep_copy
 from fedlocal.objective.loss_context import (
     ForwardPass,
     LossContext,

@@ -13,26 +13,39 @@ from torch import Tensor, nn
 
 from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
-from fedlocal.objective.accumulation_check import check_accumulation
 from fedlocal.objective.augment import NoAugment
+from fedlocal.objective.checks.accumulation_check import check_accumulation
+from fedlocal.objective.checks.default_loss import default_loss, loss_of_masks
+from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.checks.gradient_check import check_gradient
+from fedlocal.objective.checks.layer_keywords import check_keywords
+from fedlocal.objective.checks.model_traits import Traits, inspect
+from fedlocal.objective.checks.rowwise_check import is_rowwise
+from fedlocal.objective.checks.target_checks import check_all_targets
+from fedlocal.objective.checks.trial_examples import (
+    NUM_TRIAL_EXAMPLES,
+    drawn_examples,
+    first_examples,
+    probe_inputs,
+    spread_examples,
+    trial_size,
+    trimmed,
+)
+from fedlocal.objective.checks.trimming_check import trimming_of
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.criteria import place_loss as on_device
-from fedlocal.objective.default_loss import default_loss, loss_of_masks
 from fedlocal.objective.dense_targets import dense_targets
-from fedlocal.objective.dry_run import DryRun, deep_copy
-from fedlocal.objective.evaluation_state import isolate_evaluations
-from fedlocal.objective.gradient_check import check_gradient
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.layer_keywords import check_keywords
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.loss_context import (
     layers_of,
     loss_in_trials,
 )
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.objective.model import (
+from fedlocal.objective.network.evaluation_state import isolate_evaluations
+from fedlocal.objective.network.model import (
     as_dtype,
     check_kept,
     check_model,
@@ -42,24 +55,11 @@ from fedlocal.objective.model import (
     share_tensors,
     split,
 )
-from fedlocal.objective.model import (
+from fedlocal.objective.network.model import (
     place_model as placed_model,
 )
-from fedlocal.objective.model_traits import Traits, inspect
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers, ModelOptions, StepOptions
-from fedlocal.objective.rowwise_check import is_rowwise
-from fedlocal.objective.target_checks import check_all_targets
-from fedlocal.objective.trial_examples import (
-    NUM_TRIAL_EXAMPLES,
-    drawn_examples,
-    first_examples,
-    probe_inputs,
-    spread_examples,
-    trial_size,
-    trimmed,
-)
-from fedlocal.objective.trimming_check import trimming_of
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.objective.hub_kernels import without_hub_kernels
+from fedlocal.objective.network.hub_kernels import without_hub_kernels
 from fedlocal.utils.checks import check_number
 
 

@@ -17,21 +17,21 @@ import torch
 import yaml
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.own_clients import TABLE
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import PREPARATION, read_preparation
-from fedlocal.report.hydra_records import read_record
-from fedlocal.report.unfinished import ORIGIN
-from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import identity_of
+from fedlocal.report.selection.hydra_records import read_record
+from fedlocal.report.selection.unfinished import ORIGIN
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
-from fedlocal.rounds.results.client_names import CLIENT_NAMES
-from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import with_whole_stacks
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.local_run import CHECKPOINT
+from fedlocal.runs.results.client_names import CLIENT_NAMES
+from fedlocal.runs.results.run_result import result_of
 from fedlocal.utils.formats import (
     check_format,
     with_former_settings,

@@ -59,12 +59,12 @@ def main(arguments: list[str] | None = None) -> None:
     """Write the report; exits with 2 if there is no run or an option does not fit."""
     options = _parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
-    from fedlocal.report.for_paper import for_paper
-    from fedlocal.report.groups import select
-    from fedlocal.report.panels import draw_groups
+    from fedlocal.report.figures.panels import draw_groups
     from fedlocal.report.report import ReportOptions, report_on
+    from fedlocal.report.selection.groups import select
+    from fedlocal.report.selection.unfinished import read_all_runs
     from fedlocal.report.show import show, show_published, show_table
-    from fedlocal.report.unfinished import read_all_runs
+    from fedlocal.report.tabular.for_paper import for_paper
     from fedlocal.report.write import outdated_notes, write_report
 
     try:
@@ -74,7 +74,7 @@ def main(arguments: list[str] | None = None) -> None:
             if (given := getattr(options, option.strip("-").replace("-", "_"))) is not None
         }
         if options.html:
-            from fedlocal.report.page import check_plotly
+            from fedlocal.report.webpage.page import check_plotly
 
             check_plotly()
         runs, notes = read_all_runs(options.folders)

@@ -7,8 +7,8 @@ from functools import cache
 from math import floor, isfinite, isnan, log10
 
 from fedlocal._compat.package_shadowing import HOME
+from fedlocal.report.analysis.series import COSTS, METRICS, REGION_COSTS
 from fedlocal.report.overrides import NAME, labels, short_names
-from fedlocal.report.series import COSTS, METRICS, REGION_COSTS
 from fedlocal.utils.checks import did_you_mean
 
 WORDS = (

@@ -7,11 +7,25 @@ from typing import NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.by_client import by_client
-from fedlocal.report.comparable import comparable
-from fedlocal.report.comparison_keys import contest_of, in_all_rows, schedule_notes
-from fedlocal.report.finals import Finals
-from fedlocal.report.groups import (
+from fedlocal.report.analysis.by_client import by_client
+from fedlocal.report.analysis.comparable import comparable
+from fedlocal.report.analysis.comparison_keys import contest_of, in_all_rows, schedule_notes
+from fedlocal.report.analysis.final_metrics import Finals
+from fedlocal.report.analysis.series import AXES
+from fedlocal.report.analysis.target import (
+    MetricTarget,
+    automatic_target,
+    check_target,
+    goal_of,
+    tabulate_target,
+)
+from fedlocal.report.analysis.tuning import Tuned, at_best
+from fedlocal.report.figures.heat_maps import default_metric, heat_keys, size_problem
+from fedlocal.report.figures.lines import USUAL, Design
+from fedlocal.report.overrides import flat_text, resolved_value, with_method_keys
+from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.selection.groups import (
     choice_notes,
     data_notes,
     finished,
@@ -20,23 +34,9 @@ from fedlocal.report.groups import (
     training_notes,
     with_contents,
 )
-from fedlocal.report.heat_maps import default_metric, heat_keys, size_problem
-from fedlocal.report.lengths import with_schedules, without_caps
-from fedlocal.report.lines import USUAL, Design
-from fedlocal.report.overrides import flat_text, resolved_value, with_method_keys
-from fedlocal.report.printing import PLAIN, Names
-from fedlocal.report.published import Comparison, comparisons_of
-from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.series import AXES
-from fedlocal.report.tables import tabulate, tabulate_groups
-from fedlocal.report.target import (
-    MetricTarget,
-    automatic_target,
-    check_target,
-    goal_of,
-    tabulate_target,
-)
-from fedlocal.report.tuning import Tuned, at_best
+from fedlocal.report.selection.lengths import with_schedules, without_caps
+from fedlocal.report.tabular.published import Comparison, comparisons_of
+from fedlocal.report.tabular.tables import tabulate, tabulate_groups
 from fedlocal.report.units import Numbers
 from fedlocal.rounds.ledger import load_ledger
 
@@ -212,7 +212,7 @@ def _timed(
     if not clock:
         return runs, []
     # A clock imports torch.
-    from fedlocal.report.retimed import describe_reasons, retime
+    from fedlocal.report.analysis.retimed import describe_reasons, retime
 
     runs, left_out = retime(runs, clock)
     settings = ", ".join(f"{key}={value}" for key, value in flat_text(clock).items())

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal._compat.import_hooks import present_name
-from fedlocal.report.later_settings import with_later_settings
+from fedlocal.report.selection.later_settings import with_later_settings
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import encodable
 from fedlocal.utils.formats import check_format, with_lost_metrics

@@ -10,15 +10,15 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.table import Table
 
+from fedlocal.report.analysis.series import is_evaluation
 from fedlocal.report.overrides import labels, short_names, unless_named, varied_keys
 from fedlocal.report.printing import PLAIN, Names
-from fedlocal.report.series import is_evaluation
 from fedlocal.utils.escaping import terminal, visible
 
 if TYPE_CHECKING:
-    from fedlocal.report.paper_table import PaperTable
-    from fedlocal.report.published import Comparison
     from fedlocal.report.report import Report
+    from fedlocal.report.tabular.paper_table import PaperTable
+    from fedlocal.report.tabular.published import Comparison
 
 # Key in the row: heading, format.
 COLUMNS = {
@@ -73,7 +73,7 @@ def show(report: "Report", folder: Path) -> None:
     ):
         print(visible(head))
     if means:
-        from fedlocal.report.for_paper import for_paper
+        from fedlocal.report.tabular.for_paper import for_paper
 
         show_table(for_paper(report).results)
     else:
@@ -86,7 +86,7 @@ def show(report: "Report", folder: Path) -> None:
 
 def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) -> None:
     """Print our results next to the published ones, if the runs' recipes state any."""
-    from fedlocal.report.published import published_table
+    from fedlocal.report.tabular.published import published_table
 
     if comparisons:
         print()
@@ -95,8 +95,8 @@ def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) ->
 
 def show_published_run(folder: Path) -> None:
     """Print the result of the run in `folder` next to the published ones."""
-    from fedlocal.report.published import comparisons_of
     from fedlocal.report.runs import Group, read_run
+    from fedlocal.report.tabular.published import comparisons_of
 
     comparisons = comparisons_of([Group("", {}, (read_run(folder, ""),))])
     show_published(comparisons)

@@ -19,14 +19,14 @@ from fedlocal.config.components import loss_function
 from fedlocal.config.model import load_weights, model_maker
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import read_sheet
-from fedlocal.data.tables.other_rows import say_losses
 from fedlocal.data.tables.preparation import PREPARATION, Preparation, read_preparation
+from fedlocal.data.tables.schema_check import say_losses
 from fedlocal.data.tables.sheets import located
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.checkpoint_model import export_checkpoint
 from fedlocal.report.runs import read_runs
-from fedlocal.rounds.results.client_names import read_client_names
-from fedlocal.rounds.results.site_folder import read_site_model
+from fedlocal.runs.results.client_names import read_client_names
+from fedlocal.runs.results.site_folder import read_site_model
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.formats import with_present_targets

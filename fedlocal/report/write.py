@@ -2,17 +2,17 @@
 
 from pathlib import Path
 
-from fedlocal.report.by_client import by_client, predicted_metrics
-from fedlocal.report.client_curves import draw_clients, has_clients
-from fedlocal.report.client_table import write_client_table
-from fedlocal.report.curves import draw
-from fedlocal.report.finals import direction
-from fedlocal.report.heat_maps import draw_heat, heat_maps
-from fedlocal.report.lines import save_picture
-from fedlocal.report.panels import OF_CLASSIFIER, classifier_plot, figure_of, with_clients
-from fedlocal.report.published import write_published
+from fedlocal.report.analysis.by_client import by_client, predicted_metrics
+from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.figures.client_curves import draw_clients, has_clients
+from fedlocal.report.figures.curves import draw
+from fedlocal.report.figures.heat_maps import draw_heat, heat_maps
+from fedlocal.report.figures.lines import save_picture
+from fedlocal.report.figures.panels import OF_CLASSIFIER, classifier_plot, figure_of, with_clients
 from fedlocal.report.report import Report
-from fedlocal.report.tables import for_reading, short, write_table
+from fedlocal.report.tabular.client_table import write_client_table
+from fedlocal.report.tabular.published import write_published
+from fedlocal.report.tabular.tables import for_reading, short, write_table
 from fedlocal.utils.checksums import renew_checksums
 
 KINDS = ("csv", "md", "tex")
@@ -60,7 +60,7 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         draw_heat(maps, report.metric.replace("_", " "), into / "heat.png", sign)
     if html:
         # Its graphs are built from their strategies, which need torch.
-        from fedlocal.report.page import write_page
+        from fedlocal.report.webpage.page import write_page
 
         write_page(report, into / "report.html")
     # The folder of a run has checksums, also of the curves that the run drew.

@@ -1,6 +1,6 @@
 """The loop over a run's synchronous or asynchronous rounds, which tracks the best round.
 
-What follows a round, such as a checkpoint, is `after_round` (`cli/run.py`).
+What follows a round, such as a checkpoint, is `after_round` (`jobs/run.py`).
 """
 
 import logging
@@ -15,10 +15,10 @@ from fedlocal.rounds.asynchronous import exchanges_round
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import KeepBest
 from fedlocal.rounds.ledger import RoundRecord, append_record
+from fedlocal.rounds.memory_needs import single_update_readers, stores_rows_once, trains_in_groups
 from fedlocal.rounds.messages.traffic import with_count_of
 from fedlocal.rounds.metrics import Row, columns_of, is_evaluated, model_metrics
 from fedlocal.rounds.region_rows import with_shared_rows
-from fedlocal.rounds.retained import single_update_readers, stores_rows_once, trains_in_groups
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.synchronous import barrier_round

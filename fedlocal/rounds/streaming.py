@@ -12,9 +12,9 @@ import numpy as np
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import for_each, work_of
 from fedlocal.rounds.extensions.base import Outcome
+from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.rounds.messages.summed import SummedMessages
 from fedlocal.rounds.population import InProcess, receivers
-from fedlocal.rounds.retained import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.server import ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation

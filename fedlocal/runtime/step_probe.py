@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule
 
-from fedlocal.objective.trimming import TrimmedGradient, with_length
+from fedlocal.objective.steps.trimming import TrimmedGradient, with_length
 from fedlocal.rounds.client import batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientParts, CohortWork

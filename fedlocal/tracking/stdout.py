@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from fedlocal.rounds.callbacks.progress_bar import rate, status
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_due
+from fedlocal.runs.callbacks.progress_bar import rate, status
 from fedlocal.tracking.tracker import Service
 
 ROUND = "round "

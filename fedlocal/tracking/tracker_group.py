@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from fedlocal.rounds.callbacks import Callback, Snapshot
+from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
 
 

@@ -7,7 +7,7 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import fedlocal
-from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.rounds.attacks import LabelFlip, NoAttack
 from fedlocal.slots.mixing import Krum
 from strategies import d_psgd, local_sgd

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple, NoReturn
 
 import pytest
 
-from fedlocal.cli import run_files
 from fedlocal.cli.main import main as fedlocal
+from fedlocal.jobs import run_files
 from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import read_rows

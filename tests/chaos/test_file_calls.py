@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 
-from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint, save_checkpoint
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from tests.chaos.forks import SHORT, at_change, fedlocal, results, run, warm
 
 pytestmark = pytest.mark.integration

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
-from fedlocal.cli import run_files
 from fedlocal.cli.main import main
+from fedlocal.jobs import run_files
 from fedlocal.report import write
 
 

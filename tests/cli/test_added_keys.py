@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys
-from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.config.compose import compose
+from fedlocal.jobs.provenance import load_origin, save_origin
 from tests.released.surface import conf_of
 
 ROOT = Path(__file__).parents[2]

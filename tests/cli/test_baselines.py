@@ -16,11 +16,11 @@ from torch.nn.utils import parameters_to_vector
 
 import fedlocal
 from fedlocal.cli.baseline_jobs import add_baselines
-from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.config.client_optimizer import unwrapped
 from fedlocal.config.components import strategy_of
 from fedlocal.config.compose import compose
 from fedlocal.config.per_strategy import without_other_methods
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.slots.inner.lars import LARS

@@ -7,10 +7,10 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.cli import run as run_module
 from fedlocal.data.tables import rows as rows_module
 from fedlocal.data.tables.files import header
 from fedlocal.flower.deploy.command import main as deploy
+from fedlocal.jobs import run as run_module
 
 QUICK = ("model=logistic", "rounds=1", "H=1")
 SAID = ("dataset.group=patient", "dataset.missing=[-999]", "dataset.positive=ill")

@@ -19,7 +19,7 @@ TWO = "hydra.launcher.n_jobs=2"
 # Acts in the second round of one job, given its lr.
 MINE = """
 import os, signal, time
-from fedlocal.rounds.callbacks import Callback
+from fedlocal.runs.callbacks import Callback
 
 class Act(Callback):
     def __init__(self, lr, act):

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fedlocal.cli.kept_settings import keep_settings
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
+from fedlocal.jobs.kept_settings import keep_settings
 
 SIZES = [90, 60, 30, 20]
 NPZ = "dataset=npz dataset.path=sites.npz model=logistic rounds=1 H=1"

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from fedlocal.rounds.callbacks import progress_bar
-from fedlocal.rounds.callbacks.progress_bar import progress_display
+from fedlocal.runs.callbacks import progress_bar
+from fedlocal.runs.callbacks.progress_bar import progress_display
 
 ROW = {
     "round": 1,

@@ -13,11 +13,11 @@ import pytest
 import torch
 from torch import nn
 
-import fedlocal.cli.run
+import fedlocal.jobs.run
 import fedlocal.rounds.run_loop
-from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.checkpoints.checkpoint import (
+from fedlocal.runs.checkpoints.checkpoint import (
     FILE,
     from_plain,
     load_checkpoint,
@@ -180,11 +180,11 @@ def test_a_kept_checkpoint_older_than_the_end_changes_nothing(cli, here):
 
 @pytest.mark.parametrize("sweep", [True, False])
 def test_a_signal_after_the_last_round_only_ends_a_sweep(cli, here, monkeypatch, sweep):
-    def write(*given, _write=fedlocal.cli.run.write_outcome):
+    def write(*given, _write=fedlocal.jobs.run.write_outcome):
         os.kill(os.getpid(), signal.SIGINT)
         return _write(*given)
 
-    monkeypatch.setattr(fedlocal.cli.run, "write_outcome", write)
+    monkeypatch.setattr(fedlocal.jobs.run, "write_outcome", write)
     if not sweep:
         outcome = cli(*QUICK, "hydra.run.dir=run")
         assert outcome.code == 0 and "interrupted" not in outcome.err
@@ -350,7 +350,7 @@ def test_one_that_was_killed_while_it_was_made_longer_is_not_finished(cli, here,
         raise Killed
 
     with monkeypatch.context() as patch, pytest.raises(Killed):
-        patch.setattr(fedlocal.cli.run, "write_outcome", die)
+        patch.setattr(fedlocal.jobs.run, "write_outcome", die)
         cli("resume=run", "rounds=12")
     assert cli("resume=run", "rounds=12").code == 0
     ours, theirs = results(here / "run")[0], results(here / "whole")[0]
@@ -546,7 +546,7 @@ def test_a_full_disk_is_one_line_and_the_run_goes_on(cli, here, monkeypatch):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.rounds.callbacks.checkpoints.save_checkpoint", full)
+        patch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", full)
         outcome = cli(*QUICK, "hydra.run.dir=run")
     assert outcome.code == 2 and outcome.err.count("\n") == 1
     assert "run cannot be written: No space left on device. Fix this, then continue" in outcome.err
@@ -558,7 +558,7 @@ def test_a_folder_that_is_removed_during_a_run_is_not_made_again(cli, here, monk
         shutil.rmtree(here / "run", ignore_errors=True)
         save_checkpoint(place, checkpoint)
 
-    monkeypatch.setattr("fedlocal.rounds.callbacks.checkpoints.save_checkpoint", remove)
+    monkeypatch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", remove)
     outcome = cli(*QUICK, "hydra.run.dir=run")
     assert outcome.code == 2 and outcome.err.count("\n") == 1
     assert "run cannot be written: it has been removed. Fix this" in outcome.err

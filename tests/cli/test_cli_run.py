@@ -13,16 +13,16 @@ import torch
 from hydra import compose, initialize_config_module
 from safetensors.torch import load_file
 
-from fedlocal.cli import run_files
 from fedlocal.config.build import build
 from fedlocal.config.model import model_maker
+from fedlocal.jobs import run_files
 from fedlocal.models import mlp
-from fedlocal.report.curves import draw
+from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
-from fedlocal.report.tables import tabulate
+from fedlocal.report.tabular.tables import tabulate
 from fedlocal.rounds.attacks import NoAttack
-from fedlocal.rounds.checkpoints.fingerprint import params_sha256
 from fedlocal.rounds.extensions.attack import attack_of
+from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from partitions.storage import digest, load_npz
 from tests.choices import sample
 from tests.strategies_in_conf import OF_ADAPTERS

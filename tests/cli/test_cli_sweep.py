@@ -8,10 +8,10 @@ from omegaconf import OmegaConf
 from fedlocal.config.arguments import targets_of_own
 from fedlocal.report import write
 from fedlocal.report.command import main as report
-from fedlocal.report.curves import draw
-from fedlocal.report.groups import groups_of
+from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
-from fedlocal.report.tables import tabulate
+from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.tabular.tables import tabulate
 from fedlocal.rounds import run_loop
 
 CONF = Path(__file__).parents[2] / "conf"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
 
 RUN = ("dataset=synthetic", "model=logistic", "K=4", "H=3", "checkpoint.keep=true", "device=cpu")

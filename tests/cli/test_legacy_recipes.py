@@ -6,8 +6,8 @@ import shutil
 import numpy as np
 import pytest
 
-from fedlocal.report.groups import groups_of
 from fedlocal.report.runs import read_run
+from fedlocal.report.selection.groups import groups_of
 from tests.cli.test_upgrade_in_place import as_written_by
 
 SMALL = "dataset=npz dataset.path=images.npz model=logistic K=4 participation=1".split()

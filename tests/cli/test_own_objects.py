@@ -14,7 +14,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.custom import as_dataset
-from fedlocal.rounds.checkpoints.fingerprint import describe_loss, run_digest
+from fedlocal.runs.checkpoints.fingerprint import describe_loss, run_digest
 from strategies import fedavg
 
 FILE = """

@@ -7,7 +7,7 @@ import pytest
 
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.report.comparison_keys import contest_of
+from fedlocal.report.analysis.comparison_keys import contest_of
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
 from fedlocal.utils.reading import read_json

@@ -11,8 +11,8 @@ import pytest
 from fedlocal.config.compose import about, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.report.command import main as report
-from fedlocal.report.published import statistic
 from fedlocal.report.runs import FinishedRun, read_rows
+from fedlocal.report.tabular.published import statistic
 from fedlocal.utils.published import PublishedResult
 
 RECIPE = """# @package _global_

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.jobs.provenance import load_origin, save_origin
 
 SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "device=cpu", "checkpoint.keep=true")
 BEST = "checkpoint.best=${goal.metric}"

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch.nn import functional as F
 
-from fedlocal.rounds.results.save_warnings import warn_of_earlier_scores
+from fedlocal.runs.results.save_warnings import warn_of_earlier_scores
 
 MODEL = """
 from torch import nn

@@ -12,7 +12,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import dataset_of
 from fedlocal.report.command import main as report
-from fedlocal.rounds.results.predictions_file import load_predictions
+from fedlocal.runs.results.predictions_file import load_predictions
 from tests.report.folders import cells
 
 HEART = Path(__file__).parents[3] / "shared/data/heart_disease"

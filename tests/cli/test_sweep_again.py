@@ -56,7 +56,7 @@ def test_two_lengths_are_two_runs(cli, here):
 
 
 def test_a_large_checkpoint_is_not_kept(cli, here, monkeypatch):
-    monkeypatch.setattr("fedlocal.cli.run.SMALL", 100)
+    monkeypatch.setattr("fedlocal.jobs.run.SMALL", 100)
     assert cli(*SWEEP, "H=2", "steps=4").code == 0 and not (here / "sweep/0/checkpoint").exists()
     assert "checkpoint.keep=true" in cli(*SWEEP, "H=2", "steps=8").err
 

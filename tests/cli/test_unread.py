@@ -9,9 +9,9 @@ from fedlocal.config.build import build
 from fedlocal.config.components import strategy_of
 from fedlocal.config.compose import about, compose, name_choices
 from fedlocal.config.unused_settings import ONLY_WITH, TOP, unread, with_lengths
-from fedlocal.report.groups import groups_of
 from fedlocal.report.runs import read_runs
-from fedlocal.report.tables import tabulate
+from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.tabular.tables import tabulate
 from fedlocal.vectors.trees import leaves
 from tests.choices import sample
 from tests.runs import final, held

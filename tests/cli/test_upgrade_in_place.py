@@ -13,11 +13,11 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.cli import provenance
 from fedlocal.config.errors import ConfigError
+from fedlocal.jobs import provenance
 from fedlocal.report.runs import read_rows, with_present_settings
-from fedlocal.rounds.callbacks import StopAtSignal
-from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint, save_checkpoint
+from fedlocal.runs.callbacks import StopAtSignal
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.slots.inner import SGD
 from fedlocal.utils import source_code
 from strategies import fedavg

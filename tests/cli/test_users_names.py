@@ -6,12 +6,12 @@ from textwrap import dedent
 
 import pytest
 
-from fedlocal.cli.provenance import load_origin
 from fedlocal.config import users_names
 from fedlocal.config.arguments import users_folders
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
+from fedlocal.jobs.provenance import load_origin
 
 ROOT = Path(__file__).parents[2]
 SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "rounds=2", "device=cpu")

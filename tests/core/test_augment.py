@@ -12,10 +12,10 @@ from fedlocal import Clients
 from fedlocal.data.pixels import Pixels
 from fedlocal.objective.augment import CropFlip, NoAugment, ResizedCrop
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.checkpoints.fingerprint import run_digest
 from fedlocal.rounds.evaluations.scoring import Examples, score
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.runs.checkpoints.fingerprint import run_digest
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.rng import Purpose, generator
 from strategies import fedavg, local_sgd, mime, scaffold

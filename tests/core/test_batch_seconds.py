@@ -13,8 +13,8 @@ from fedlocal.data.clients import Clients
 from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, save_ledger
-from fedlocal.rounds.results.retimed import replay
 from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.runs.results.retimed import replay
 from fedlocal.slots import Timing
 from strategies import async_local_sgd, local_sgd
 from tests import ragged

@@ -5,7 +5,8 @@ import random
 import pytest
 import torch
 
-from fedlocal.rounds.checkpoints.checkpoint import (
+from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.runs.checkpoints.checkpoint import (
     FILE,
     Checkpoint,
     from_plain,
@@ -13,8 +14,7 @@ from fedlocal.rounds.checkpoints.checkpoint import (
     save_checkpoint,
     to_plain,
 )
-from fedlocal.rounds.checkpoints.fingerprint import identity_of
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.runs.checkpoints.fingerprint import identity_of
 from tests.choices import FUZZ, sample
 from tests.ragged import simulation
 from tests.strategies_in_conf import NAMES, strategy_of

@@ -14,11 +14,11 @@ from torch import Tensor
 import fedlocal.rounds.client_table
 from fedlocal.api import prepare, simulate
 from fedlocal.api.definition import Environment, Method, Observation, Problem
-from fedlocal.rounds.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import Identity
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_loop import Progress
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.compress import TopK
 from fedlocal.vectors.trees import leaves, tree_map
 from strategies import async_local_sgd, double_compression, local_sgd, scaffold, vrl_sgd

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal import Clients
-from fedlocal.api.changed_draws import changed_draws
 from fedlocal.data.clients import LARGE_POOL
-from fedlocal.rounds.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.changed_draws import changed_draws
+from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import PowerOfChoice
 from partitions.redundant import redundant

@@ -22,7 +22,7 @@ from fedlocal.rounds.extensions.base import Points
 from fedlocal.rounds.extensions.contract import points_of
 from fedlocal.rounds.extensions.guard import leave_out
 from fedlocal.rounds.privacy import ClientPrivacy
-from fedlocal.rounds.results.retimed import clock_decided
+from fedlocal.runs.results.retimed import clock_decided
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.ragged import ragged_clients, simulation, small_model, with_options

@@ -10,9 +10,9 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.data.clients import Clients
 from fedlocal.models import logistic
-from fedlocal.rounds.checkpoints.fingerprint import identity_of
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.runs.checkpoints.fingerprint import identity_of
 from partitions.statistics import credit
 from partitions.storage import save_npz
 from strategies.local_sgd import local_sgd

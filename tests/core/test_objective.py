@@ -19,10 +19,10 @@ from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.options import ModelOptions
 from fedlocal.objective.precision import products_in
-from fedlocal.rounds.checkpoints.fingerprint import run_digest
 from fedlocal.rounds.evaluations.scoring import Examples, score
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.runs.checkpoints.fingerprint import run_digest
 from fedlocal.runtime import Loop, Vmapped
 from partitions import dirichlet
 from partitions.statistics import credit

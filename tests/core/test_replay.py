@@ -10,7 +10,7 @@ from fedlocal.rounds.clock import Pareto
 from fedlocal.rounds.extensions.availability import Day, Markov
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, pack_records, save_ledger, unpack_records
-from fedlocal.rounds.results.retimed import clock_decided, replay
+from fedlocal.runs.results.retimed import clock_decided, replay
 from fedlocal.slots.period import AdaComm
 from fedlocal.slots.sampling import Oort, PowerOfChoice
 from strategies.anytime_minibatch import anytime_minibatch

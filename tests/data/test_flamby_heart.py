@@ -9,7 +9,7 @@ from sklearn.model_selection import train_test_split
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.config.private_examples import learnt_by_data
+from fedlocal.config.privacy_leaks import learnt_by_data
 from fedlocal.data import flamby_heart
 
 HEART = Path(__file__).parents[3] / "shared/data/heart_disease"

@@ -22,9 +22,9 @@ from fedlocal.data.windows import (
 from fedlocal.data.windows.lazy_windows import fingerprint_of, subset_of
 from fedlocal.data.windows.token_stream import TokenStream
 from fedlocal.data.windows.window_source import WindowSource
+from fedlocal.objective.checks.padding_check import is_mean
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.objective.padding_check import is_mean
-from fedlocal.rounds.checkpoints.fingerprint import examples_digest
+from fedlocal.runs.checkpoints.fingerprint import examples_digest
 from fedlocal.runtime.tracing.trace import record
 from fedlocal.runtime.tracing.window_reads import with_indexed_windows
 from tests import fake_cuda

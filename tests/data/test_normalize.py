@@ -13,7 +13,7 @@ from fedlocal import data as loaders
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import dataset_of
-from fedlocal.config.private_examples import learnt_by_data
+from fedlocal.config.privacy_leaks import learnt_by_data
 from fedlocal.data.loaders.vision import torchvision_sets
 from fedlocal.data.loaders.vision.scaling import scaling_of
 

@@ -15,10 +15,10 @@ from fedlocal import data
 from fedlocal.data.loaders.nodes.local_files import load_local
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
-from fedlocal.report.graphs import graphs_of
-from fedlocal.report.partition_summary import summarise_partitions
+from fedlocal.report.figures.graphs import graphs_of
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
+from fedlocal.report.webpage.partition_summary import summarise_partitions
 from fedlocal.slots.mixing import as_graph, check_graph
 from partitions import Partition
 from tests.report.folders import run_folder

@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 import fedlocal
-from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
+from fedlocal.jobs.run import run_job
 from fedlocal.utils.version import __version__
 from tests.deploy.hosts import LINK, deployed_hosts
 from tests.flower.lab import NAMES, Lab

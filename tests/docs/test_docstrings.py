@@ -18,7 +18,7 @@ MODULES = [
         "fedlocal.slots.inner.base",
         "fedlocal.slots.outer",
         "fedlocal.slots.sampling",
-        "fedlocal.rounds.results.retimed",
+        "fedlocal.runs.results.retimed",
     ),
     *(
         "fedlocal.rounds.ledger",

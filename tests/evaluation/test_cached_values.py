@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.objective.evaluation_state import CopyingObjective
+from fedlocal.objective.network.evaluation_state import CopyingObjective
 from strategies import ditto, fedavg, ifca, per_fedavg
 
 

@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 import fedlocal
 from fedlocal.objective import losses
 from fedlocal.report.command import main
-from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.goal import Goal
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from strategies import async_local_sgd, fedavg, local_sgd, vrl_sgd
 from tests.ragged import ragged_clients, small_model
 

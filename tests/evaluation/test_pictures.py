@@ -8,7 +8,7 @@ from torch.nn import functional as F
 import fedlocal
 from fedlocal.models.convolutional import cnn
 from fedlocal.models.residual import resnet20_gn
-from fedlocal.objective.evaluation_state import has_only_known_code
+from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 

@@ -10,10 +10,10 @@ from torch.nn.functional import cross_entropy
 import fedlocal
 from fedlocal.report.show import time_spent
 from fedlocal.rounds import in_flight, receivers, run_loop, synchronous
-from fedlocal.rounds.callbacks.progress_checks import Duration
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_due
 from fedlocal.rounds.run_loop import Progress
+from fedlocal.runs.callbacks.progress_checks import Duration
 from fedlocal.utils import device
 from strategies import async_local_sgd, local_sgd
 from tests.ragged import ragged_clients, small_model

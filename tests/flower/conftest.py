@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from fedlocal.cli import run_files
 from fedlocal.flower import transport
-from fedlocal.flower.server import quorum, roll_call
+from fedlocal.flower.server import quorum, site_registry
+from fedlocal.jobs import run_files
 from tests.flower.lab import Lab
 
 
@@ -22,9 +22,9 @@ def pauses_cost_nothing(monkeypatch):
     def sleep(seconds: float) -> None:
         slept[0] += seconds
 
-    for module in (transport, roll_call):
+    for module in (transport, site_registry):
         monkeypatch.setattr(module, "sleep", sleep)
-    for module in (transport, roll_call, quorum):
+    for module in (transport, site_registry, quorum):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
 
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
-from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
+from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
 
 RUN = "K=3 H=3 rounds=2 device=cpu evaluate.every=2"

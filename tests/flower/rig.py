@@ -12,13 +12,13 @@ from fedlocal.flower.inprocess import InProcessGrid, faultless
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.roll_call import RollCall
-from fedlocal.rounds.checkpoints.fingerprint import run_digest
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.runs.checkpoints.fingerprint import run_digest
 
 Carry = Callable[[Message], Iterable[Message]]
 

@@ -6,11 +6,11 @@ import time
 import pytest
 from safetensors.torch import load_file
 
-from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.deploy.processes import find_marked
+from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
 from tests.deploy.loopback import LocalDeployment
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.jobs.provenance import load_origin, save_origin
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.gpu.test_named_devices import engine_in_process  # noqa: F401 - fixture
 from tests.released.stored import end_of

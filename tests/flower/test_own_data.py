@@ -23,7 +23,7 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.checkpoints.fingerprint import run_digest, shared_digest
+from fedlocal.runs.checkpoints.fingerprint import run_digest, shared_digest
 from tests.choices import sample
 
 COMMON = (

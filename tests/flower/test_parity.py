@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import Engine, run_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.jobs.run import run_job
 from tests.deploy.loopback import LocalDeployment
 from tests.flower.parity import (
     COMMON,

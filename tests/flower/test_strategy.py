@@ -10,7 +10,6 @@ from flwr.app import ArrayRecord
 from flwr.serverapp import ServerApp
 from safetensors.torch import load_file
 
-from fedlocal.cli.run import run_job
 from fedlocal.config.build import build
 from fedlocal.config.compose import about, compose
 from fedlocal.config.errors import ConfigError
@@ -19,11 +18,12 @@ from fedlocal.flower.fedlocal_strategy import FedLocal
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import _show_warnings
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.checkpoints.checkpoint import save_checkpoint
 from fedlocal.rounds.evaluations.evaluated_model import consensus
-from fedlocal.rounds.results.run_result import result_of
 from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.runs.checkpoints.checkpoint import save_checkpoint
+from fedlocal.runs.results.run_result import result_of
 from tests.runs import MEASURED
 
 COMMON = "K=5 H=3 rounds=3 dtype=float64 partition=label_blocks model.hidden=[8] runtime=loop"
@@ -176,7 +176,7 @@ def dies_and_goes_on(tmp_path, monkeypatch, overrides, empty):
         save_checkpoint(checkpoint_folder, checkpoint)
 
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.rounds.callbacks.checkpoints.save_checkpoint", dies)
+        patch.setattr("fedlocal.runs.callbacks.checkpoints.save_checkpoint", dies)
         with pytest.raises(Exception, match="the machine has gone"):
             run_in_process(server_app, client_app, 3, config, nodes)
     assert len(read_rows(there)) == 3

@@ -11,8 +11,8 @@ from fedlocal.flower import server_app
 from fedlocal.flower.flower_internals import server_identity
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import BROKEN, DIFFERENT, with_sender, write_refusal
-from fedlocal.flower.server import roll_call
-from fedlocal.flower.server.roll_call import RollCall
+from fedlocal.flower.server import site_registry
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.flower.transport import NodesMissing, exchange
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
 
@@ -53,7 +53,7 @@ def test_a_run_says_once_for_whom_it_waits(capsys):
 
 
 def met(monkeypatch, replies, expected):
-    monkeypatch.setattr(roll_call, "exchange", lambda *_: replies)
+    monkeypatch.setattr(site_registry, "exchange", lambda *_: replies)
     call = RollCall(SimpleNamespace(get_node_ids=replies.keys), RunSpec("", ""), 1, 0)
     call.meet(lambda count: count, expected)
     return call

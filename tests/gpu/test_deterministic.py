@@ -116,8 +116,8 @@ def test_stacked_jobs_of_different_lengths(cli, values):
 
 
 def test_a_report_joins_runs_that_lack_the_key(cli, here):
-    from fedlocal.report.groups import groups_of
     from fedlocal.report.runs import read_runs
+    from fedlocal.report.selection.groups import groups_of
     from fedlocal.utils.checksums import CHECKSUMS
 
     for seed in "01":
@@ -133,9 +133,9 @@ def test_a_report_joins_runs_that_lack_the_key(cli, here):
 def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
     import torch.distributed as dist
 
-    from fedlocal.cli import run
     from fedlocal.config.build import build
     from fedlocal.config.compose import compose
+    from fedlocal.jobs import run
     from fedlocal.rounds.run_loop import initial_progress
 
     monkeypatch.setenv("RANK", "0")

@@ -9,12 +9,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from fedlocal.cli import run
 from fedlocal.cli.processes import run_in_processes
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower import engine as engines
 from fedlocal.flower.engine import Engine
 from fedlocal.flower.gpu_shares import ALL_VISIBLE, placed
+from fedlocal.jobs import run
 from fedlocal.rounds.run_loop import initial_progress
 from fedlocal.runtime import Distributed
 from fedlocal.runtime.distributed import DistributedRunner

@@ -13,13 +13,13 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.flower import runtime
 from fedlocal.flower.client.node_build import forget_nodes
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import run_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.utils.outputs import Notices
 from tests import ragged
 from tests.flower.lab import Lab
@@ -73,7 +73,7 @@ def serve(folder, *lines):
 
 
 def test_nodes_report_their_device_for_each_run(gpu, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("fedlocal.cli.run_files.draw", lambda groups, path: path.touch())
+    monkeypatch.setattr("fedlocal.jobs.run_files.draw", lambda groups, path: path.touch())
     serve(tmp_path, "device=gpu", "device=cpu")
     out = capsys.readouterr().out
     for index, device in enumerate([GPU, "cpu"]):
@@ -108,7 +108,7 @@ def engine_in_process(monkeypatch, capsys):
         before = capsys.readouterr().out
         with monkeypatch.context() as apart:
             # The server is another process, which knows nothing of the command's.
-            apart.setattr("fedlocal.config.first_line.NOTICES", Notices())
+            apart.setattr("fedlocal.config.run_banner.NOTICES", Notices())
             apart.setattr(HydraConfig.instance(), "cfg", None)
             apart.setattr(GlobalHydra.instance(), "hydra", None)
             run_in_process(server_app, client_app, engine.supernodes, config)
@@ -161,7 +161,7 @@ def test_a_sweep_that_began_without_gpus_resumes(cli, here, engine_in_process):
 
 
 def test_a_deployed_run_that_began_without_gpus_resumes(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedlocal.cli.run_files.draw", lambda groups, path: path.touch())
+    monkeypatch.setattr("fedlocal.jobs.run_files.draw", lambda groups, path: path.touch())
     serve(tmp_path, "runtime=flower")
     as_of_former_default(tmp_path)
     serve(tmp_path, "runtime=flower")

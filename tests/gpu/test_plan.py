@@ -11,7 +11,8 @@ import strategies
 from fedlocal import models
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
-from fedlocal.objective import construction, trial_examples
+from fedlocal.objective import construction
+from fedlocal.objective.checks import trial_examples
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state

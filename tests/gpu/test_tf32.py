@@ -9,7 +9,7 @@ from torch.fx import symbolic_trace
 
 import fedlocal
 from fedlocal import Evaluate
-from fedlocal.rounds.evaluations import in_parts
+from fedlocal.rounds.evaluations import batched_metrics
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.backends import compile_graph
 from fedlocal.runtime.vmapped import VmappedRunner
@@ -81,7 +81,7 @@ def test_a_test_set_is_evaluated_in_batches():
 
 
 def test_sequences_are_scored_in_parts(monkeypatch):
-    monkeypatch.setattr(in_parts, "NUMBERS", 100)
+    monkeypatch.setattr(batched_metrics, "NUMBERS", 100)
     x = torch.randint(5, (300, 4), generator=DRAWS)
     model = RoundsLargeBatches(nn.Embedding(5, 5), 2)
     loss = fedlocal.objective.losses.CrossEntropy(class_dim=-1)

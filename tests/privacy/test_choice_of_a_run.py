@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from fedlocal.report.groups import choice_notes
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import FinishedRun
+from fedlocal.report.selection.groups import choice_notes
 from fedlocal.report.write import write_report
 
 CLIENT, EXAMPLE = "a client's whole data are added or removed", "an example of a client is added"
@@ -49,7 +49,7 @@ def test_the_line_stands_under_the_table(tmp_path):
 
 @pytest.mark.parametrize("kind", ["md", "tex"])
 def test_a_table_for_a_paper_has_the_line(tmp_path, kind):
-    from fedlocal.report.for_paper import for_paper
+    from fedlocal.report.tabular.for_paper import for_paper
 
     report = report_on([run(2.5, 0), run(3.25, 1)], ReportOptions())
     for_paper(report, ["epsilon"]).write(tmp_path, tmp_path / f"t.{kind}")

@@ -15,8 +15,8 @@ import fedlocal
 from fedlocal import Checkpointing, Evaluate, Goal
 from fedlocal.data.clients import draw_poisson
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.objective.private_gradients import PrivateGradients
-from fedlocal.objective.random_stream import Stream
+from fedlocal.objective.randomness.random_stream import Stream
+from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.privacy import ExamplePrivacy

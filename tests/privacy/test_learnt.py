@@ -20,7 +20,7 @@ from fedlocal.data import read_table
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy
 from fedlocal.rounds.privacy.accounting import Account
-from fedlocal.rounds.results.result_files import save_tensors
+from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.slots import Period
 from strategies.local_sgd import local_sgd
 from tests.privacy.closed_forms import gaussian_epsilon

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 import fedlocal
-from fedlocal.cli.provenance import load_origin, save_origin
-from fedlocal.rounds.checkpoints.lost_rounds import latest_next_checkpoint, next_checkpoint
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.rounds.privacy import ClientPrivacy
+from fedlocal.runs.checkpoints.lost_rounds import latest_next_checkpoint, next_checkpoint
 from fedlocal.tracking import TensorBoardTracker
 from fedlocal.utils import folder_lock
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures

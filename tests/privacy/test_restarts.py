@@ -11,13 +11,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.cli.provenance import load_origin, save_origin
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.callbacks import StopAtSignal
-from fedlocal.rounds.checkpoints import private_resume
-from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.rounds.cohort import work_of
 from fedlocal.rounds.extensions.server_training import of_server
 from fedlocal.rounds.ledger import load_ledger
@@ -26,6 +23,9 @@ from fedlocal.rounds.privacy.restarts import Restart, can_restart, restarted
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.rounds.synchronous import plan_round
+from fedlocal.runs.callbacks import StopAtSignal
+from fedlocal.runs.checkpoints import private_resume
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.slots.mixing import PrivateMean, private
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS, SIMULATE_PRIVATE

@@ -142,7 +142,7 @@ PRIVATE_LENGTH = (
 )
 KILL = """
 import os
-from fedlocal.rounds.callbacks import StopAtSignal
+from fedlocal.runs.callbacks import StopAtSignal
 StopAtSignal.on_round = lambda self, run: run.round == {} and os._exit(0)
 """
 # The ServerApp with two nodes in one process, which keep their states in the run's folder.
@@ -159,7 +159,7 @@ def serve(overrides, folder, **options):
 PRIVATE_ON_NODES = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['example']} uplink=topk runtime=flower"
 KILL_SERVER = """
 import os
-from fedlocal.rounds.callbacks import MetricsFile
+from fedlocal.runs.callbacks import MetricsFile
 log = MetricsFile.on_round
 MetricsFile.on_round = lambda self, run: os._exit(0) if run.round == 7 else log(self, run)
 """

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from torch.nn.functional import cross_entropy
 
-from fedlocal.rounds.checkpoints import legacy_behavior
+from fedlocal.runs.checkpoints import legacy_behavior
 from fedlocal.runtime import Vmapped
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.corrected_parts import KEPT, train

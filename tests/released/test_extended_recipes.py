@@ -10,8 +10,8 @@ from safetensors.torch import save_file
 
 from fedlocal import models
 from fedlocal.config.compose import compose
-from fedlocal.report.groups import groups_of
 from fedlocal.report.runs import read_run
+from fedlocal.report.selection.groups import groups_of
 from tests.cli.conftest import cli, here, summary  # noqa: F401 - fixtures
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_extended_recipes import DATA, KEYS, RUNS, SWEEP, write_inputs

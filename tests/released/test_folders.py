@@ -12,11 +12,11 @@ import torch
 from packaging.version import Version
 
 import fedlocal
-from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.command import main as report
-from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.results.result_files import write_summary
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
+from fedlocal.runs.results.result_files import write_summary
 from fedlocal.utils.formats import FORMAT, with_former_settings
 from partitions import storage
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures

@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 
 from fedlocal import Clock
 from fedlocal.rounds.ledger import Ledger, RoundRecord, save_ledger
-from fedlocal.rounds.results.retimed import replay
+from fedlocal.runs.results.retimed import replay
 from partitions import Partition
 from partitions.storage import save_npz
 

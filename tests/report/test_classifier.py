@@ -7,7 +7,7 @@ import pytest
 import statsmodels.api as sm
 from sklearn import metrics
 
-from fedlocal.report import classifier
+from fedlocal.report.analysis import classifier
 
 RNG = np.random.default_rng(0)
 # Rounded, so that some are equal.

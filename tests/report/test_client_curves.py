@@ -3,7 +3,7 @@
 import numpy as np
 import pandas as pd
 
-from fedlocal.report.client_curves import distribution, draw_clients, has_clients
+from fedlocal.report.figures.client_curves import distribution, draw_clients, has_clients
 from fedlocal.report.runs import FinishedRun, Group
 
 

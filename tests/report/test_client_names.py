@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.rounds.results.client_names import CLIENT_NAMES, read_client_names
+from fedlocal.runs.results.client_names import CLIENT_NAMES, read_client_names
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.stored import write_files
 from tests.report.test_unfinished import PATIENTS, ROWS, stopped  # noqa: F401 - fixture

@@ -6,11 +6,11 @@ import subprocess
 import pandas as pd
 import pytest
 
+from fedlocal.report.analysis.comparable import accuracy_of, comparable
 from fedlocal.report.command import main as report
-from fedlocal.report.comparable import accuracy_of, comparable
-from fedlocal.report.groups import groups_of
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import groups_of
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.reading import read_json
 from tests.report.folders import run_folder

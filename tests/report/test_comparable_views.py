@@ -6,12 +6,12 @@ import pytest
 from matplotlib import colormaps
 from matplotlib.colors import to_hex
 
-from fedlocal.report import heat_maps as drawing
 from fedlocal.report import write
-from fedlocal.report.heat_maps import heat_maps
-from fedlocal.report.page_curves import lines_of
-from fedlocal.report.page_tables import heat_tables, target_tables
-from fedlocal.report.panels import plot_of
+from fedlocal.report.figures import heat_maps as drawing
+from fedlocal.report.figures.heat_maps import heat_maps
+from fedlocal.report.figures.panels import plot_of
+from fedlocal.report.webpage.page_curves import lines_of
+from fedlocal.report.webpage.page_tables import heat_tables, target_tables
 from tests.report.folders import method_folder, run_folder
 from tests.report.test_page_tables import bold, cells, report
 

@@ -7,10 +7,16 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from fedlocal.report.analysis.comparison_keys import contest_of
+from fedlocal.report.analysis.uncertainty import (
+    Sample,
+    differences,
+    may_be_equal,
+    paired,
+    sign_flips,
+)
 from fedlocal.report.command import main as report
-from fedlocal.report.comparison_keys import contest_of
 from fedlocal.report.runs import Repeat
-from fedlocal.report.uncertainty import Sample, differences, may_be_equal, paired, sign_flips
 from tests.report.folders import amended, method_folder
 
 RNG = np.random.default_rng(0)

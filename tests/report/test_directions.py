@@ -7,8 +7,8 @@ import pytest
 import fedlocal
 import strategies
 from fedlocal.objective.metrics import TopK
+from fedlocal.report.analysis.final_metrics import direction
 from fedlocal.report.command import main as report
-from fedlocal.report.finals import direction
 from fedlocal.rounds.goal import larger_is_better
 from tests import ragged
 from tests.report.folders import run_folder

@@ -1,8 +1,8 @@
 import json
 
-from fedlocal.report.groups import groups_of
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import groups_of
 from tests.report.folders import run_folder
 
 

@@ -3,12 +3,12 @@ import json
 import pytest
 from matplotlib.image import imread
 
-from fedlocal.report import lines
-from fedlocal.report.for_paper import for_paper
-from fedlocal.report.groups import groups_of
-from fedlocal.report.heat_maps import HeatMap, draw_heat, heat_keys, heat_maps
+from fedlocal.report.figures import lines
+from fedlocal.report.figures.heat_maps import HeatMap, draw_heat, heat_keys, heat_maps
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.tabular.for_paper import for_paper
 from fedlocal.utils.reading import read_json
 from tests.report.folders import run_folder
 

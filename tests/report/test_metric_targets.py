@@ -3,9 +3,9 @@
 import pytest
 
 from fedlocal.report.command import main
-from fedlocal.report.page_tables import target_tables
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
+from fedlocal.report.webpage.page_tables import target_tables
 from tests.report.folders import run_folder
 
 # By accuracy the second method is ahead, and by perplexity the first.

@@ -2,7 +2,7 @@
 
 import json
 
-from fedlocal.report.curves import draw
+from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import Group, read_runs
 
 ROWS = (

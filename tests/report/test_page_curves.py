@@ -5,10 +5,10 @@ from base64 import b64decode
 import numpy as np
 import pytest
 
-from fedlocal.report import page_curves
-from fedlocal.report.groups import groups_of
-from fedlocal.report.page_curves import curve_charts
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.webpage import page_curves
+from fedlocal.report.webpage.page_curves import curve_charts
 from tests.report.folders import run_folder
 
 

@@ -3,9 +3,9 @@
 import html
 import re
 
-from fedlocal.report.page_tables import heat_tables, result_table, target_tables
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
+from fedlocal.report.webpage.page_tables import heat_tables, result_table, target_tables
 from tests.report.folders import run_folder
 
 

@@ -6,13 +6,13 @@ from math import nan
 import pytest
 from matplotlib.figure import Figure
 
-from fedlocal.report import panels
+from fedlocal.report.analysis.series import Series
 from fedlocal.report.command import main
-from fedlocal.report.groups import groups_of
-from fedlocal.report.lines import Design
-from fedlocal.report.panels import Curve, Plot, draw_groups
+from fedlocal.report.figures import panels
+from fedlocal.report.figures.lines import Design
+from fedlocal.report.figures.panels import Curve, Plot, draw_groups
 from fedlocal.report.runs import read_runs
-from fedlocal.report.series import Series
+from fedlocal.report.selection.groups import groups_of
 from tests.report.folders import run_folder
 
 SETTINGS = [

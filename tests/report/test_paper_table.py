@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.paper_table import paper_table, setting_columns
 from fedlocal.report.printing import PLAIN, spellings
+from fedlocal.report.tabular.paper_table import paper_table, setting_columns
 from tests.report.folders import amended, cells, method_folder, run_folder
 from tests.strategies_in_conf import FILES
 

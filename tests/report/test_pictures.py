@@ -1,9 +1,9 @@
 import numpy as np
 
-from fedlocal.report.graphs import graphs_of
-from fedlocal.report.groups import groups_of
-from fedlocal.report.partition_summary import MAX_CLIENTS, summarise_partitions
+from fedlocal.report.figures.graphs import graphs_of
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.webpage.partition_summary import MAX_CLIENTS, summarise_partitions
 from partitions import Partition
 from tests.report.folders import run_folder
 

@@ -1,12 +1,12 @@
 import pytest
 
+from fedlocal.report.analysis.series import AXES, last, metrics_of, series
 from fedlocal.report.command import main
-from fedlocal.report.curves import draw
-from fedlocal.report.groups import groups_of
-from fedlocal.report.page_curves import BAND
+from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
-from fedlocal.report.series import AXES, last, metrics_of, series
-from fedlocal.report.tables import tabulate_groups
+from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.tabular.tables import tabulate_groups
+from fedlocal.report.webpage.page_curves import BAND
 from tests.report.folders import run_folder
 
 BY_KEY = {axis.key: axis for axis in AXES}

@@ -5,11 +5,11 @@ import pandas as pd
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.groups import groups_of
-from fedlocal.report.heat_maps import default_metric
+from fedlocal.report.figures.heat_maps import default_metric
 from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import groups_of
 from fedlocal.report.show import print_rows, show_rounds
-from fedlocal.report.tables import (
+from fedlocal.report.tabular.tables import (
     for_reading,
     means,
     tabulate,

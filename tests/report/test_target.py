@@ -2,11 +2,11 @@ import re
 
 import pytest
 
-from fedlocal.report.groups import groups_of
-from fedlocal.report.page_tables import target_tables
+from fedlocal.report.analysis.target import automatic_target, goal_of, tabulate_target
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
-from fedlocal.report.target import automatic_target, goal_of, tabulate_target
+from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.webpage.page_tables import target_tables
 from tests.report.folders import run_folder
 
 

@@ -102,7 +102,7 @@ def test_a_killed_process_ends_the_run_and_it_resumes(tmp_path):
 
 DIES = """
 import os
-from fedlocal.rounds.callbacks import Callback
+from fedlocal.runs.callbacks import Callback
 
 class Once(Callback):
     def on_round(self, run):

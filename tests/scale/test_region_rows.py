@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.rounds.callbacks import Callback
-from fedlocal.rounds.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.rounds.extensions.base import Extension
+from fedlocal.runs.callbacks import Callback
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import leaves
 from strategies import hierarchical_fedavg

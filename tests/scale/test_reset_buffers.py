@@ -12,10 +12,10 @@ from fedlocal.flower.client.handlers import _stored_state
 from fedlocal.flower.node import Node
 from fedlocal.flower.records import write_state
 from fedlocal.rounds.attacks import ALIE
-from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
 from fedlocal.rounds.client_init import init_client
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.slots.inner import AdamW, Momentum
 from fedlocal.vectors.trees import leaves, repeat, tree_map
 from tests import ragged

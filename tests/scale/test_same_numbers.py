@@ -16,8 +16,8 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.extensions.order import extended
+from fedlocal.rounds.memory_needs import single_update_readers
 from fedlocal.rounds.reset_buffers import are_reset, without_buffers
-from fedlocal.rounds.retained import single_update_readers
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
 from fedlocal.slots.inner import SGD

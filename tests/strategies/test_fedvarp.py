@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.checkpoints.checkpoint import from_plain, to_plain
+from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain
 from fedlocal.slots.inner import ExponentialRate
 from fedlocal.slots.sampling import PoissonSampling
 from strategies import fedavg, fedvarp

@@ -10,7 +10,7 @@ from fedlocal.rounds.clock import Clock, RegionClock, Trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import load_ledger, pack_records, save_ledger, unpack_records
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.rounds.results.retimed import replay
+from fedlocal.runs.results.retimed import replay
 from fedlocal.slots.correction import NoCorrection
 from strategies import fedavg, hierarchical_fedavg
 from tests.oracles.regions import hierarchical_fedavg as oracle

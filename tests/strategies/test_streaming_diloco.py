@@ -8,7 +8,7 @@ from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import load_ledger, pack_records, save_ledger, unpack_records
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.rounds.results.retimed import replay
+from fedlocal.runs.results.retimed import replay
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.compress.masked import Fragments
 from fedlocal.slots.mixing.partial import PartialMean, in_parts

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from fedlocal.rounds.callbacks import MetricsFile
+from fedlocal.runs.callbacks import MetricsFile
 
 
 def write_rounds(folder: Path, count: int) -> list[dict]:

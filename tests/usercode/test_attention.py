@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from fedlocal import simulate
-from fedlocal.objective.keyed_random import Keyed
+from fedlocal.objective.randomness.keyed_random import Keyed
 from strategies import local_sgd
 
 QUERIES, KEYS, WIDTH = 5, 6, 3

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.objective.rowwise_check import is_rowwise
+from fedlocal.objective.checks.rowwise_check import is_rowwise
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd, mime

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal import simulate
+from fedlocal.objective.checks.model_traits import inspect
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.objective.model_traits import inspect
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
 from strategies import local_sgd, mime

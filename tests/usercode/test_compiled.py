@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from fedlocal import simulate
-from fedlocal.objective.uncompiled import uncompiled
+from fedlocal.objective.network.uncompiled import uncompiled
 from strategies import local_sgd
 
 

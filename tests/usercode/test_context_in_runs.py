@@ -11,8 +11,8 @@ from fedlocal import simulate
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.rounds.checkpoints.checkpoint import Checkpointing
 from fedlocal.rounds.privacy.checks import check_examples
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runtime import Vmapped
 from strategies import fedavg, fedprox, local_sgd, mime, scaffold
 from tests.choices import sample

@@ -20,7 +20,7 @@ import strategies
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.objective.dry_run import NOT_IN_PLACE
+from fedlocal.objective.checks.dry_run import NOT_IN_PLACE
 from fedlocal.objective.losses import MSE, CrossEntropy, squared_error
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd

@@ -9,7 +9,7 @@ import torch
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.cli.provenance import load_origin, save_origin
+from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.objective.context_argument import BY_NAME, takes_context
 from fedlocal.objective.loss_context import LossContext
 from fedlocal.objective.losses import MOON

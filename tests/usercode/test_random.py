@@ -13,8 +13,8 @@ from torch.utils.checkpoint import checkpoint
 from torchvision.ops import StochasticDepth
 
 from fedlocal import simulate
-from fedlocal.objective.keyed_random import Keyed
-from fedlocal.objective.random_stream import Stream
+from fedlocal.objective.randomness.keyed_random import Keyed
+from fedlocal.objective.randomness.random_stream import Stream
 from fedlocal.runtime import Vmapped
 from fedlocal.vectors.rng import Purpose, step_keys
 from strategies import local_sgd, mime

@@ -15,7 +15,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds import run_loop
-from fedlocal.rounds.results.run_result import result_of
+from fedlocal.runs.results.run_result import result_of
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
 from tests.usercode import mine, plain

@@ -27,9 +27,9 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.stratified_split import stratified_split
-from fedlocal.data.tables.other_rows import losses
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.schema_check import losses
 from fedlocal.data.tables.target import Target
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray

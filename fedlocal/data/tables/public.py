@@ -10,9 +10,9 @@ from pathlib import Path
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.inputs import Category, Kind, Range
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.other_rows import losses
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.rows import Rows
+from fedlocal.data.tables.schema_check import losses
 from fedlocal.data.tables.sheets import located
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean

@@ -15,10 +15,10 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.other_rows import say_losses
 from fedlocal.data.tables.preparation import Preparation, read_preparation
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.rows import Roles, Rows
+from fedlocal.data.tables.schema_check import say_losses
 from fedlocal.data.tables.sheets import located
 from fedlocal.data.tables.source import Source
 from fedlocal.data.tables.splits import at_random, by_date, ties_of

@@ -17,7 +17,7 @@ from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_run_spec
 from fedlocal.flower.refusals import Refused, kept_at_site
 from fedlocal.flower.runtime import is_masked
-from fedlocal.rounds.checkpoints.fingerprint import examples_digest, shared_digest
+from fedlocal.runs.checkpoints.fingerprint import examples_digest, shared_digest
 from fedlocal.utils.escaping import visible
 
 

@@ -14,8 +14,8 @@ from fedlocal.rounds.extensions.deadline import deadline_of
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.memory_needs import single_update_readers
 from fedlocal.rounds.messages.formats import link_noise
-from fedlocal.rounds.retained import single_update_readers
 from fedlocal.rounds.server import received_of, server_round
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.synchronous import plan_round

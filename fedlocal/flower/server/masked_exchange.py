@@ -18,8 +18,8 @@ from fedlocal.flower.secure.messages import (
     write_offer_request,
 )
 from fedlocal.flower.server.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask
-from fedlocal.flower.server.roll_call import LONGEST_PAUSE, RollCall
 from fedlocal.flower.server.round_requests import Request
+from fedlocal.flower.server.site_registry import LONGEST_PAUSE, RollCall
 from fedlocal.utils.arrays import FloatArray
 
 log = logging.getLogger(__name__)

@@ -16,8 +16,8 @@ from fedlocal.flower.secure.summands import Summands, of_gradients, of_uploads
 from fedlocal.flower.server.masked_exchange import MaskedExchange, OutOfRange
 from fedlocal.flower.server.masked_rounds import MaskedRounds
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.roll_call import RollCall
 from fedlocal.flower.server.round_requests import RemoteClients, round_requests
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.rounds.extensions.guard import Guarded, guard_of
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState

@@ -11,8 +11,8 @@ from torch import Tensor
 from fedlocal.flower.node import FRESH, clients_of
 from fedlocal.flower.node_models import closing_records
 from fedlocal.flower.server.quorum import gather
-from fedlocal.flower.server.roll_call import RollCall
 from fedlocal.flower.server.round_requests import Request, request_contents, round_requests
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.flower.sites import named
 from fedlocal.rounds.evaluations.evaluated_model import (
     consensus,

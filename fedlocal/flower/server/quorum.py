@@ -9,8 +9,8 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedlocal.flower.refusals import CHANGES, cause_of
-from fedlocal.flower.server.roll_call import LONGEST_PAUSE, RollCall
 from fedlocal.flower.server.round_requests import Read, Request, settle
+from fedlocal.flower.server.site_registry import LONGEST_PAUSE, RollCall
 from fedlocal.flower.sites import named
 from fedlocal.flower.transport import exchange
 from fedlocal.rounds.simulation import Simulation

@@ -13,7 +13,6 @@ from fedlocal.flower.node import FRESH, partitions_of
 from fedlocal.flower.records import read_score
 from fedlocal.flower.server.attendance import site_entries
 from fedlocal.flower.server.quorum import gather
-from fedlocal.flower.server.roll_call import RollCall
 from fedlocal.flower.server.round_requests import (
     Read,
     RemoteClients,
@@ -24,6 +23,7 @@ from fedlocal.flower.server.round_requests import (
     upload_reader,
 )
 from fedlocal.flower.server.site_data import DataChanged, unadopted
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.flower.sites import are_numbered
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import client_metrics
@@ -31,9 +31,9 @@ from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import link_noise
-from fedlocal.rounds.results.sites import OnSites
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.sites import OnSites
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import expand, stack

@@ -6,7 +6,6 @@ from pathlib import Path
 import torch
 from flwr.serverapp import Grid
 
-from fedlocal.api.local_run import CHECKPOINT
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import outline
@@ -15,16 +14,17 @@ from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.server.node_overrides import with_preparation
 from fedlocal.flower.server.remote_population import needs_all_sites
-from fedlocal.flower.server.roll_call import RollCall
 from fedlocal.flower.server.round_requests import RemoteClients
 from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.flower.sites import Site, load_sites, named
-from fedlocal.rounds.checkpoints.checkpoint import load_checkpoint
-from fedlocal.rounds.checkpoints.fingerprint import shared_digest
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.metrics import check_measured, empty_columns
-from fedlocal.rounds.results.result_files import SUMMARY
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import shared_digest
+from fedlocal.runs.local_run import CHECKPOINT
+from fedlocal.runs.results.result_files import SUMMARY
 
 log = logging.getLogger(__name__)
 

@@ -10,10 +10,6 @@ from typing import Any
 from flwr.serverapp import Grid
 from omegaconf import DictConfig
 
-from fedlocal.api.local_run import CHECKPOINT
-from fedlocal.cli.kept_settings import keep_settings
-from fedlocal.cli.provenance import FILE, check_same, load_origin, origin_of
-from fedlocal.cli.run import remove_checkpoint, run_job
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import Composed, about, compose
 from fedlocal.config.unused_settings import with_lengths
@@ -22,7 +18,6 @@ from fedlocal.flower.server.attendance import attendance_lines, site_entries
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.roll_call import RollCall
 from fedlocal.flower.server.run_start import meet_sites, new_roll_call, restore_sites
 from fedlocal.flower.server.site_data import (
     DataChanged,
@@ -30,20 +25,25 @@ from fedlocal.flower.server.site_data import (
     build_with_counts,
     check_changes,
 )
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.flower.sites import SITES, STOP, Stopped
-from fedlocal.rounds.checkpoints.checkpoint import (
+from fedlocal.jobs.kept_settings import keep_settings
+from fedlocal.jobs.provenance import FILE, check_same, load_origin, origin_of
+from fedlocal.jobs.run import remove_checkpoint, run_job
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.ledger import RoundRecord, load_ledger
+from fedlocal.rounds.run_loop import with_whole_stacks
+from fedlocal.runs.checkpoints.checkpoint import (
     Checkpoint,
     has_checkpoint,
     load_checkpoint,
     save_checkpoint,
 )
-from fedlocal.rounds.checkpoints.fingerprint import identity_of
-from fedlocal.rounds.checkpoints.private_resume import as_resumed
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models
-from fedlocal.rounds.ledger import RoundRecord, load_ledger
-from fedlocal.rounds.results.result_files import SUMMARY, read_divergence
-from fedlocal.rounds.results.run_result import result_of
-from fedlocal.rounds.run_loop import with_whole_stacks
+from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.checkpoints.private_resume import as_resumed
+from fedlocal.runs.local_run import CHECKPOINT
+from fedlocal.runs.results.result_files import SUMMARY, read_divergence
+from fedlocal.runs.results.run_result import result_of
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.escaping import visible

@@ -14,7 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.runtime import is_masked
-from fedlocal.flower.server.roll_call import RollCall
+from fedlocal.flower.server.site_registry import RollCall
 from fedlocal.flower.sites import Site, are_numbered
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.region_rows import initial_server

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective import Objective
-from fedlocal.objective.evaluation_state import has_only_known_code
+from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, agree
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.precision import comparable
-from fedlocal.objective.rowwise_check import SMALL_BATCH, agree
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree, leaves
 

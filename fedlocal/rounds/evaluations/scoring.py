@@ -17,9 +17,9 @@ from fedlocal.objective.accuracy import Count, count_right, rule_of
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metric_counts import MetricCounts
 from fedlocal.objective.metrics import R2, Evaluated
-from fedlocal.objective.target_weights import is_mean_over_tokens, target_weights
+from fedlocal.objective.steps.target_weights import is_mean_over_tokens, target_weights
+from fedlocal.rounds.evaluations.batched_metrics import can_be_summed, part_size
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, State, value_of
-from fedlocal.rounds.evaluations.in_parts import can_be_summed, part_size
 from fedlocal.rounds.evaluations.model_outputs import evaluation_key, outputs
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number, check_whole

@@ -11,7 +11,7 @@ from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
 from fedlocal.rounds.extensions.diagnostics import NAMES, Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import Guarded
-from fedlocal.rounds.extensions.needs import EnoughUpdates, Epsilon, Observes, Polls
+from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Observes, Polls
 from fedlocal.rounds.extensions.quorum import AtQuorum
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.extensions.server_training import ServerTrains

@@ -1,6 +1,6 @@
 """Serialize uploads and broadcasts to exactly the bytes that the ledger counts.
 
-Personal parameters are never sent: `objective/model.py` splits them off at construction.
+Personal parameters are never sent: `objective/network/model.py` splits them off at construction.
 """
 
 import numpy as np

@@ -10,11 +10,11 @@ from torch import Tensor
 
 from fedlocal.data.clients import held_mask
 from fedlocal.data.target_check import blocks_of
+from fedlocal.objective.checks.dry_run import failing_as
+from fedlocal.objective.checks.padding_check import is_mean
 from fedlocal.objective.context_argument import name_of
-from fedlocal.objective.dry_run import failing_as
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import BATCH_NORMS
-from fedlocal.objective.padding_check import is_mean
 from fedlocal.objective.precision import comparable
 from fedlocal.rounds.extensions.availability import Availability, availability_of
 from fedlocal.rounds.extensions.deadline import deadline_of

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedlocal.objective.private_gradients import PrivateGradients
+from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Availability, availability_of
 from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.privacy.accounting import (

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedlocal.objective.private_gradients import PrivateGradients
+from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.privacy.accounting import (
     Account,
     FixedSizeCohorts,

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.rounds.checkpoints.changed_values import settings_of
+from fedlocal.runtime.changed_values import settings_of
 from fedlocal.slots.component import Component
 from fedlocal.slots.custom import is_core
 from fedlocal.slots.strategy import Strategy

@@ -19,10 +19,10 @@ from fedlocal.data.tables.inputs import Number
 from fedlocal.data.tables.machines.first_line import read_named
 from fedlocal.data.tables.missing import say_codes
 from fedlocal.data.tables.notation import Notation, with_names
-from fedlocal.data.tables.other_rows import say_losses
 from fedlocal.data.tables.overview import overview_here
 from fedlocal.data.tables.preparation import COLUMNS, Preparation, read_preparation
 from fedlocal.data.tables.public import Public
+from fedlocal.data.tables.schema_check import say_losses
 from fedlocal.data.tables.sheets import check_columns, located
 from fedlocal.data.tables.splits import groups_of
 from fedlocal.data.tables.target import Target

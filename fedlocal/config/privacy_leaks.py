@@ -1,0 +1,64 @@
+"""Find private examples that preprocessing or initial weights use, for the privacy accounting."""
+
+from collections.abc import Iterator, Mapping
+from math import inf
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig
+
+from fedlocal.config.arguments import OF_EVERY_DATASET
+from fedlocal.config.data import VALIDATION
+from fedlocal.data.dataset import Dataset
+from fedlocal.rounds.privacy.accounting import Learnt
+from fedlocal.rounds.privacy.leakage import taken_exactly
+from fedlocal.runs.results.result_files import SUMMARY
+from fedlocal.utils.reading import read_json
+
+OURS = "fedlocal.data."
+# Keys that name the files of our datasets.
+FILES = ("_target_", "path", "root", "repo")
+
+
+def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:
+    """Return which sets were split off the clients' examples; None if a loader does not say.
+
+    Args:
+        dataset: The dataset.
+        target: `_target_` of its loader.
+    """
+    return dataset.set_aside if target.startswith(OURS) or dataset.set_aside else None
+
+
+def learnt_by_data(dataset: Dataset) -> Iterator[Learnt]:
+    """Yield the privacy cost of the preprocessing statistics of the clients' examples."""
+    if dataset.learnt:
+        yield taken_exactly(dataset.learnt)
+
+
+def learnt_by_weights(cfg: DictConfig) -> Iterator[Learnt]:
+    """Yield the privacy cost of the run behind the initial weights, if it had the same examples."""
+    if cfg.model.initial_weights is None:
+        return
+    folder = Path(cfg.model.initial_weights).parent
+    if not (folder / SUMMARY).is_file():
+        return
+    summary = read_json(folder / SUMMARY)
+    before = (summary.get("config") or {}).get("dataset")
+    if not isinstance(before, Mapping) or _source(before) != _source(cfg.dataset):
+        return
+    report = summary.get("privacy") or {}
+    epsilon = report.get("epsilon")
+    yield Learnt(
+        f"the initial weights, by the run on the same data in {folder}",
+        inf if epsilon is None else float(epsilon),
+        "weights trained on other data have no privacy cost",
+        report.get("delta", 0.0),
+    )
+
+
+def _source(dataset: Mapping[str, Any]) -> dict[str, str]:
+    """Return the settings by which a dataset finds its examples."""
+    ours = str(dataset["_target_"]).startswith(OURS)
+    keys = FILES if ours else sorted({*dataset} - {VALIDATION, *OF_EVERY_DATASET})
+    return {key: str(dataset.get(key)) for key in keys}

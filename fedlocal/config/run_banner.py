@@ -1,0 +1,163 @@
+"""Print the description of a run or sweep at its start."""
+
+from collections.abc import Iterator, Mapping
+from math import ceil
+from typing import Any
+
+from fedlocal.config.build import Job
+from fedlocal.data.clients import held_mask
+from fedlocal.rounds.attacks import Attack, NoAttack
+from fedlocal.rounds.extensions.attack import attack_of
+from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
+from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
+from fedlocal.runs.results.devices import describe_devices
+from fedlocal.slots import Period
+from fedlocal.slots.capabilities import DrawsEpochs
+from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
+from fedlocal.slots.period.around import Around, Grace
+from fedlocal.slots.period.divided import Divided
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.plurals import count_of
+from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.trees import leaves
+
+PERSONAL = (
+    "; test acc is the mean over the personalized models, each tested on the data of all"
+    " clients; evaluate.clients=true tests each model on its own client's data"
+)
+
+
+def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
+    """Print the preprocessing of tabular data, and what the run trains; see `headline`.
+
+    `about` is the run's description, from `fedlocal.config.compose.about`.
+    """
+    choices = about["choices"] | {"model": _network(about["choices"], about["config"]["model"])}
+    notes = *_advise_on_split(job), *_evaluations(job, choices), *_memory(job, choices)
+    for line in (*_prepared(job), headline(job, choices), *notes):
+        print(visible(line), flush=True)
+
+
+def print_sweep_lines(job: Job) -> None:
+    """Print the preprocessing of tabular data and the device, once per sweep."""
+    lines = *_prepared(job, alone=False), *_advise_on_split(job), describe_devices(job.simulation)
+    for line in filter(NOTICES.is_new, lines):
+        print(visible(line), flush=True)
+
+
+def _advise_on_split(job: Job) -> list[str]:
+    return [job.split_advice] if job.split_advice else []
+
+
+def _network(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
+    """Return the model's option, with the name and the weights of a library's network."""
+    name = choices["model"]
+    if name in ("timm", "torchvision"):
+        name = f"{name} {model.get('name')}"
+    return f"pretrained {name}" if model.get("pretrained") is True else name
+
+
+def _prepared(job: Job, alone: bool = True) -> tuple[str, ...]:
+    """Return the lines that describe tabular data; a sweep's jobs may have different clients."""
+    table = job.overview
+    overview = () if table is None else table.lines(each=alone or table.natural)
+    return () if job.preparation is None else (*job.preparation.lines(), *overview)
+
+
+def _evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
+    """Return a line on the evaluation size, for datasets that evaluate a subset by default."""
+    sim = job.simulation
+    if choices["dataset"] not in ("tokens", "instructions"):
+        return ()
+    sets = {"training": sim.train, "test": sim.test, "validation": sim.validation}
+    sizes = {name: one.y for name, one in sets.items() if one is not None}
+    windows = ", ".join(f"{len(y):,} {name}" for name, y in sizes.items())
+    count = -(-sim.rounds // sim.evaluate.every)
+    return (
+        f"{count_of(count, 'evaluation')} of {sum(y.numel() for y in sizes.values()):,} tokens"
+        f"{'' if count == 1 else ' each'}: {windows} windows"
+        " (evaluate.every, evaluate.train_examples, dataset.test_windows)",
+    )
+
+
+def _memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
+    """Yield lines on the parts of a large run that keep every update or old states in memory."""
+    from rich.filesize import decimal
+
+    sim = job.simulation
+    members = ceil(sim.participation * len(sim.clients))
+    if not is_large(members, len(sim.start)):
+        return
+    runtime = (
+        [] if job.engine is None and trains_in_groups(sim) else [f"runtime={choices['runtime']}"]
+    )
+    if not has_cohorts(sim):
+        readers, runtime = ["timing=asynchronous"], []
+    else:
+        readers = single_update_readers(sim) + runtime
+    if readers:
+        yield (
+            f"memory: a round holds the updates of all {members:,} clients"
+            f" ({decimal(members * sim.start.nbytes)} and copies), for {', '.join(readers)}"
+        )
+    best = [] if sim.keep_best is None else ["checkpoint.best"]
+    callbacks = [f"the callback {name}" for name in snapshot_keepers(job.callbacks)]
+    state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    if state and (readers := old_state_readers(sim) + callbacks + best + runtime):
+        yield (
+            f"memory: a round also holds earlier states of its clients"
+            f" ({decimal(members * state)}), for {', '.join(readers)}"
+        )
+
+
+def headline(job: Job, choices: Mapping[str, str]) -> str:
+    """Return one line that says what a run trains, and on which device.
+
+    Args:
+        job: The run.
+        choices: The option of each group.
+    """
+    sim = job.simulation
+    split, method = choices["partition"], choices["strategy"]
+    method += f" with {inner}" if (inner := choices.get("inner")) else ""
+    loss = f", loss {choices['loss']}" if choices.get("loss", "auto") != "auto" else ""
+    held_out = [] if sim.client_test is None else sim.client_test.rows
+    tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
+    note = PERSONAL if sim.has_personal and not held_out else ""
+    note += "" if (attack := attack_of(sim)) is None else f"; {_described(attack, choices)}"
+    examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")
+    parameters = count_of(len(sim.start), "parameter", ",")
+    return (
+        f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
+        f" {count_of(len(sim.clients), 'client')} by {split} partition, {method},"
+        f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
+        f" {describe_devices(sim, job.engine)}"
+    )
+
+
+def _described(attack: Attack, choices: Mapping[str, str]) -> str:
+    if isinstance(attack, NoAttack):
+        return f"all clients are honest, and metrics over clients leave out {attack.names}"
+    option = choices.get("attack", "own")
+    return f"{type(attack).__name__ if option == 'own' else option} by {attack.names}"
+
+
+def _steps(period: Period) -> str:
+    """Return the number of local steps between two synchronizations, as text."""
+    if isinstance(period, ConstantPeriod):
+        return f"H={period.period}"
+    if isinstance(period, Epochs):
+        is_drawn = period.max_epochs is not None and opted_in(period, "steps", DrawsEpochs)
+        most = f" to {period.max_epochs}" if is_drawn else ""
+        return f"{period.epochs:g}{most} local epoch{'s' * (period.epochs != 1 or bool(most))}"
+    if isinstance(period, Around):
+        return f"{'' if isinstance(period, Grace) else 'up to '}{_steps(period.within)}"
+    if isinstance(period, Divided):
+        return f"H={period.period} over {count_of(period.parts, 'round')}"
+    if not isinstance(period, SwitchPeriod):
+        return str(period)
+    first = f" (at first {period.before})" if period.at else ""
+    return f"H={period.after}{first}"

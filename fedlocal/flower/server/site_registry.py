@@ -1,0 +1,256 @@
+"""Find the node of each site, at the start of a run and whenever a site is missing."""
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from time import monotonic, sleep
+from uuid import uuid4
+
+from flwr.serverapp import Grid
+
+from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
+from fedlocal.flower.records import RunSpec
+from fedlocal.flower.server.objections import objection_to
+from fedlocal.flower.sites import RESUMABLE, STOP, Site, Stopped, named, save_sites
+from fedlocal.flower.transport import Machine, NodesMissing, exchange
+from fedlocal.runs.results.result_files import SUMMARY
+from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.plurals import count_of
+
+log = logging.getLogger(__name__)
+
+# Node id of a site that has not completed the handshake.
+NO_NODE = 0
+# Seconds for which a run that could start still waits for its other sites.
+GRACE_SECONDS = 15.0
+# Longest pause in seconds between two looks for nodes, and between two handshakes with a node that
+# was left out.
+LONGEST_PAUSE, LONGEST_RETRY = 4.0, 60.0
+
+
+@dataclass
+class _LeftOut:
+    """A node that cannot take part, and when it is asked again."""
+
+    objection: Objection
+    pause: float
+    until: float
+
+
+@dataclass(eq=False)
+class RollCall:
+    """The sites of a run and their present nodes.
+
+    Attributes:
+        grid: Flower's access to its nodes.
+        run_spec: The specification from which the server and the nodes build the run.
+        timeout_seconds: Time limit of a node's answer.
+        patience_seconds: How long the run waits for sites that it needs.
+        token: Token of the run; a node never mixes the states of two runs.
+        sites: The sites by partition id, [W]; empty until `meet` has found them in a new run.
+        names: The sites' names in the deployment, for those that have not answered yet.
+        outline: How the server reads tables; every site must read them alike.
+        folder: The run's folder, for `sites.json` and the request to stop; None for neither.
+        greetings: The latest handshake of each site that has a node, by partition id.
+    """
+
+    grid: Grid
+    run_spec: RunSpec
+    timeout_seconds: float = 600.0
+    patience_seconds: float = 600.0
+    token: str = field(default_factory=lambda: uuid4().hex)
+    sites: list[Site] = field(default_factory=list)
+    names: Sequence[str] = ()
+    outline: str = ""
+    folder: Path | None = None
+    greetings: dict[int, Greeting] = field(default_factory=dict, init=False)
+    _left_out: dict[int, _LeftOut] = field(default_factory=dict, init=False)
+    # Number of partitions according to each node, while a new run has not settled it.
+    _claims: dict[int, int] | None = field(default=None, init=False)
+    _absent: set[int] = field(default_factory=set, init=False)
+
+    def node_of(self, partition: int) -> int:
+        """Return Flower's id of a site's latest node."""
+        greeting = self.greetings.get(partition)
+        return NO_NODE if greeting is None else greeting.machine.node
+
+    def machines(self) -> tuple[Machine, ...]:
+        """Return the sites as a checkpoint stores them."""
+        return tuple(
+            Machine(self.node_of(p), p, len(self.sites), site.examples, site.outline)
+            for p, site in enumerate(self.sites)
+        )
+
+    def meet(self, needed: Callable[[int], int], expected: int | None = None) -> None:
+        """Wait until enough sites are connected.
+
+        Args:
+            needed: Returns how many sites the run needs, given their number W.
+            expected: W of a new run until the nodes have stated it.
+
+        Raises:
+            NodesMissing: Too few sites connect in time. Raised immediately if every site has
+                answered, and too many of them cannot run this job.
+            Stopped: The operator has asked the run to stop.
+        """
+        is_new, began, pause, said = not self.sites, monotonic(), 0.5, ""
+        if is_new:
+            self._claims = {}
+            self._resize(expected or len(self.names) or 1)
+        while True:
+            present = self._connect()
+            count, waited = len(self.sites), monotonic() - began
+            is_complete = len(present) + len(self._lasting()) >= count
+            # Without a node, the number of sites is only a guess.
+            least = needed(count) if present or not is_new else count
+            is_time = waited >= min(GRACE_SECONDS, self.patience_seconds)
+            if len(present) >= least and (is_complete or is_time):
+                break
+            missing = [site for p, site in enumerate(self.sites) if p not in present]
+            self.mark_awaited({*range(count)} - present)
+            if self._is_folder_free():
+                self.save()
+            if is_complete:
+                raise NodesMissing(f"the run is refused by {self._refusals()}")
+            if waited > self.patience_seconds:
+                raise self.missing_error(missing, least)
+            is_known = present or expected or self.names or not is_new
+            if said != (said := f"waiting for {named(missing) if is_known else 'the sites'}"):
+                print(said, flush=True)
+            self.wait(pause)
+            pause = min(2 * pause, LONGEST_PAUSE)
+        self._claims = None
+        self.mark_awaited(())
+
+    def present(self) -> set[int]:
+        """Return the partitions whose sites can be asked now; warn when a site has gone."""
+        present = self._connect()
+        absent = {*range(len(self.sites))} - present
+        for partitions, news in (
+            (absent - self._absent, "absent"),
+            (self._absent - absent, "back"),
+        ):
+            for partition in sorted(partitions):
+                log.warning("site %s is %s", self.sites[partition].name, news)
+        self._absent = absent
+        return present
+
+    def dismiss(self, partition: int) -> None:
+        """Require a new handshake of a site before it is asked again."""
+        self.greetings.pop(partition, None)
+
+    def wait(self, seconds: float) -> None:
+        """Pause; raise Stopped if the operator has asked the run to stop."""
+        self.check_stop()
+        sleep(seconds)
+
+    def check_stop(self) -> None:
+        """Raise Stopped if the operator has asked the run to stop."""
+        if self.folder is not None and (self.folder / STOP).exists():
+            raise Stopped
+
+    def mark_awaited(self, partitions: Collection[int]) -> None:
+        """Record which sites the run is waiting for."""
+        for partition, site in enumerate(self.sites):
+            site.is_awaited = partition in partitions
+
+    def save(self) -> None:
+        """Write the sites into the run's folder."""
+        if self.folder is not None:
+            save_sites(self.folder, self.sites)
+
+    def missing_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
+        """Return the error of a run whose patience with these sites has ended."""
+        refusals = f"; it is refused by {self._refusals()}" if self._lasting() else ""
+        return NodesMissing(
+            f"the run needs {count_of(needed, 'site')}, and has had no usable answer from"
+            f" {named(missing)} for {self.patience_seconds:g} s (runtime.patience_seconds)"
+            f"{refusals}. {RESUMABLE}"
+        )
+
+    def _is_folder_free(self) -> bool:
+        """Return whether the folder holds neither a finished run nor one that is going on."""
+        folder = self.folder
+        return folder is not None and not (folder / SUMMARY).exists() and not is_in_use(folder)
+
+    def _connect(self) -> set[int]:
+        """Greet unknown nodes if a site lacks one; return the partitions with a connected node.
+
+        A connected node is never replaced, because it holds the clients' state and its local data.
+        """
+        nodes = [*self.grid.get_node_ids()]
+        online, now = {*nodes}, monotonic()
+        # A node that returns may have been repaired, or may have other data.
+        self._left_out = {node: one for node, one in self._left_out.items() if node in online}
+        self.greetings = {p: one for p, one in self.greetings.items() if one.machine.node in online}
+        known = {one.machine.node for one in self.greetings.values()}
+        known |= {node for node, one in self._left_out.items() if now < one.until}
+        unknown = [node for node in nodes if node not in known]
+        if unknown and len(self.greetings) < len(self.sites):
+            self._greet(unknown)
+        return {*self.greetings}
+
+    def _greet(self, nodes: list[int]) -> None:
+        contents = dict.fromkeys(nodes, write_handshake(self.run_spec, self.token))
+        replies = exchange(self.grid, "query", contents, "hello", self.timeout_seconds)
+        answers = {node: read_greeting(node, content) for node, content in replies.items()}
+        greetings = [one for node in nodes if isinstance(one := answers.get(node), Greeting)]
+        if self._claims is not None and greetings:
+            self._claims |= {one.machine.node: one.machine.num_partitions for one in greetings}
+            votes = Counter(self._claims.values())
+            # It takes a majority of the deployment's sites to overrule their number.
+            votes[len(self.names)] += len(self.names) // 2
+            self._resize(max(votes, key=lambda n: (votes[n], n == len(self.sites), n)))
+        for node in nodes:
+            if not isinstance(answer := answers.get(node), Greeting):
+                self._leave_out(node, answer or Objection("it has not answered the handshake"))
+        # Admit the most common outline first, so that a site that differs is the one left out.
+        outlines = Counter(one.machine.outline for one in greetings)
+        for greeting in sorted(greetings, key=lambda one: -outlines[one.machine.outline]):
+            known = self.sites, self.greetings, self.outline, self._claims is None
+            if (objection := objection_to(greeting, *known)) is None:
+                self._admit(greeting)
+            else:
+                objection = objection._replace(site=greeting.name, version=greeting.version)
+                self._leave_out(greeting.machine.node, objection)
+
+    def _resize(self, count: int) -> None:
+        """Begin again with another number of sites."""
+        if count != len(self.sites):
+            names = self.names if len(self.names) == count else map(str, range(count))
+            self.sites, self.greetings, self._left_out = [*map(Site, names)], {}, {}
+
+    def _admit(self, greeting: Greeting) -> None:
+        machine = greeting.machine
+        self.greetings[machine.partition] = greeting
+        self._left_out.pop(machine.node, None)
+        site = self.sites[machine.partition]
+        site.name, site.version, site.device = greeting.name, greeting.version, greeting.device
+        site.outline, site.keeps_models = site.outline or machine.outline, greeting.keeps_models
+        site.note_answer()
+
+    def _leave_out(self, node: int, objection: Objection) -> None:
+        before = self._left_out.get(node)
+        if before is None or before.objection != objection:
+            log.warning("%s is left out: %s", _name(node, objection), objection.reason)
+        pause = 1.0 if before is None else min(2 * before.pause, LONGEST_RETRY)
+        self._left_out[node] = _LeftOut(objection, pause, monotonic() + pause)
+        for partition, site in enumerate(self.sites):
+            if site.name == objection.site and partition not in self.greetings:
+                site.version = objection.version
+
+    def _lasting(self) -> dict[int, Objection]:
+        """Return the objections to the nodes that cannot run this job."""
+        return {n: one.objection for n, one in self._left_out.items() if one.objection.is_lasting}
+
+    def _refusals(self) -> str:
+        names: dict[str, list[str]] = {}
+        for node, objection in self._lasting().items():
+            names.setdefault(objection.reason, []).append(_name(node, objection))
+        return "; and by ".join(f"{', '.join(who)}: {reason}" for reason, who in names.items())
+
+
+def _name(node: int, objection: Objection) -> str:
+    return f"site {objection.site}" if objection.site else f"node {node}"

@@ -1,0 +1,271 @@
+"""Keep the settings of a resumed run whose defaults have changed since the run began."""
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal._compat.added_keys import is_added
+from fedlocal.config.arguments import override_text
+from fedlocal.config.baselines import override_key
+from fedlocal.config.errors import ConfigError
+from fedlocal.config.named_clients import NATURAL, take_open_settings, use_natural
+from fedlocal.config.own_clients import TABLE
+from fedlocal.config.protocol import record_changes
+from fedlocal.jobs.provenance import FILE, TARGET, Origin, is_bound, load_origin, same_part
+from fedlocal.jobs.same_command import has_value, is_same_command
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.formats import (
+    BROUGHT,
+    FORMAT,
+    KNOWN,
+    READING,
+    find_lacking_settings,
+    parse_release,
+    with_former_settings,
+)
+from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.source_code import hash_own_sources
+from fedlocal.utils.version import __version__
+
+log = logging.getLogger(__name__)
+
+# Keys for the length of a run.
+LENGTH = ("rounds", "steps")
+# Keys whose null a run replaces by what its data and method give, and stores.
+CHOSEN = ("K", "evaluate.clients", "goal.metric")
+# Keys that the server of a deployment sets to what its nodes report at each start.
+REPORTED = ("dataset.sizes", "dataset.tested", "dataset.learnt")
+ON_NODES = "fedlocal.data.on_nodes"
+# Hydra's record of a sweep, in its folder.
+SWEEP = "multirun.yaml"
+# The version that began a sweep, in its folder, if other code has resumed the sweep.
+BEGAN = "began.json"
+
+
+def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
+    """Give a resumed run the defaults that it began with, and return them as overrides.
+
+    A default may follow from the length of the run, or change in a later version.
+
+    Args:
+        cfg: Configuration of the run; changed in place.
+        overrides: Its overrides.
+        folder: Folder of the run. If it holds none that was given the same settings, only the
+            clients and the reading of an earlier version or of its sweep are kept.
+
+    Raises:
+        ConfigError: The origin of the run in the folder cannot be read.
+    """
+    before = _origin(folder) if (folder / FILE).is_file() else None
+    is_job = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
+    began = record_first_version(folder.parent) if is_job else None
+    if before is None or not is_same_command(before, cfg, overrides):
+        first = before or (_first_job(folder.parent) if is_job else None)
+        return [] if first is None else _keep_data(cfg, overrides, folder, first, began)
+    clients = _keep_clients(cfg, flatten(before.config))
+    kept = {
+        key: value
+        for key, value in (
+            _defaults(before, overrides) | _complete_settings(before, cfg, overrides)
+        ).items()
+        if not has_value(cfg, key, value) and _is_own(cfg, key)
+    }
+    own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
+    for key, value in kept.items():
+        OmegaConf.update(cfg, key, value, force_add=True)
+    lines = {key: f"{key}={override_text(value)}" for key, value in kept.items()}
+    if told := [line for key, line in lines.items() if key not in own]:
+        log.warning("%s keeps %s, as it did at its start", folder, " ".join(told))
+        record_changes(cfg, {key: line for key, line in lines.items() if key not in own})
+    return [*clients, *lines.values()]
+
+
+def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> Path | None:
+    """Return the file that records how a resumed run read its table; None if there is none.
+
+    A run that has no round yet reads the table anew, and so does one of format 3.
+    """
+    # Help and completion import this file, and need no torch.
+    from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+    from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
+    from fedlocal.runs.local_run import CHECKPOINT
+
+    path = folder / PREPARATION
+    if cfg.dataset.get(TARGET) != TABLE or not has_checkpoint(folder / CHECKPOINT):
+        return None
+    if not path.is_file() or not is_same_command(_origin(folder), cfg, overrides):
+        return None
+    try:
+        return path if read_preparation(path).layouts else None
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+
+
+def _keep_data(
+    cfg: DictConfig, overrides: Sequence[str], folder: Path, first: Origin, began: str | None
+) -> list[str]:
+    """Keep the clients, added keys and reading that a run or sweep began with; return overrides.
+
+    Args:
+        cfg: Configuration of the run; changed in place.
+        overrides: Its overrides, whose settings stay.
+        folder: Folder of the run.
+        first: Origin of the run in the folder, or else of the first job of its sweep.
+        began: Version that began the sweep, if other code of fedlocal did.
+    """
+    if began is None and not _has_other_code(first):
+        return []
+    version = began or first.versions["fedlocal"]
+    is_former = _is_former(version) or _is_former(first.versions["fedlocal"])
+    kept = [*(_keep_clients(cfg, {}) if is_former else ()), *_keep_added_keys(cfg, first)]
+    reading = None if READING in map(override_key, overrides) else _reading(cfg, first, version)
+    if reading in (None, OmegaConf.select(cfg, READING)):
+        return kept
+    OmegaConf.update(cfg, READING, reading)
+    log.warning(
+        "%s uses %s=%s, which is how fedlocal %s read the data", folder, READING, reading, version
+    )
+    return [*kept, f"{READING}={reading}"]
+
+
+def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
+    """Give a user's `_target_` the keys that it got in the first job; return them as overrides."""
+    stored, present = flatten(first.config), _flatten_unresolved(cfg)
+    given, lines = set(map(override_key, first.overrides)), list[str]()
+    for key in (key for key in stored if is_added(key) and key not in {*present, *given}):
+        target = f"{key.rpartition('.')[0]}.{TARGET}"
+        if stored.get(target) == present.get(target) and not str(stored.get(target)).startswith(
+            KNOWN
+        ):
+            OmegaConf.update(cfg, key, stored[key], force_add=True)
+            lines.append(f"{key}={override_text(stored[key])}")
+    return lines
+
+
+def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
+    """Keep the data from deciding the partition and `K` again; return the same as overrides.
+
+    Args:
+        cfg: Configuration of the run; changed in place.
+        stored: Settings that the run began with; none leaves the defaults, as up to version 0.4.
+    """
+    keys, scheme, lines = take_open_settings(cfg), f"partition.{TARGET}", list[str]()
+    if "K" in (stored if cfg.K is None else keys):
+        cfg.K = stored.get("K", cfg.K)
+        lines.append(f"K={cfg.K}")
+    if "partition" in keys and stored.get(scheme) == NATURAL:
+        use_natural(cfg)
+    elif "partition" in keys:
+        lines.append(f"{scheme}={OmegaConf.select(cfg, scheme)}")
+    return lines
+
+
+def former_version(sweep: Path) -> str | None:
+    """Return the version that began a sweep if it is before 0.5; otherwise None."""
+    version = record_first_version(sweep)
+    return version if version is not None and _is_former(version) else None
+
+
+def record_first_version(sweep: Path) -> str | None:
+    """Return the version that began a sweep; None if the present code of fedlocal began it.
+
+    A job that resumes stores the present version, so the sweep's folder keeps the first one.
+    """
+    if (sweep / BEGAN).is_file():
+        with parsing(sweep / BEGAN, "the version that began a sweep"):
+            return str(read_json(sweep / BEGAN)["fedlocal"])
+    if (first := _first_job(sweep)) is None or not _has_other_code(first):
+        return None
+    version = first.versions["fedlocal"]
+    write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
+    return version
+
+
+def _is_former(version: str) -> bool:
+    return parse_release(version) < (0, 5)
+
+
+def _has_other_code(origin: Origin) -> bool:
+    """Return whether another version, or other code in the package `fedlocal`, wrote an origin."""
+    ours = {name: sha for name, sha in hash_own_sources().items() if name.startswith("fedlocal/")}
+    return origin.versions["fedlocal"] != __version__ or not ours.items() <= origin.code.items()
+
+
+def _first_job(sweep: Path) -> Origin | None:
+    """Return the origin of the first job that has a readable one."""
+    usual = [sweep / "0"] if (sweep / "0" / FILE).is_file() else []
+    for folder in usual or sorted(path.parent for path in sweep.glob(f"*/{FILE}")):
+        # A job reports its own damaged file.
+        with suppress(ValueError):
+            return load_origin(folder)
+    return None
+
+
+def _reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
+    """Return the default `dataset.reading` of the `version` that began the run `first`."""
+    now, target = OmegaConf.select(cfg, READING), OmegaConf.select(cfg, f"dataset.{TARGET}")
+    if now is None:
+        return None
+    dataset = first.config.get("dataset", {})
+    is_given = READING in map(override_key, first.overrides)
+    # Each dataset has its own numbers of readings.
+    if is_given or not same_part("dataset", dataset.get(TARGET, ""), target):
+        dataset = with_former_settings({TARGET: target, "reading": now}, version)
+    return dataset.get("reading", now)
+
+
+def _origin(folder: Path) -> Origin:
+    try:
+        return load_origin(folder)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+
+
+def _defaults(before: Origin, overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the settings of the run in the folder that neither command gives."""
+    keys = {*map(override_key, [*before.overrides, *overrides]), "checkpoint.keep", "baselines"}
+    if before.config.get("dataset", {}).get(TARGET) == ON_NODES:
+        keys |= {*REPORTED}
+    same_length = _length(before.overrides) == _length(overrides)
+    return {
+        key: value
+        for key, value in flatten(before.config).items()
+        # A group that may change, such as tracking, may have another option now.
+        if key not in keys and (is_bound(key) or (same_length and key.split(".")[0] not in keys))
+    }
+
+
+def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the earlier behavior of each setting that an option has gained since a run began.
+
+    The run's version does not tell: the setting may have come with a later commit of that version.
+    """
+    if not _has_other_code(before):
+        return {}
+    present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
+    return {key: x for key, x in find_lacking_settings(before.config).items() if key in present}
+
+
+def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
+    return flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
+
+
+def _length(overrides: Sequence[str]) -> dict[str, str]:
+    return {override_key(one): one for one in overrides if override_key(one) in LENGTH}
+
+
+def _is_own(cfg: DictConfig, key: str) -> bool:
+    """Return whether a key is in the configuration, and not in a group that it refers to.
+
+    A user's own option may lack a setting that a later version brought.
+    """
+    own = _flatten_unresolved(cfg)
+    group, _, name = key.rpartition(".")
+    is_later = name in BROUGHT or is_added(key)
+    return key in own or (is_later and any(one.startswith(f"{group}.") for one in own))

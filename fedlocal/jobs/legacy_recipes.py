@@ -1,0 +1,106 @@
+"""Continue a run or sweep with the version of a repaired recipe that it began with."""
+
+import logging
+from argparse import ArgumentParser
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
+from hydra.types import RunMode
+
+from fedlocal._compat.recipes_v4 import LEGACY, as_legacy, as_legacy_file, is_experiment
+from fedlocal.config.arguments import quoted
+from fedlocal.config.hydra_state import borrow_hydra
+from fedlocal.config.per_strategy import ordinary
+from fedlocal.jobs.provenance import FILE, Origin, load_origin
+from fedlocal.utils.escaping import is_number
+from fedlocal.utils.formats import parse_release
+
+log = logging.getLogger(__name__)
+
+_FOLDERS = ("hydra.run.dir=", "hydra.sweep.dir=")
+# The version that repaired the recipes.
+_REPAIRED_IN = (0, 5)
+
+
+def with_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
+    """Select the earlier version of a recipe if the runs in the output folder began with it.
+
+    The arguments may name the recipe, or select a file of the user that extends it.
+
+    Args:
+        arguments: The arguments of a command.
+        folders: Output folders in addition to those that the arguments name.
+    """
+    given = [*arguments]
+    named = OverridesParser.create().parse_overrides([x for x in given if x.startswith(_FOLDERS)])
+    for folder in (*folders, *(Path(str(one.value())) for one in named)):
+        if (origin := next(_origins_in(folder), None)) is None:
+            continue
+        legacy = [*map(as_legacy, given)]
+        if legacy != given and any(map(_names_legacy_recipe, _origins_in(folder))):
+            chosen = " ".join(filter(is_experiment, given := legacy))
+            log.warning("%s continues with %s, the recipe that it began with", folder, chosen)
+        began = parse_release(origin.versions["fedlocal"])
+        is_earlier = LEGACY in origin.overrides or began < _REPAIRED_IN
+        if is_earlier and (recipes := " and ".join(sorted({*_find_repaired_recipes(given)}))):
+            log.warning("%s continues with %s, the recipe that it began with", folder, recipes)
+            given = _with_override(given, LEGACY)
+    return given
+
+
+def _origins_in(folder: Path) -> Iterator[Origin]:
+    """Yield the origin of the run in a folder, or of each job of a sweep."""
+    for path in (*folder.glob(FILE), *sorted(folder.glob(f"*/{FILE}"))):
+        # A run reports its own damaged file.
+        with suppress(ValueError):
+            yield load_origin(path.parent)
+
+
+def _names_legacy_recipe(origin: Origin) -> bool:
+    return any("legacy/" in one for one in filter(is_experiment, origin.overrides))
+
+
+def _with_override(arguments: list[str], override: str) -> list[str]:
+    """Add an override beside the others, since Hydra accepts no flag between overrides."""
+    if override in arguments:
+        return arguments
+    places = [at for at, one in enumerate(arguments) if "=" in one and not one.startswith("-")]
+    end = places[-1] + 1 if places else 0
+    return [*arguments[:end], override, *arguments[end:]]
+
+
+def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield the earlier version of each repaired recipe that a file of some job includes."""
+    parser = ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--config-dir", "-cd")
+    parser.add_argument("--config-name", "-cn", default="config")
+    flags, others = parser.parse_known_args(arguments)
+    overrides = ordinary([one for one in others if "=" in one and not one.startswith("-")])
+    if flags.config_dir:
+        overrides.append(f"hydra.searchpath=[{quoted(Path(flags.config_dir).absolute())}]")
+    # Composing reports invalid arguments.
+    with borrow_hydra() as loader, suppress(HydraException, ValueError):
+        for job in _vary_groups(overrides, loader):
+            for entry in loader.compute_defaults_list(
+                flags.config_name, job, RunMode.MULTIRUN
+            ).defaults:
+                if (legacy := as_legacy_file(entry.config_path)) != entry.config_path:
+                    yield legacy.removeprefix("experiment/")
+
+
+def _vary_groups(overrides: list[str], loader: Any) -> Iterator[list[str]]:
+    """Yield the overrides without sweeps, and then with each swept value that may name a file."""
+    parsed = OverridesParser.create(loader).parse_overrides(overrides)
+    fixed = [
+        text for text, one in zip(overrides, parsed, strict=True) if not one.is_sweep_override()
+    ]
+    yield fixed
+    for one in parsed:
+        if one.is_choice_sweep() and "." not in one.key_or_group:
+            for value in one.sweep_string_iterator():
+                if not is_number(value):
+                    yield [*fixed, f"{one.get_key_element()}={value}"]

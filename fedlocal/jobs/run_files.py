@@ -1,0 +1,119 @@
+"""Write a run's files: the description of its data, and its result, curves and summary."""
+
+import logging
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedlocal.config.build import Job
+from fedlocal.config.image_format import IMAGE_FORMAT
+from fedlocal.config.partitions_used import digest, save_npz
+from fedlocal.config.protocol import with_examples
+from fedlocal.data.folds import Fold, Site
+from fedlocal.data.loaders.text.stored_vocabulary import VOCABULARY
+from fedlocal.data.tables.overview import TABLE_1
+from fedlocal.data.tables.preparation import PREPARATION
+from fedlocal.jobs.provenance import Origin, code_sha256
+from fedlocal.report.figures.curves import draw
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.client_names import write_client_names
+from fedlocal.runs.results.coefficients import COEFFICIENTS, coefficients_of
+from fedlocal.runs.results.devices import node_devices
+from fedlocal.runs.results.predictions import predictions_of
+from fedlocal.runs.results.predictions_file import PREDICTIONS
+from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.result_files import as_csv, finite, write_summary
+from fedlocal.runs.results.retimed import clock_decided
+from fedlocal.runs.results.sites import sites_summary
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT
+from fedlocal.utils.published import PUBLISHED
+
+log = logging.getLogger(__name__)
+
+PARTITION = "partition.npz"
+# Key in the summary.
+DATA = "data_sha256"
+
+
+def write_data(job: Job, folder: Path) -> None:
+    """Write the files that describe a run's data, at the start of the run."""
+    write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
+    # Machines with data of their own do not tell which examples they set aside.
+    if job.simulation.client_test is not None and job.simulation.clients.here is None:
+        write_atomically(folder / "client_test.npz", job.simulation.client_test.save)
+    write_client_names(folder, job.simulation.clients.names)
+    if job.preparation is not None:
+        write_atomically(folder / PREPARATION, job.preparation.to_json())
+    if job.vocabulary is not None:
+        write_atomically(folder / VOCABULARY, job.vocabulary.to_json())
+    if job.images is not None:
+        write_atomically(folder / IMAGE_FORMAT, job.images.to_json())
+    if job.overview is not None and job.simulation.account is None:
+        write_atomically(folder / TABLE_1, job.overview.to_csv())
+
+
+def write_outcome(
+    job: Job, result: Result, origin: Origin, about: dict[str, Any], folder: Path, alone: bool
+) -> dict[str, Any]:
+    """Write the files and return the summary.
+
+    Only a run that is `alone` has a figure: the jobs of a sweep share that of the sweep, which
+    takes as long to draw as a short job to run.
+
+    The summary is written last and atomically: a folder that has one holds a finished run.
+    """
+    sim = job.simulation
+    result.save_files(folder)
+    # A run that is made longer may diverge, and then has none.
+    (folder / PREDICTIONS).unlink(missing_ok=True)
+    site = str(job.tested.client) if isinstance(job.tested, Site) else ""
+    if (predictions := predictions_of(sim, result, site)) is not None:
+        write_atomically(folder / PREDICTIONS, predictions.save)
+    if job.terms and sim.account is not None:
+        log.warning(
+            "%s is not written with privacy=, because it needs exact sums over all examples",
+            COEFFICIENTS,
+        )
+    elif job.terms and (rows := coefficients_of(sim.clients, job.terms)):
+        write_atomically(folder / COEFFICIENTS, as_csv(rows))
+    summary = finite(_summary(job, result, origin)) | about
+    if PUBLISHED in about:
+        tests = 0 if sim.test is None else len(sim.test.y)
+        summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)
+    if alone:
+        run = FinishedRun(folder, summary["name"], result.history, summary)
+        write_atomically(folder / "curves.png", partial(draw, [Group(run.label, {}, (run,))]))
+    write_summary(folder, summary)
+    return summary
+
+
+def _summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
+    sim = job.simulation
+    return {
+        "format": FORMAT,
+        **result.summary(),
+        **({"node_devices": [*devices]} if (devices := node_devices(sim)) else {}),
+        "partition_sha256": digest(job.partition),
+        # Examples that several clients hold, and their copies beside the first of each.
+        "shared_examples": job.shared,
+        "redundant_examples": job.copies,
+        # Reason why the run cannot be retimed under another clock; "" if it can.
+        "clock_decided": clock_decided(sim),
+        "client_weights": np.round(sim.clients.counts, 6).tolist(),
+        "code_sha256": code_sha256(origin),
+        "versions": origin.versions,
+        **({} if job.digest is None else {DATA: job.digest()}),
+        **({"held_out": str(job.tested.client)} if isinstance(job.tested, Site) else {}),
+        **({"cross_validation": _fold(job.tested, sim)} if isinstance(job.tested, Fold) else {}),
+        **sites_summary(sim, result.ledger),
+    }
+
+
+def _fold(fold: Fold, sim: Simulation) -> dict[str, int]:
+    """Return the number of the fold, and of the examples to train and to test on."""
+    assert sim.test is not None
+    return {"fold": fold.fold, "train": len(sim.clients.held), "test": len(sim.test.y)}

@@ -1,0 +1,51 @@
+"""Decide whether a command matches a stored run, however its overrides are written."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal._compat.recipes_v4 import LEGACY
+from fedlocal.config.baselines import override_key
+from fedlocal.config.named_clients import OPEN
+from fedlocal.config.unused_settings import unread
+from fedlocal.jobs.provenance import TARGET, Origin, given, same_part
+from fedlocal.utils.flat_config import flatten
+
+
+def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
+    """Return whether each setting that two commands give differently has its stored value.
+
+    Settings that may change at resume, or that the run does not read, do not count.
+
+    Args:
+        before: Origin of the run in the folder.
+        cfg: Configuration of the present command.
+        overrides: Its overrides.
+    """
+    old, new = _by_key(before), _by_key(before._replace(overrides=[*overrides]))
+    keys = {key for key in old | new if old.get(key) != new.get(key)}
+    if not keys:
+        return True
+    # The value of an open setting is not known before the data are loaded.
+    if any(key.partition(".")[0] in cfg.get(OPEN, ()) for key in keys):
+        return False
+    stored = flatten(before.config)
+    return all(_is_as_stored(cfg, key, stored) for key in keys - unread(cfg).keys())
+
+
+def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
+    """Return whether a setting has a stored value; a renamed class or function is the same."""
+    now = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
+    return repr(now) == repr(value) or (key.endswith(TARGET) and same_part(key, value, now))
+
+
+def _by_key(origin: Origin) -> dict[str, str]:
+    """Return the last override of each key that must stay, which is the one that counts."""
+    return {override_key(one): one.lstrip("+") for one in given(origin) if one != LEGACY}
+
+
+def _is_as_stored(cfg: DictConfig, key: str, stored: Mapping[str, Any]) -> bool:
+    """Return whether a setting, or every setting of a group, has its stored value."""
+    names = [name for name in stored if f"{name}.".startswith(f"{key}.")]
+    return bool(names) and all(has_value(cfg, name, stored[name]) for name in names)

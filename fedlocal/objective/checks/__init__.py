@@ -1,0 +1,1 @@
+"""Trials of a user's model and loss before the first round."""

@@ -1,0 +1,90 @@
+"""Check that gradient accumulation gives the same step as the whole batch."""
+
+import logging
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from fedlocal.data.target_check import blocks_of
+from fedlocal.objective.checks.rowwise_check import KEY, agree
+from fedlocal.objective.gradients import Batch, LocalParts
+from fedlocal.objective.network.evaluation_state import copy_modules
+from fedlocal.objective.objective import Objective
+from fedlocal.objective.precision import comparable
+from fedlocal.objective.steps.target_weights import target_weights
+from fedlocal.vectors.trees import leaves
+
+log = logging.getLogger(__name__)
+
+# Standard deviation of the noise added to the parameters: initially all outputs may be equal.
+MOVED = 0.02
+
+
+def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> None:
+    """Raise ValueError if micro-batches change the gradient; warn if random numbers differ.
+
+    Args:
+        objective: Model, loss and examples.
+        x: The initial shared parameters, [P].
+        own: The initial personal parameters and buffers.
+        rows: Indices of the examples on which the gradients are compared, [B].
+    """
+    given = f"accumulate={objective.accumulate}"
+    if reason := why_not_accumulated(objective, x, own, rows):
+        raise ValueError(
+            f"{given} cannot reproduce the full-batch step with gradient accumulation: {reason}"
+        )
+    if objective.random[0]:
+        unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
+        log.warning(
+            "%s draws different random numbers (for example in dropout) than the whole batch"
+            " would: the steps are equal in distribution only%s",
+            *(given, unchecked * objective.random[1]),
+        )
+
+
+def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
+    """Return why micro-batches would change the gradient on `rows`; "" if they would not."""
+    if own.buffers != ():
+        return (
+            f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
+            " place of BatchNorm, or buffers=frozen"
+        )
+    remedy = "; remove accumulate, and lower batch_size to save memory"
+    remedy *= objective.accumulate > 1
+    if objective.in_context is not None:
+        return f"the loss reads more than outputs and targets{remedy}"
+    if _smooths_weightless(objective):
+        return f"label_smoothing gives a loss to targets whose class has the weight 0{remedy}"
+    if objective.random[1]:
+        return ""
+    if not objective.rowwise:
+        return f"an output depends on the other examples, as with BatchNorm{remedy}"
+    if not _parts_agree(objective, x, own, rows):
+        return (
+            "the loss is not a mean over the targets that are not ignored, or the model mixes"
+            f" examples in train mode{remedy}"
+        )
+    return ""
+
+
+def _smooths_weightless(objective: Objective) -> bool:
+    loss, y = objective.loss, objective.y
+    settings = getattr(loss, "keywords", {})
+    if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
+        return False
+    return any(((target_weights(loss, part) == 0) & (part >= 0)).any() for part in blocks_of(y))
+
+
+@comparable()
+@torch.no_grad()
+def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> bool:
+    model = copy_modules(objective.evaluated) if objective.random[0] else objective.model
+    exact = replace(objective, model=model, precision="full", l2=0.0)
+    at = x + MOVED * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
+    whole, in_parts = (
+        leaves(tuple(replace(exact, accumulate=parts).gradient(at, own, Batch(rows))))
+        for parts in (1, 2)
+    )
+    return all(map(agree, in_parts, whole))

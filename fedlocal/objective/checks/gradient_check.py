@@ -1,0 +1,96 @@
+"""Compare the objective's gradient with the gradient from `backward()`.
+
+The objective swaps the parameters in the attributes of the model's modules. If `forward` reads a
+parameter in another way, such as through a Python list or another stored reference, that parameter
+would silently keep its initial value.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.checks.dry_run import KEY, NOT_IN_PLACE, deep_copy
+from fedlocal.objective.gradients import Batch, LocalParts
+from fedlocal.objective.objective import Objective
+from fedlocal.objective.precision import comparable
+from fedlocal.vectors.trees import Tree, assign
+
+# Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
+MOVES = (0.1, 0.01, 0.001)
+
+
+@comparable()
+def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, rows: Tensor) -> None:
+    """Raise ValueError if the objective's gradient is not that of `backward()` on a copy.
+
+    Both gradients are computed at randomly perturbed parameters.
+
+    Args:
+        objective: Model, loss and examples.
+        x: The initial shared parameters, [P].
+        other_parts: The initial personal parameters and buffers.
+        rows: Examples, [B].
+    """
+    objective = replace(objective, precision="full", l2=0.0)
+    key = torch.tensor(KEY, device=x.device) if objective.random[0] else ()
+    for move in MOVES:
+        generator = torch.Generator().manual_seed(KEY)
+        at = x + move * torch.randn(x.shape, generator=generator).to(x)
+        personal = other_parts.personal
+        if personal != ():
+            personal = personal + move * torch.randn(personal.shape, generator=generator).to(x)
+        parts = LocalParts(personal, other_parts.buffers)
+        with _refusing_writes():
+            ours = objective.gradient(at, parts, Batch(rows, key=key))
+        theirs = _by_backward(objective, at, parts, rows, key)
+        found = objective.layout.shared.named(ours.shared)
+        if personal != ():
+            found |= objective.layout.personal.named(ours.personal)
+        if all(bool(torch.isfinite(grad).all()) for grad in (*theirs.values(), *found.values())):
+            break
+    else:
+        return
+    theirs = {name: grad for name, grad in theirs.items() if grad.numel()}
+    scale = max((float(grad.abs().max()) for grad in theirs.values()), default=0.0)
+    for name, grad in theirs.items():
+        if float((found[name] - grad).abs().max()) > torch.finfo(x.dtype).eps ** 0.5 * scale:
+            raise ValueError(
+                f"the gradient for {name} is not the one that backward() gives: forward reads this"
+                " parameter without going through its module's attribute, for example by a Python"
+                " list of parameters; use the attribute itself, or nn.ParameterList"
+            )
+
+
+@contextmanager
+def _refusing_writes() -> Iterator[None]:
+    """Turn torch's error about an in-place write to a parameter into a clear ValueError."""
+    try:
+        yield
+    except RuntimeError as error:
+        if "modified inplace" not in str(error):
+            raise
+        raise ValueError(f"forward writes to a parameter{NOT_IN_PLACE}") from error
+
+
+def _by_backward(
+    objective: Objective, x: Tensor, parts: LocalParts, rows: Tensor, key: Tree
+) -> dict[str, Tensor]:
+    """Compute the gradient of each trained parameter by `backward()`."""
+    model: nn.Module = deep_copy(objective.model)
+    layout = objective.layout
+    assign(model, x, layout.shared)
+    for spec, part in ((layout.personal, parts.personal), (layout.buffers, parts.buffers)):
+        if part != ():
+            assign(model, part, spec)
+    inputs, targets = objective.examples(Batch(rows))
+    with torch.enable_grad(), objective.drawn_from(key, inputs):
+        objective.loss(model(inputs), targets).backward()
+    trained = {*layout.shared.names, *layout.personal.names} - layout.shared.held
+    return {
+        name: torch.zeros_like(p) if p.grad is None else p.grad
+        for name, p in model.named_parameters()
+        if name in trained
+    }

@@ -1,0 +1,112 @@
+"""Warn where `last_layer`, `first_layers` or `norm_layers` miss layers that their names describe.
+
+The keywords select by the order and the classes of a model's modules. That selection must stay,
+because it determines the layout of stored runs.
+"""
+
+import logging
+import re
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn.utils.parametrize import is_parametrized
+
+from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.layout import WORDS, matching_names
+from fedlocal.objective.network.model import first_names, select_parameters
+from fedlocal.objective.options import ModelOptions
+
+log = logging.getLogger(__name__)
+
+# End of the class names of normalization layers, such as InstanceNorm2d and LlamaRMSNorm.
+_NORM_CLASS = re.compile(r"Norm(Act)?(\dd)?$")
+# Largest number of names in a message.
+_SHOWN = 4
+
+
+def check_keywords(dry_run: DryRun, options: ModelOptions) -> None:
+    """Warn about each keyword in `frozen` or `personal` that misjudges a layer of the model.
+
+    Args:
+        dry_run: The model, which is not changed, with a loss and a batch.
+        options: The patterns.
+    """
+    find_heads = cache(partial(_output_parameters, dry_run))
+    for key, patterns in (("frozen", options.frozen), ("personal", options.personal)):
+        for word in filter(WORDS.__contains__, patterns):
+            if not matching_names(word, first_names(dry_run.model)):
+                _check_keyword(dry_run.model, key, patterns, word, find_heads)
+
+
+def _check_keyword(
+    model: nn.Module,
+    key: str,
+    patterns: Sequence[str],
+    word: str,
+    find_heads: Callable[[], list[str]],
+) -> None:
+    selected = {*select_parameters(model, key, patterns)}
+    # A frozen parameter is not exchanged, whether it is personal or not.
+    trained = {n for n, p in model.named_parameters() if p.requires_grad or key == "frozen"}
+    described = _norm_parameters(model) if word == "norm_layers" else find_heads()
+    belongs = word != "first_layers"
+    wrong = [name for name in described if name in trained and (name in selected) != belongs]
+    if not wrong:
+        return
+    layers, last = _list_layers(wrong), _list_layers(WORDS["last_layer"](model))
+    problems = {
+        "last_layer": f"selects {last}, the module that was registered last, but not {layers},"
+        " which the model's output comes from",
+        "first_layers": f"selects all modules except {last}, which was registered last, and so"
+        f" includes {layers}, which the model's output comes from",
+        "norm_layers": f"selects BatchNorm, LayerNorm and GroupNorm, but not {layers}",
+    }
+    log.warning(
+        "%s=[%s] %s; to choose other layers, list their names in model.%s",
+        *(key, word, problems[word], key),
+    )
+
+
+def _output_parameters(dry_run: DryRun) -> list[str]:
+    """Return the parameters that reach the output without passing through another layer."""
+    model = deep_copy(dry_run.model).eval()
+    for parameter in model.parameters():
+        parameter.requires_grad_(parameter.is_floating_point())
+    for layer in model.modules():
+        if is_parametrized(layer) or [*layer.parameters(recurse=False)]:
+            layer.register_forward_pre_hook(_detach_inputs, with_kwargs=True)
+    cut = replace(dry_run, model=model)
+    try:
+        gradients = cut.gradients(cut.trial().loss)
+    except ValueError:
+        # The model needs the graph of its inputs, for example to differentiate by them.
+        return []
+    return [name for name, gradient in gradients.items() if gradient is not None]
+
+
+def _detach_inputs(
+    layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def detach(value: Any) -> Any:
+        return value.detach() if isinstance(value, Tensor) else value
+
+    return tuple(map(detach, args)), {name: detach(value) for name, value in kwargs.items()}
+
+
+def _norm_parameters(model: nn.Module) -> list[str]:
+    """Return the parameters of all layers whose class is named like a normalization."""
+    return [
+        name
+        for name, _ in model.named_parameters()
+        if _NORM_CLASS.search(type(model.get_submodule(name.rpartition(".")[0])).__name__)
+    ]
+
+
+def _list_layers(parameters: Iterable[str]) -> str:
+    """Return the names of the parameters' modules; those of the root module are named directly."""
+    names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameters)]
+    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
+    return ", ".join(names[:_SHOWN]) + more

@@ -1,0 +1,226 @@
+"""Detect the properties of a user's model and loss on one batch before the first round.
+
+The properties are the buffers that `forward` changes and the random functions that it calls. A
+model or loss that a run cannot compute correctly raises a one-line ValueError.
+"""
+
+import pickle
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.checks.dry_run import (
+    KEY,
+    NOT_IN_PLACE,
+    DryRun,
+    Trial,
+    check_pairing,
+    deep_copy,
+    failing_as,
+)
+from fedlocal.objective.randomness.random_ops import is_keyed
+from fedlocal.objective.randomness.seeded_random import DrawingOperations, seeded
+from fedlocal.utils.determinism import cudnn_mode
+
+# Number of inspections in which a global random state has to change before the model is refused.
+# Other threads of the process may draw from it as well, as Flower's connections do.
+ATTEMPTS = 3
+
+
+class Traits(NamedTuple):
+    """Properties of a model and a loss.
+
+    Attributes:
+        changed: Names of the buffers that `forward` changes in train mode.
+        random: Whether the model or the loss draws random numbers: (in train mode, in eval mode).
+        unkeyed: Name of a random function that they call and that has no keyed implementation in
+            `random_ops.py`; "" if there is none.
+    """
+
+    changed: tuple[str, ...]
+    random: tuple[bool, bool]
+    unkeyed: str
+
+
+def inspect(
+    model: nn.Module,
+    loss: Callable[[Tensor, Tensor], Tensor],
+    inputs: Tensor,
+    targets: Tensor,
+) -> Traits:
+    """Try a model, in train and in eval mode, and a loss on one batch.
+
+    Args:
+        model: The model in train mode; it is not changed.
+        loss: (output, targets) -> scalar.
+        inputs: Inputs of the model, [B, ...].
+        targets: [B, ...].
+
+    Raises:
+        ValueError: The model or the loss fails, or is not reproducible; the message says why.
+    """
+    outcome, moved = _attempt(model, loss, inputs, targets)
+    for _ in range(ATTEMPTS - 1):
+        if moved:
+            outcome, moved = _attempt(model, loss, inputs, targets)
+    failure = outcome if isinstance(outcome, ValueError) else None
+    if moved:
+        raise ValueError(
+            f"the model or the loss draws from {moved}, which a run cannot reproduce for each"
+            " client and step; use torch.rand, torch.randint or torch.bernoulli"
+        ) from failure
+    if isinstance(outcome, ValueError):
+        raise outcome
+    return outcome
+
+
+def _attempt(
+    model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
+) -> tuple[Traits | ValueError, str]:
+    """Return the traits or the refusal, and which global random state has changed; "" for none."""
+    before = _global_states()
+    try:
+        outcome = _traits(model, loss, inputs, targets)
+    except ValueError as error:
+        outcome = error
+    after = _global_states()
+    return outcome, next((name for name in before if before[name] != after[name]), "")
+
+
+def _traits(
+    model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
+) -> Traits:
+    trained = DryRun(deep_copy(model), loss, inputs, targets)
+    before = _tensors(trained.model)
+    first = trained.trial()
+    _check_written(trained.model, before)
+    if not first.loss.requires_grad:
+        raise ValueError(
+            "the loss does not depend on the model's trained parameters: its output is"
+            " detached, rounded, or made by argmax; nothing would be trained"
+        )
+    _check_leaves(trained, first.loss)
+    with seeded(torch.tensor(KEY, device=inputs.device)), DrawingOperations(inputs.device) as later:
+        gradients = trained.gradients(first.loss)
+    _check_dense(gradients)
+    check_pairing(loss, first.output.detach(), targets)
+    changed = _changed(trained.model, before)
+    _check_repeatable(trained, before)
+    evaluated = DryRun(deep_copy(model).eval(), loss, inputs, targets)
+    second = evaluated.trial()
+    with torch.no_grad(), failing_as("the loss fails in evaluations, which run without gradients"):
+        loss(second.output.detach().clone(), targets.clone())
+    others = [each.__name__ for each in (*first.drawn, *second.drawn) if not is_keyed(each)]
+    others += ["the backward pass"] if later.found else []
+    random = bool(first.drawn) or later.found, bool(second.drawn)
+    return Traits(changed, random, next(iter(others), ""))
+
+
+@cudnn_mode(deterministic=True)
+def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
+    """Raise ValueError unless equal calls have equal outcomes, whatever is called in between.
+
+    Clients are computed in an order and number of calls that a run chooses. The comparison is
+    exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail.
+    """
+    # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
+    count = max(2, len(dry_run.inputs) - 1)
+    other = replace(dry_run, inputs=dry_run.inputs[:count], targets=dry_run.targets[:count])
+    batches = (dry_run, dry_run, other, dry_run)
+    first, second, _, third = (_repeated(each, before) for each in batches)
+    for again in (second, third):
+        if not (same(first.output, again.output) and same(first.loss, again.loss)):
+            raise ValueError(
+                "two calls of the model and the loss on the same batch give different outcomes with"
+                " the same parameters and buffers: the model or the loss keeps state; a model may"
+                " keep state in a buffer, and a loss must keep none"
+            )
+
+
+@torch.no_grad()
+def _repeated(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
+    """Call the model and the loss after restoring the initial buffers."""
+    for name, buffer in dry_run.model.named_buffers():
+        buffer.copy_(before[name])
+    return dry_run.trial()
+
+
+def same(a: Tensor, b: Tensor) -> bool:
+    """Return whether two tensors have the same values, NaN included."""
+    return a.shape == b.shape and torch.allclose(
+        a.detach(), b.detach(), rtol=0, atol=0, equal_nan=True
+    )
+
+
+def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
+    """Raise ValueError if the loss depends on a trainable tensor outside the copied parameters.
+
+    Tensors that `forward` creates are allowed; a second call identifies them by creating new ones.
+    """
+    ours = {id(p) for p in dry_run.model.parameters()}
+    strangers = [leaf for leaf in _leaves(loss) if id(leaf) not in ours]
+    if not strangers:
+        return
+    again = _leaves(replace(dry_run, model=deep_copy(dry_run.model, strangers)).trial().loss)
+    for stranger in strangers:
+        if any(leaf is stranger for leaf in again):
+            raise ValueError(
+                f"the loss depends on a trainable tensor of shape {list(stranger.shape)} that is"
+                " not among the parameters that clients train, and would keep its initial value:"
+                " model or loss reaches it by a function or an object that holds it (layers in a"
+                " Python list, a lambda over self, a penalty over model.parameters()). Make it a"
+                " parameter of the model that forward reads as self.name; keep layers in an"
+                " nn.ModuleList; for an L2 penalty set l2="
+            )
+
+
+def _check_dense(gradients: dict[str, Tensor | None]) -> None:
+    for name, gradient in gradients.items():
+        if gradient is not None and gradient.is_sparse:
+            raise ValueError(
+                f"the gradient of the parameter {name} is sparse, but clients exchange dense"
+                " vectors; make its embedding without sparse=True"
+            )
+
+
+def _leaves(value: Tensor) -> list[Tensor]:
+    """Return the leaves of a tensor's graph that take a gradient."""
+    leaves, seen, waiting = list[Tensor](), set[Any](), [value.grad_fn]
+    while waiting:
+        node = waiting.pop()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        # Only nodes that accumulate a leaf's gradient have one.
+        variable = getattr(node, "variable", None)
+        if variable is not None:
+            leaves.append(variable)
+        waiting += [following for following, _ in node.next_functions]
+    return leaves
+
+
+def _check_written(model: nn.Module, before: dict[str, Tensor]) -> None:
+    for name, parameter in model.named_parameters():
+        if not torch.equal(parameter.detach(), before[name]):
+            raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
+
+
+def _changed(model: nn.Module, before: dict[str, Tensor]) -> tuple[str, ...]:
+    """Return the names of the buffers that differ from before."""
+    return tuple(name for name, b in model.named_buffers() if not same(b, before[name]))
+
+
+def _tensors(model: nn.Module) -> dict[str, Tensor]:
+    every = dict(model.named_parameters()) | dict(model.named_buffers())
+    return {name: t.detach().clone() for name, t in every.items()}
+
+
+def _global_states() -> dict[str, bytes]:
+    """Return the pickled global random states of Python and NumPy, by name."""
+    states = {"Python's random": random.getstate(), "numpy.random": np.random.get_state()}
+    return {name: pickle.dumps(state) for name, state in states.items()}

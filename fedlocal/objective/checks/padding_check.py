@@ -1,0 +1,119 @@
+"""Check whether mini-batches of different sizes may be padded to a common size.
+
+Padding with a mask is fast, because clients with different batch sizes are computed in one call. It
+is correct only if the model treats each example independently and the loss is the mean of its
+per-example values. Only the losses listed here are trusted to be such a mean. Without padding, only
+clients with the same batch size are computed together.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from fedlocal.data.target_check import contains
+from fedlocal.objective.accuracy import ignored_target
+from fedlocal.objective.checks.rowwise_check import agree
+from fedlocal.objective.gradients import Batch, LocalParts
+from fedlocal.objective.losses import (
+    MAE,
+    MSE,
+    NLL,
+    BinaryCrossEntropy,
+    CrossEntropy,
+    Huber,
+    cross_entropy,
+    squared_error,
+)
+from fedlocal.objective.objective import Objective
+from fedlocal.objective.precision import comparable
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.trees import leaves
+
+# Means over examples, as long as they have no weights and leave no target out.
+FUNCTIONS = {
+    cross_entropy, squared_error, F.binary_cross_entropy, F.binary_cross_entropy_with_logits,
+    F.cross_entropy, F.huber_loss, F.l1_loss, F.mse_loss, F.nll_loss, F.smooth_l1_loss,
+}  # fmt: skip
+CLASSES = {
+    MAE, MSE, NLL, BinaryCrossEntropy, CrossEntropy, Huber, nn.BCELoss, nn.BCEWithLogitsLoss,
+    nn.CrossEntropyLoss, nn.HuberLoss, nn.L1Loss, nn.MSELoss, nn.NLLLoss, nn.SmoothL1Loss,
+}  # fmt: skip
+# Target that torch's classification losses ignore by default.
+IGNORED = -100
+
+# Standard deviation of the perturbation of the parameters, and its key: at the start all outputs
+# may be equal, which would hide that they depend on each other.
+MOVED = 0.1
+KEY = 7
+
+
+def is_mean(loss: Any, targets: Tensor) -> bool:
+    """Return whether a loss is known to be the mean of its values on single examples.
+
+    >>> targets = torch.tensor([0, 1])
+    >>> is_mean(nn.CrossEntropyLoss(), targets), is_mean(lambda o, t: o.mean(), targets)
+    (True, False)
+    >>> is_mean(nn.CrossEntropyLoss(ignore_index=1), targets)
+    False
+    """
+    if isinstance(loss, nn.Module):
+        weighted = any(True for _ in loss.buffers())
+        known = type(loss) in CLASSES and getattr(loss, "reduction", "mean") == "mean"
+        if weighted or not known:
+            return False
+    elif not any(loss is function for function in FUNCTIONS):
+        return False
+    ignored = ignored_target(loss)
+    return not contains(targets, IGNORED if ignored is None else ignored)
+
+
+@comparable()
+@torch.no_grad()
+def padding_is_exact(
+    objective: Objective,
+    x: Tensor,
+    own: LocalParts,
+    widths: Sequence[int] = (1, 8),
+    examples: IntArray | None = None,
+) -> bool:
+    """Return whether a padded batch with a mask gives the gradient of its real examples.
+
+    The run's smallest batch is padded to its largest. A model with buffers that change is never
+    padded, since such a model may treat its examples differently later in the run.
+
+    Args:
+        objective: Model, loss and examples.
+        x: The initial shared parameters, [P].
+        own: The initial personal parameters and buffers.
+        widths: Batch sizes that occur in the run.
+        examples: Indices of the examples that may be tried, as many as the largest batch has or
+            more; None for all.
+    """
+    if own.buffers != () or objective.in_context is not None:
+        return False
+    adds_ignored = objective.dense is not None and objective.dense.ignored is not None
+    if adds_ignored or not is_mean(objective.loss, objective.y):
+        return False
+    held = np.arange(len(objective.x)) if examples is None else examples
+    real, width = min(widths), max(widths)
+    if real == width:
+        # Full gradients are cut into parts although no batch is padded.
+        real = max(1, width // 2)
+    # Spread over all clients, whose examples may be alike.
+    rows = held[np.linspace(0, len(held) - 1, width).astype(int)]
+    batch = Batch(
+        torch.from_numpy(rows).to(x.device),
+        torch.arange(width, device=x.device) < real,
+        key=torch.tensor(KEY, device=x.device) if objective.random[0] else (),
+    )
+    moved = MOVED * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
+    full = replace(objective, precision="full")
+    padded = full.gradient(x + moved, own, batch)
+    plain = full.gradient(x + moved, own, batch._replace(indices=batch.indices[:real], mask=()))
+    finite = all(bool(part.isfinite().all()) for part in leaves(tuple(plain)))
+    return finite and all(map(agree, leaves(tuple(padded)), leaves(tuple(plain))))

@@ -1,0 +1,39 @@
+"""Check a dataset's targets against the model's output, for the losses that fedlocal knows."""
+
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from fedlocal.data.target_check import check_indices, check_targets
+from fedlocal.objective.accuracy import function_of, ignored_target
+from fedlocal.objective.checks.dry_run import DryRun
+from fedlocal.objective.criteria import Criterion
+from fedlocal.objective.losses import cross_entropy
+from fedlocal.objective.objective import Loss
+
+
+def check_all_targets(loss: Loss, dry_run: DryRun, targets: Tensor) -> None:
+    """Check all targets of a dataset; with trimming, in windows of the dry run's length."""
+    output = dry_run.output()
+    if dry_run.targets.shape[1:] == targets.shape[1:]:
+        _check_targets(loss, output, targets)
+        return
+    length, context = dry_run.targets.shape[1], targets.shape[1]
+    for first in range(0, context, length):
+        _check_targets(loss, output, targets.narrow(1, min(first, context - length), length))
+
+
+def _check_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
+    """Check targets against the model's output, if the loss is one that fedlocal knows."""
+    if isinstance(loss, Criterion):
+        loss.fit(output, targets)
+    elif loss is cross_entropy:
+        check_targets(output.shape, targets)
+    elif _takes_indices(loss):
+        ignored = ignored_target(loss)
+        check_indices(output.shape, targets, -100 if ignored is None else ignored)
+
+
+def _takes_indices(loss: Loss) -> bool:
+    """Return whether the loss is one of torch's for class indices."""
+    functions = (F.cross_entropy, F.nll_loss)
+    return isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or function_of(loss) in functions

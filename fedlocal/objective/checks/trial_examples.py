@@ -1,0 +1,59 @@
+"""Select the examples on which a model and its loss are tried before the first round."""
+
+from collections.abc import Callable
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.clients import Clients
+from fedlocal.objective.checks.rowwise_check import WIDTHS
+from fedlocal.objective.steps.trimming import Trimming
+from fedlocal.utils.arrays import IntArray
+
+# Number of examples in the trial before the first round.
+NUM_TRIAL_EXAMPLES = 8
+# Examples of a trial with `accumulate`: enough for two micro-batches of different sizes.
+_FEWEST_TRIAL_EXAMPLES = 3
+
+
+def trimmed(trimming: Trimming | None, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the examples of a trial, without the padding that they all have."""
+    if trimming is None:
+        return inputs, targets
+    length = trimming.length_of(targets)
+    return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
+
+
+def trial_size(accumulate: int) -> int:
+    """Return the batch size of a dry run; it is smaller if gradient accumulation saves memory."""
+    return NUM_TRIAL_EXAMPLES if accumulate == 1 else _FEWEST_TRIAL_EXAMPLES
+
+
+def spread_examples(clients: Clients, count: int) -> IntArray:
+    """Return examples spread over this process's clients; those of one client may be alike."""
+    chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
+    held = np.concatenate(chunks or [np.zeros(1, int)])
+    return held[np.linspace(0, len(held) - 1, count).astype(int)]
+
+
+def first_examples(clients: Clients, client: int, count: int) -> IntArray:
+    """Return the first `count` examples of a client, without a copy of all of them."""
+    return np.concatenate([chunk[:count] for chunk in clients.chunks[client]])[:count]
+
+
+def probe_inputs(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tensor]]) -> Tensor:
+    """Return inputs of examples that are in this process, or random ones where none are."""
+    if clients.here is None:
+        return pool(np.arange(min(len(clients.x), max(WIDTHS))))[0]
+    if not clients.here:
+        return drawn_examples(*pool(np.zeros(max(WIDTHS), int)))[0]
+    return pool(np.concatenate([clients.examples(k) for k in clients.here])[: max(WIDTHS)])[0]
+
+
+def drawn_examples(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    """Draw random stand-ins for examples on other machines; zeros could hide buffer changes."""
+    if not x.is_floating_point():
+        return x, y
+    generator = torch.Generator().manual_seed(NUM_TRIAL_EXAMPLES)
+    return torch.randn(x.shape, generator=generator, dtype=x.dtype).to(x), y

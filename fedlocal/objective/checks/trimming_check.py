@@ -1,0 +1,193 @@
+"""Check whether padded token sequences may be trimmed, and to which lengths.
+
+The loss must be known to leave out ignored targets. The model must give equal outputs in a trial,
+and its backward pass must not read the padding. The trial reads no example, so a server and its
+nodes come to the same result. `reads_padding` then tries the padding tokens of the data.
+"""
+
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.data.windows.lazy_windows import LazyWindows
+from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.precision import comparable
+from fedlocal.objective.randomness.keyed_random import Keyed
+from fedlocal.objective.randomness.seeded_random import seeded
+from fedlocal.objective.steps.target_weights import padding_target
+from fedlocal.objective.steps.trimming import Trimming
+
+log = logging.getLogger(__name__)
+
+# The first prime after each power of two; `TrimmedStream` explains why they are primes.
+LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)
+# Standard deviation of the change of the trained parameters: a layer that starts at zero would
+# hide what it reads.
+_MOVED = 0.02
+# Largest magnitude with which a score enters the tolerance: an excluded class may have -1e9.
+_LARGEST_SCORE = 100.0
+# Number of token windows that are searched for padding tokens.
+_SEARCHED_WINDOWS = 1024
+_NOT_TRIMMED = "padding is not trimmed: the model's outputs or gradients depend on it"
+
+
+def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
+    """Return the lengths to which sequences may be trimmed; None if there are none.
+
+    Args:
+        model: The model; it is not changed.
+        loss: The loss of the run.
+        x: All inputs, of which only shape, dtype and device are read.
+        y: All targets, likewise.
+    """
+    are_tokens = x.dim() == 2 and x.shape == y.shape and x.dtype in (torch.int32, torch.int64)
+    ignored = padding_target(loss, y) if are_tokens else None
+    if ignored is None or x.shape[1] <= LENGTHS[0]:
+        return None
+    lengths: tuple[int, ...] = ()
+    # If the model also fails on the run's own examples, the later dry runs report that.
+    with suppress(Exception):
+        lengths = _equal_lengths(_moved(model), loss, _tokens(model, x))
+    if not lengths:
+        log.info(_NOT_TRIMMED)
+    return Trimming(lengths, x.shape[1], ignored) if lengths else None
+
+
+@comparable()
+@torch.no_grad()
+def reads_padding(
+    model: nn.Module, trimming: Trimming, sets: Iterable[tuple[Tensor, Tensor]]
+) -> bool:
+    """Return whether a model's outputs depend on the datasets' most frequent padding tokens.
+
+    Args:
+        model: The model; it is not changed.
+        trimming: The result of `trimming_of`.
+        sets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
+    """
+    found = torch.cat([_padding_tokens(x, y, trimming.ignored) for x, y in sets])
+    if not len(found):
+        return False
+    padding, counts = found.unique(return_counts=True)
+    model, length = _moved(model), trimming.lengths[0]
+    ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
+    tokens = _tokens(model, found.new_empty(2, length))
+    # The run reports a model that fails on its own padding.
+    with suppress(Exception):
+        if all(_is_causal(model.train(mode), tokens, ending) for mode in (False, True)):
+            return False
+    log.info(_NOT_TRIMMED)
+    return True
+
+
+def _padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
+    """Return the last token of each sequence whose last target is ignored."""
+    if isinstance(x, LazyWindows):
+        rows = torch.arange(min(len(x), _SEARCHED_WINDOWS), device=x.device)
+        x, y = x[rows], y[rows]
+    return x[:, -1][y[:, -1] == ignored].long()
+
+
+@torch.no_grad()
+def _moved(model: nn.Module) -> nn.Module:
+    """Return a copy of a model with noise on its trained parameters."""
+    model, generator = deep_copy(model), torch.Generator().manual_seed(KEY)
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            parameter += _MOVED * torch.randn(parameter.shape, generator=generator).to(parameter)
+    return model
+
+
+def _tokens(model: nn.Module, like: Tensor) -> Tensor:
+    """Draw two sequences of tokens that every embedding of the model has, [2, context].
+
+    They end with the likely padding tokens, which a model may count and a draw would miss: 0, and
+    the `padding_idx` of the largest embedding.
+    """
+    layers = sorted(_embeddings(model), key=lambda layer: layer.num_embeddings)
+    count = max(2, layers[0].num_embeddings) if layers else 2
+    tokens = torch.randint(count, (2, like.shape[1]), generator=torch.Generator().manual_seed(KEY))
+    tokens[0, -1], tokens[1, -1] = 0, (layers[-1].padding_idx or 0) if layers else 0
+    return tokens.to(like.device, like.dtype)
+
+
+def _embeddings(model: nn.Module) -> list[nn.Embedding]:
+    return [layer for layer in model.modules() if isinstance(layer, nn.Embedding)]
+
+
+@comparable()
+@torch.no_grad()
+def _equal_lengths(
+    model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor
+) -> tuple[int, ...]:
+    """Return the lengths at which trimming keeps the outputs equal; this modifies the model."""
+    lengths = [length for length in LENGTHS if length < tokens.shape[1]]
+    # Two examples in train mode: the dropout mask of the second depends on the first one's length.
+    for training, inputs in ((False, tokens[:1]), (True, tokens)):
+        model.train(training)
+        if not lengths or not _is_causal(model, tokens[:, : lengths[0]]):
+            return ()
+        whole = _output(model, inputs)
+        lengths = [each for each in lengths if _is_equal(model, loss, inputs, each, whole)]
+    if lengths and _backward_reads_padding(model, tokens[:1, : lengths[0]]):
+        return ()
+    return tuple(lengths)
+
+
+def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
+    """Return whether positions that the loss leaves out may change the gradient.
+
+    An embedding may divide its gradient by the frequency of each token. A mixture of experts may
+    add an auxiliary loss of all positions in the backward pass, which then gives a gradient even
+    if no output counts. That test needs no tolerance, however small the auxiliary loss is.
+    """
+    if any(layer.scale_grad_by_freq and layer.weight.requires_grad for layer in _embeddings(model)):
+        return True
+    model.zero_grad()
+    # Activation checkpointing draws random numbers in the backward pass.
+    with torch.enable_grad(), seeded(torch.tensor(KEY, device=tokens.device)):
+        output = _output(model, tokens)
+        output.backward(torch.zeros_like(output))
+    return any(each.grad.to_dense().any() for each in model.parameters() if each.grad is not None)
+
+
+def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
+    """Compute the output with the random numbers of sequences of `context` tokens."""
+    key = torch.tensor(KEY, device=inputs.device)
+    with seeded(key), Keyed(key, None if context is None else (inputs.shape[1], context)):
+        return model(inputs.clone())
+
+
+def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -> bool:
+    """Return whether the first half's outputs are bitwise independent of the second half.
+
+    This finds a dependence that is still below the tolerance of `_is_equal`, and may grow. The
+    tokens that replace the second half end with `ending`, if it is given.
+    """
+    length = tokens.shape[1]
+    other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)
+    if ending is not None:
+        other[:, -len(ending) :] = ending
+    changed = _output(model, tokens) != _output(model, other)
+    # Classes are along the last axis or, as in torch, along the second.
+    return not changed.narrow(1 if changed.shape[1] == length else 2, 0, length // 2).any()
+
+
+def _is_equal(
+    model: nn.Module, loss: Callable[..., Tensor], inputs: Tensor, length: int, whole: Tensor
+) -> bool:
+    """Return whether trimmed inputs give the start of `whole`, in a shape that the loss takes."""
+    try:
+        output = _output(model, inputs[:, :length], inputs.shape[1])
+        loss(output, torch.zeros_like(inputs[:, :length], dtype=torch.int64))
+    except Exception:
+        # A model may need one length, or multiples of a block size.
+        return False
+    expected = whole[tuple(map(slice, output.shape))]
+    tolerance = torch.finfo(output.dtype).eps ** 0.5
+    scale = float(expected.abs().clamp(max=_LARGEST_SCORE).mean())
+    return torch.allclose(output, expected, rtol=tolerance, atol=tolerance * scale)

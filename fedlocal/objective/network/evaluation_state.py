@@ -1,0 +1,151 @@
+"""Evaluate models that keep values between calls in eval mode, such as cached attention biases.
+
+A run evaluates many sets of parameters with one module, so a value that the module derived from one
+set would enter the outputs of the next. Such a model is evaluated on a new copy of its modules in
+every call, which is switched to eval mode once it has the parameters.
+"""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from copy import deepcopy
+from dataclasses import fields, replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.objective import Objective
+from fedlocal.utils.torch_private import has_forward_hook
+from fedlocal.vectors.trees import Tree, leaves, tree_map
+
+# Largest change of a parameter or buffer in the check.
+_MOVED = 0.02
+
+
+class CopyingObjective(Objective):
+    """An objective that computes each output in eval mode on a new copy of `evaluated`."""
+
+    def output(
+        self,
+        x: Tensor,
+        own: LocalParts,
+        inputs: Tensor,
+        key: Tree = (),
+        layout: torch.memory_format = torch.preserve_format,
+    ) -> Tensor:
+        """See `Objective.output`."""
+        return _evaluate_copy(self, x, own, inputs, key, layout)
+
+
+def isolate_evaluations(
+    objective: Objective, x: Tensor, own: LocalParts, inputs: Tensor
+) -> Objective:
+    """Return an objective whose outputs in eval mode do not depend on earlier calls.
+
+    Args:
+        objective: The objective, whose model `evaluated` has not been called.
+        x: The initial shared parameters, [P].
+        own: The initial personal parameters and buffers.
+        inputs: Some examples in the format of `objective.x`, [B, ...].
+
+    Raises:
+        ValueError: The model's `eval()` changes a frozen parameter.
+    """
+    if has_only_known_code(objective.evaluated):
+        return objective
+    _check_frozen_parameters(objective.evaluated)
+    if _is_stateless(objective, x, own, inputs):
+        return objective
+    return CopyingObjective(
+        **{each.name: getattr(objective, each.name) for each in fields(objective)}
+    )
+
+
+def has_only_known_code(model: nn.Module) -> bool:
+    """Return whether all layers are torch's or fedlocal's, which keep no state in attributes."""
+    return all(
+        type(layer).__module__.startswith(("torch.nn.modules.", "fedlocal.models."))
+        and "forward" not in vars(layer)
+        and not has_forward_hook(layer)
+        for layer in model.modules()
+    )
+
+
+def copy_modules(model: nn.Module) -> nn.Module:
+    """Return a copy of a model that shares only its parameters; `forward` may write to buffers."""
+    copied = deepcopy(model, {id(parameter): parameter for parameter in model.parameters()})
+    with training_mode(copied):
+        return copied
+
+
+@contextmanager
+def training_mode(model: nn.Module) -> Iterator[None]:
+    """Call `train()`, and restore the modes after the block, in which parameters may be replaced.
+
+    By convention `train()` clears the caches of eval mode, and `eval()` may fill them again.
+    """
+    modes = [(layer, layer.training) for layer in model.modules()]
+    was_training = model.training
+    model.train()
+    yield
+    model.train(was_training)
+    for layer, training in modes:
+        layer.training = training
+
+
+def _overrides_train(model: nn.Module) -> bool:
+    return any(type(layer).train is not nn.Module.train for layer in model.modules())
+
+
+def _evaluate_copy(objective: Objective, x: Tensor, own: LocalParts, *arguments: Any) -> Tensor:
+    """Return `Objective.output` of a copy of the model that enters eval mode with these tensors."""
+    model = copy_modules(objective.evaluated)
+    if _overrides_train(model):
+        # The model has the tensors only during its call, and its `eval()` may write to them.
+        x, own = tree_map(torch.clone, (x, own))
+        (modes := ExitStack()).enter_context(training_mode(model))
+        model.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
+    return Objective.output(replace(objective, evaluated=model), x, own, *arguments)
+
+
+@torch.no_grad()
+def _check_frozen_parameters(model: nn.Module) -> None:
+    """Raise ValueError if `eval()` writes to a frozen parameter, which all evaluations share."""
+    if not _overrides_train(model) or all(one.requires_grad for one in model.parameters()):
+        return
+    trial = deepcopy(model)
+    with training_mode(trial):
+        frozen = {name: one for name, one in trial.named_parameters() if not one.requires_grad}
+        for parameter in (one for one in trial.parameters() if one.requires_grad):
+            parameter += _MOVED
+        before = {name: one.sum(dtype=torch.float32) for name, one in frozen.items()}
+    for name, parameter in frozen.items():
+        if not torch.allclose(parameter.sum(dtype=torch.float32), before[name], 0, 0, True):
+            raise ValueError(
+                f"the model's eval() changes the frozen parameter {name}, so its scores would be"
+                " wrong; turn that off, as merge_weights=False does for the layers of loralib"
+            )
+
+
+@torch.no_grad()
+def _is_stateless(objective: Objective, x: Tensor, own: LocalParts, inputs: Tensor) -> bool:
+    """Return whether an output is bitwise independent of a call with other parameters before it.
+
+    An unclear outcome counts as state, because copies cost only time.
+    """
+    key = torch.tensor(KEY, device=x.device) if objective.random[1] else ()
+    x, own = tree_map(torch.clone, (x, own))
+    used = replace(objective, evaluated=copy_modules(objective.evaluated))
+    generator = torch.Generator().manual_seed(KEY)
+    try:
+        used.output(x, own, inputs, key)
+        for vector in leaves((x, own)):
+            # `data` keeps the address and the version, by which a cache may identify a tensor.
+            vector.data += _MOVED * torch.rand(vector.shape, generator=generator).to(vector)
+        again = used.output(x, own, inputs, key)
+        return torch.equal(again, _evaluate_copy(objective, x, own, inputs, key))
+    except Exception:
+        # The changed parameters may be invalid for the model.
+        return False

@@ -1,0 +1,227 @@
+"""Copy a user's model to the device, and select its frozen and personalized parameters."""
+
+import warnings
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from itertools import chain
+from types import FunctionType
+from typing import Any
+
+import torch
+from torch import nn
+
+from fedlocal.data.arrays import short
+from fedlocal.objective.checks.dry_run import deep_copy
+from fedlocal.objective.layout import match_names
+from fedlocal.objective.network.hub_kernels import without_hub_kernels
+from fedlocal.objective.network.uncompiled import is_compiled, uncompiled
+from fedlocal.objective.precision import DTYPES
+from fedlocal.utils.device import has_float64
+from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
+from fedlocal.vectors.trees import ParamSpec
+
+
+def check_model(model: Any) -> None:
+    """Raise ValueError unless the model is a `torch.nn.Module` whose copy behaves the same."""
+    if isinstance(model, type):
+        raise ValueError(
+            f"model is the class {model.__name__}, which has not been instantiated; write"
+            f" {model.__name__}(...)"
+        )
+    if isinstance(model, FunctionType):
+        raise ValueError(
+            f"model is the function {model.__name__}, but must be a torch.nn.Module; if the"
+            " function builds a model, pass its result, or else put the function into a module's"
+            " forward"
+        )
+    if not isinstance(model, nn.Module):
+        given = repr(model) if len(repr(model)) < 80 else f"an object of {type(model).__name__}"
+        fix = "put a function into a module's forward"
+        if isinstance(model, Mapping):
+            fix = "build the model and load these tensors with load_state_dict()"
+        raise ValueError(f"model must be a torch.nn.Module, got {given}; {fix}")
+    for name, module in model.named_modules():
+        _check_wrapper(f"the module {name} of the model" if name else "the model", module)
+    for name, parameter in model.named_parameters():
+        if isinstance(parameter, nn.parameter.UninitializedParameter):
+            raise ValueError(
+                f"the parameter {name} is lazy and has no shape yet; call the model once on a"
+                " batch before it is given to fedlocal"
+            )
+        if parameter.requires_grad:
+            _check_hooks(name, parameter)
+    for name, tensor in chain(model.named_parameters(), model.named_buffers()):
+        if tensor.is_meta:
+            raise ValueError(
+                f"{name} of the model is on the device meta and has no values; make the model on a"
+                " real device, or call model.to_empty(device='cpu') and initialize it"
+            )
+
+
+def _check_wrapper(name: str, module: nn.Module) -> None:
+    if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        raise ValueError(
+            f"{name} is wrapped in {type(module).__name__}, but a run places its clients on the"
+            " device itself; pass the wrapped model: model.module"
+        )
+    if isinstance(module, torch.jit.ScriptModule):
+        raise ValueError(
+            f"{name} is compiled by torch.jit, and cannot be called with a client's parameters;"
+            " pass the eager module that was scripted or traced"
+        )
+    if is_compiled(module) and has_forward_hook(module):
+        warnings.warn(
+            f"{name} got a hook after torch.compile, which a copy does not keep and the run does"
+            " not call; register it before torch.compile",
+            stacklevel=2,
+        )
+
+
+def _check_hooks(name: str, parameter: nn.Parameter) -> None:
+    if has_gradient_hook(parameter):
+        raise ValueError(
+            f"the parameter {name} has a hook on its gradient, which a copy of the model does not"
+            " keep; write it into forward: torch.where(mask, w, w.detach()) masks the gradient of w"
+        )
+
+
+def check_parameters(model: nn.Module) -> None:
+    """Raise ValueError for a NaN parameter, or a trained parameter that is complex or infinite."""
+    for name, p in model.named_parameters():
+        if p.requires_grad and p.is_complex():
+            raise ValueError(
+                f"the parameter {name} is {short(p.dtype)}, but trained parameters must be real;"
+                " keep real and imaginary part as [..., 2] and use torch.view_as_complex in forward"
+            )
+        # A frozen parameter may hold -inf, as attention masks do, but not NaN.
+        if bool(p.isnan().any()) or (p.requires_grad and not bool(p.isfinite().all())):
+            raise ValueError(
+                f"the parameter {name} holds NaN or inf before the first round; initialize it, or"
+                " load the weights of a run that did not diverge"
+            )
+
+
+def as_dtype(dtype: Any) -> torch.dtype | None:
+    """Return the `torch.dtype` for a dtype or its name; None for None.
+
+    Raises:
+        ValueError: The dtype is not supported.
+
+    >>> as_dtype("float64")
+    torch.float64
+    """
+    found = getattr(torch, dtype, None) if isinstance(dtype, str) else dtype
+    if dtype is None or found in DTYPES:
+        return found
+    allowed = ", ".join(str(each) for each in DTYPES)
+    advice = ""
+    if found is torch.bfloat16:
+        advice = "; precision='bf16' computes in bfloat16 and keeps float32 parameters"
+    raise ValueError(f"dtype must be one of {allowed}, got {dtype!r}{advice}")
+
+
+def check_kept(dtype: torch.dtype) -> None:
+    """Raise ValueError if the trained parameters have an unsupported dtype."""
+    if dtype not in DTYPES:
+        allowed = ", ".join(short(each) for each in DTYPES)
+        raise ValueError(
+            f"the model's parameters are {short(dtype)}, but a run supports only {allowed}; set"
+            " dtype=torch.float32, and precision='bf16' to compute in bfloat16"
+        )
+
+
+def place_model(model: nn.Module, device: torch.device, dtype: torch.dtype | None) -> nn.Module:
+    """Return an uncompiled copy of the model on a device and in a dtype; see `cast`.
+
+    Raises:
+        ValueError: A tensor is in float64, and the device has none.
+    """
+    copied = cast(without_hub_kernels(uncompiled(deep_copy(model))), dtype)
+    dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
+    if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
+        raise ValueError(
+            f"the device {device} has no float64; run with dtype=float32 or device=cpu"
+        )
+    return copied.to(device)
+
+
+def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
+    """Put a model's floating tensors into a dtype, and its complex ones into that precision.
+
+    `model.to(dtype)` would drop the imaginary parts.
+    """
+    if dtype is None:
+        return model
+    if not any(tensor.is_complex() for tensor in chain(model.parameters(), model.buffers())):
+        return model.to(dtype)
+
+    for tensor in chain(model.parameters(), model.buffers()):
+        if tensor.is_complex():
+            tensor.data = tensor.data.to(dtype.to_complex())
+        elif tensor.is_floating_point():
+            tensor.data = tensor.data.to(dtype)
+    return model
+
+
+def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
+    """Freeze the parameters that match a pattern; a tied parameter may match by any name."""
+    named = dict(model.named_parameters())
+    for name in select_parameters(model, "frozen", patterns):
+        named[name].requires_grad_(False)
+
+
+def select_parameters(model: nn.Module, key: str, patterns: Sequence[str]) -> list[str]:
+    """Return the first name of each parameter that matches a pattern of the setting `key`."""
+    names = first_names(model)
+    return [names[name] for name in match_names(key, patterns, names, model)]
+
+
+def first_names(model: nn.Module) -> dict[str, str]:
+    """Return, for every name of a parameter, its first name; tied parameters have several."""
+    first = {id(parameter): name for name, parameter in model.named_parameters()}
+    every = model.named_parameters(remove_duplicate=False)
+    return {name: first[id(parameter)] for name, parameter in every}
+
+
+def split(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSpec, ParamSpec]:
+    """Return the layouts of the shared and of the personal parameters."""
+    trained = [name for name, p in model.named_parameters() if p.requires_grad]
+    if not trained:
+        raise ValueError(_nothing_trained(model))
+    everything = select_parameters(model, "personal", personal)
+    own = set(everything).intersection(trained)
+    if everything and not own:
+        raise ValueError(
+            f"personal={list(personal)} matches frozen parameters only ({everything[0]}, ...);"
+            " leave them out of personal, or out of frozen"
+        )
+    if own == set(trained):
+        raise ValueError(
+            f"personal={list(personal)} matches all trained parameters, and clients would have"
+            " nothing to exchange; leave some of them out"
+        )
+    return ParamSpec.of(model, lambda n: n not in own), ParamSpec.of(model, lambda n: n in own)
+
+
+def in_train_mode(model: nn.Module, still: Sequence[str]) -> nn.Module:
+    """Put the model into train mode, and the modules named `still` into eval mode."""
+    model.train()
+    for name in still:
+        model.get_submodule(name).eval()
+    return model
+
+
+def share_tensors(model: nn.Module) -> nn.Module:
+    """Return a copy of the modules that shares their tensors."""
+    tensors = chain(model.parameters(), model.buffers())
+    return deepcopy(model, {id(t): t for t in tensors})
+
+
+def _nothing_trained(model: nn.Module) -> str:
+    frozen = next((name for name, _ in model.named_parameters()), None)
+    if frozen is None:
+        return "the model has no parameters; nothing would be trained"
+    return (
+        f"all parameters of the model are frozen ({frozen}, ...) and nothing would be trained;"
+        " leave some out of frozen=, or set requires_grad_(True)"
+    )

@@ -1,0 +1,1 @@
+"""Reproducible random numbers inside a user's model, such as dropout masks."""

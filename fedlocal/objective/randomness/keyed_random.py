@@ -1,0 +1,66 @@
+"""Derive the random numbers in a user's model, such as dropout masks, from a key.
+
+A mini-batch gradient has a key per client, round and step. Under `Keyed(key)` dropout, `torch.rand`
+and the others are functions of (key, number of the call, element), so that a run has the same bits
+in every runtime, for any grouping of clients, and after a resume.
+"""
+
+from collections.abc import Callable
+from functools import cache
+from types import FunctionType
+from typing import Any
+
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from fedlocal.objective.randomness.random_ops import COMPOSED, DRAWS
+from fedlocal.objective.randomness.random_stream import Stream, TrimmedStream
+from fedlocal.objective.randomness.seeded_random import refuse_generator
+
+
+class Keyed(TorchFunctionMode):
+    """Torch function mode in which all random numbers are derived from a key.
+
+    Args:
+        key: Key, int64 [].
+        trimmed: Trimmed and untrimmed sequence length; a trimmed sequence gets the random numbers
+            of the untrimmed sequence.
+    """
+
+    def __init__(self, key: Tensor, trimmed: tuple[int, int] | None = None) -> None:
+        super().__init__()
+        self._stream = Stream(key) if trimmed is None else TrimmedStream(key, *trimmed)
+
+    def __torch_function__(
+        self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        """Replace random functions; call the others as they are."""
+        given = kwargs or {}
+        if function in COMPOSED:
+            with self:
+                return _unchecked(function)(*args, **given)
+        draw = DRAWS.get(function)
+        if draw is None:
+            return function(*args, **given)
+        if given.pop("generator", None) is not None:
+            refuse_generator(function)
+        return draw(self._stream, *args, **given)
+
+
+@cache
+def _unchecked(function: FunctionType) -> Callable[..., Any]:
+    """Return a function of torch.nn.functional whose inner calls reach the mode.
+
+    Its own check for overrides is disabled, since it would call the mode again without end.
+    """
+    asking = [name for name in function.__globals__ if name.startswith("has_torch_function")]
+    never = {name: lambda *_: False for name in asking}
+    inner = FunctionType(
+        function.__code__,
+        {**function.__globals__, **never},
+        function.__name__,
+        function.__defaults__,
+        function.__closure__,
+    )
+    inner.__kwdefaults__ = function.__kwdefaults__
+    return inner

@@ -1,0 +1,214 @@
+"""Implement torch's common random functions on a keyed random stream.
+
+Any other random function uses torch's own generators (`seeded_random.py`).
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from fedlocal.objective.randomness.random_stream import Shape, Stream, precise
+
+
+def _dropout(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
+    return _dropped(k, input, p, training, inplace, tuple(input.shape))
+
+
+def _feature_dropout_of(batched_dims: int) -> Callable[..., Tensor]:
+    """Return dropout of whole channels, for inputs [N, C, ...] of `batched_dims` dimensions."""
+
+    def draw(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
+        shape = _per_channel(input, batched_dims)
+        return _dropped(k, input, p, training, inplace, shape)
+
+    return draw
+
+
+def _per_channel(input: Tensor, batched_dims: int) -> Shape:
+    lead = 1 if input.dim() < batched_dims else 2
+    return tuple(input.shape[:lead]) + (1,) * (input.dim() - lead)
+
+
+def _dropped(k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape) -> Tensor:
+    _check_probability(p)
+    if not training or p == 0:
+        return x
+    scaled = k.kept(x, p, shape) * (0.0 if p == 1 else 1 / (1 - p))
+    return x.mul_(scaled) if inplace else x * scaled
+
+
+# SELU saturates at this value: -scale * alpha.
+SATURATED = -1.7580993408473766
+
+
+def _alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
+    return _alpha_dropped(k, input, p, training, inplace, tuple(input.shape))
+
+
+def _feature_alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
+    return _alpha_dropped(k, input, p, training, inplace, _per_channel(input, input.dim()))
+
+
+def _alpha_dropped(k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape):
+    """Apply the dropout that keeps mean and variance of self-normalizing networks.
+
+    Reference: Klambauer et al. Self-Normalizing Neural Networks. 2017.
+    https://arxiv.org/abs/1706.02515
+    """
+    _check_probability(p)
+    if not training or p == 0:
+        return x
+    kept = k.kept(x, p, shape)
+    a = 0.0 if p == 1 else ((1 - p) * (1 + p * SATURATED**2)) ** -0.5
+    result = a * (x * kept + SATURATED * (1 - kept)) - a * SATURATED * p
+    return x.copy_(result) if inplace else result
+
+
+def _attention(
+    k: Stream,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attn_mask: Tensor | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    scale: float | None = None,
+    enable_gqa: bool = False,
+) -> Tensor:
+    """Compute scaled dot-product attention; with dropout, compute the weights explicitly.
+
+    As in torch, a query that may see no key gives zeros.
+
+    Reference: Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
+    """
+    # Leave it to torch to reject is_causal together with attn_mask.
+    if dropout_p == 0 or (is_causal and attn_mask is not None):
+        return F.scaled_dot_product_attention(
+            query, key, value, attn_mask, 0.0, is_causal, scale=scale, enable_gqa=enable_gqa
+        )
+    if enable_gqa:
+        groups = query.shape[-3] // key.shape[-3]
+        key, value = (t.repeat_interleave(groups, -3) for t in (key, value))
+    scores = query @ key.transpose(-2, -1) * (query.shape[-1] ** -0.5 if scale is None else scale)
+    if is_causal:
+        scores = scores.masked_fill(torch.ones_like(scores, dtype=torch.bool).triu(1), -math.inf)
+    if attn_mask is None:
+        return _dropout(k, scores.softmax(-1), dropout_p) @ value
+    hidden = attn_mask.dtype == torch.bool
+    scores = scores.masked_fill(~attn_mask, -math.inf) if hidden else scores + attn_mask
+    blind = (scores == -math.inf).all(-1, keepdim=True)
+    # The gradient of a softmax without any finite score is NaN, whatever it is multiplied with.
+    weights = scores.masked_fill(blind, 0.0).softmax(-1).masked_fill(blind, 0.0)
+    return _dropout(k, weights, dropout_p) @ value
+
+
+def _rand(k: Stream, *size: Any, **options: Any) -> Tensor:
+    shape, dtype = _asked(size, options)
+    return k.uniform(shape, dtype)
+
+
+def _randn(k: Stream, *size: Any, **options: Any) -> Tensor:
+    shape, dtype = _asked(size, options)
+    return k.normal(shape, dtype)
+
+
+def _rand_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any) -> Tensor:
+    return k.uniform(tuple(input.shape), dtype or input.dtype)
+
+
+def _randn_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any) -> Tensor:
+    return k.normal(tuple(input.shape), dtype or input.dtype)
+
+
+def _asked(size: tuple[Any, ...], options: dict[str, Any]) -> tuple[Shape, torch.dtype]:
+    """Return the shape and dtype asked of a factory: sizes one by one, as a tuple, or by name."""
+    shape = options.get("size", size[0] if len(size) == 1 and not _is_int(size[0]) else size)
+    return tuple(shape), options.get("dtype") or torch.get_default_dtype()
+
+
+def _is_int(value: Any) -> bool:
+    return isinstance(value, int | torch.SymInt)
+
+
+def _randint(k: Stream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **given: Any):
+    names = ("high", "size") if len(args) + len(given.keys() & {"high", "size"}) < 3 else ()
+    given |= dict(zip(names or ("low", "high", "size"), args, strict=False))
+    low = given.get("low", low)
+    return (k.bits(tuple(given["size"])) % (given["high"] - low) + low).to(dtype or torch.int64)
+
+
+def _bernoulli(k: Stream, input: Tensor, p: float | None = None) -> Tensor:
+    return (k.uniform(tuple(input.shape), torch.float32) < (input if p is None else p)).to(
+        input.dtype
+    )
+
+
+def _in_place(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Return a method that fills a tensor with the values that `draw` gives for its shape."""
+
+    def fill(k: Stream, t: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        dtype = t.dtype if t.is_floating_point() else torch.float32
+        values = draw(lambda: k.uniform(tuple(t.shape), dtype), k, t, *args, **kwargs)
+        return t.copy_(values)
+
+    return fill
+
+
+def _uniform_(u, k, t, low=0.0, high=1.0, **given):
+    low, high = given.get("from", low), given.get("to", high)
+    return low + (high - low) * u()
+
+
+def _exponential_(u, k, t, lambd=1.0):
+    dtype = precise(t.dtype)
+    # Never 0, since gumbel_softmax takes the logarithm.
+    drawn = k.uniform(tuple(t.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
+    return (-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(t.dtype).tiny)
+
+
+def _batched(function: Any) -> Callable[..., Tensor]:
+    return lambda k, *args, **kwargs: k.zeros_per_client(function(*args, **kwargs))
+
+
+T = torch.Tensor
+# Functions of torch, written in Python, that draw random numbers inside.
+COMPOSED = {F.multi_head_attention_forward, F.gumbel_softmax}
+DRAWS: dict[Any, Callable[..., Any]] = {
+    F.dropout: _dropout,
+    torch.dropout: _dropout,
+    F.dropout1d: _feature_dropout_of(3),
+    F.dropout2d: _feature_dropout_of(3),
+    F.dropout3d: _feature_dropout_of(5),
+    F.alpha_dropout: _alpha_dropout,
+    F.feature_alpha_dropout: _feature_alpha_dropout,
+    F.scaled_dot_product_attention: _attention,
+    torch.rand: _rand,
+    torch.randn: _randn,
+    torch.rand_like: _rand_like,
+    torch.randn_like: _randn_like,
+    torch.randint: _randint,
+    torch.bernoulli: _bernoulli,
+    T.bernoulli: _bernoulli,
+    T.bernoulli_: _in_place(lambda u, k, t, p=0.5: u() < p),
+    T.uniform_: _in_place(_uniform_),
+    T.normal_: _in_place(
+        lambda u, k, t, mean=0.0, std=1.0: k.normal(t.shape, t.dtype) * std + mean
+    ),
+    T.exponential_: _in_place(_exponential_),
+    torch.empty: _batched(torch.empty),
+    T.new_empty: _batched(T.new_empty),
+}
+
+
+def is_keyed(function: Any) -> bool:
+    """Return whether a random function of torch has a keyed implementation."""
+    return function in DRAWS or function in COMPOSED
+
+
+def _check_probability(p: float) -> None:
+    if not 0 <= p <= 1:
+        raise ValueError(f"a dropout probability must be in [0, 1], got {p}")

@@ -1,0 +1,1 @@
+"""Parts of a local step's gradient: differentiation, accumulation, DP-SGD and trimming."""

@@ -1,0 +1,93 @@
+"""Gradient accumulation: compute a batch's gradient from micro-batches, one at a time."""
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.gradients import Batch, StepGradient
+from fedlocal.objective.randomness.random_stream import Stream
+from fedlocal.vectors.trees import Tree, take, tree_map
+
+# With gradient accumulation, a batch of more tokens than this is read one micro-batch at a time.
+_TOKENS_AT_ONCE = 1 << 20
+# A batch of up to this many times `micro_batch` examples is not split into micro-batches.
+_UNSPLIT = 16
+
+
+class Divisible(NamedTuple):
+    """The examples of a batch, which can be read one micro-batch at a time.
+
+    Attributes:
+        size: Number of examples.
+        read: Returns the inputs and the targets of some rows.
+        weight: Returns the total weight that the targets of some rows have in the loss, [].
+    """
+
+    size: int
+    read: Callable[[slice], tuple[Tensor, Tensor]]
+    weight: Callable[[slice], Tensor]
+
+
+def is_split(examples: int, micro_batch: int | None) -> bool:
+    """Return whether a batch of this size is split into parts of `micro_batch` examples."""
+    return micro_batch is not None and examples > _UNSPLIT * micro_batch
+
+
+def num_parts(examples: int, accumulate: int, micro_batch: int | None) -> int:
+    """Return the number of micro-batches of a batch, which is at least `accumulate`."""
+    if micro_batch is None or not is_split(examples, micro_batch):
+        return accumulate
+    return max(accumulate, -(-examples // micro_batch))
+
+
+def has_many_tokens(windows: int, context: int) -> bool:
+    """Return whether a batch of token windows is too large to be read at once."""
+    return windows > max(1, _TOKENS_AT_ONCE // context)
+
+
+def token_blocks(batch: Batch, rows: slice, context: int) -> Iterator[tuple[Tensor, Tree]]:
+    """Yield the indices and the mask of some rows of a batch, in blocks that are cheap to read."""
+    indices, mask = take((batch.indices, batch.mask), rows)
+    size = max(1, _TOKENS_AT_ONCE // 4 // context)
+    return (take((indices, mask), slice(at, at + size)) for at in range(0, len(indices), size))
+
+
+def accumulated(
+    gradient: Callable[[Tensor, Tensor, Batch], StepGradient],
+    examples: Divisible,
+    batch: Batch,
+    parts: int,
+) -> StepGradient:
+    """Return the mean gradient and loss of micro-batches, weighted by their non-ignored targets.
+
+    Args:
+        gradient: Function of a micro-batch's inputs, targets and `Batch`; changes no buffer.
+        examples: The examples of the batch.
+        batch: The batch, with its padding mask and random key.
+        parts: Number of micro-batches; capped at the number of examples.
+    """
+    parts = min(parts, examples.size)
+    # With a single key, dropout would drop the same units in every micro-batch.
+    keys = () if batch.key == () else Stream(batch.key).bits((parts,))
+
+    total_count = examples.weight(slice(None))
+
+    def share(index: int, rows: slice) -> StepGradient:
+        indices, mask = take((batch.indices, batch.mask), rows)
+        found = gradient(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
+        weight = examples.weight(rows).to(found.shared.dtype) / total_count
+        # A mean over no target may be NaN.
+        return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)
+
+    first, *others = enumerate(_slices(examples.size, parts))
+    total = share(*first)
+    for part in others:
+        total = tree_map(torch.add, total, share(*part))
+    return total
+
+
+def _slices(count: int, parts: int) -> Iterator[slice]:
+    """Yield consecutive parts whose sizes differ by at most one."""
+    return (slice(at * count // parts, (at + 1) * count // parts) for at in range(parts))

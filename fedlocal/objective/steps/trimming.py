@@ -1,0 +1,146 @@
+"""Trimming of padded token sequences: a batch is computed only up to its last target.
+
+`trimming_check.py` decides whether model and loss allow it. Outside of vmap and traces, the
+objective reads the length from a batch's targets. Inside it cannot read values, so the batch
+carries the length as the shape of `Batch.draws`; see `with_length`.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
+from fedlocal.objective.steps.differentiation import is_transformed
+from fedlocal.utils.torch_private import is_without_values
+
+# Number of examples whose targets are scanned at once.
+_BLOCK = 1024
+
+
+@dataclass(frozen=True)
+class Trimming:
+    """Bucket lengths to which sequences may be trimmed without changing the loss.
+
+    Attributes:
+        lengths: The buckets in ascending order. All are primes, which `TrimmedStream` relies on.
+        context: Length of an untrimmed sequence, which is larger than all buckets.
+        ignored: Target that the loss leaves out.
+
+    >>> trimming, targets = Trimming((2, 5), 6, -100), torch.full((3, 6), -100)
+    >>> targets[0, 1] = targets[1, 2] = 7
+    >>> trimming.length_of(targets[:1]), trimming.length_of(targets)
+    (2, 5)
+    """
+
+    lengths: tuple[int, ...]
+    context: int
+    ignored: int
+
+    def length_of(self, targets: Tensor) -> int:
+        """Return the shortest length that keeps all non-ignored targets [..., context]."""
+        return self._length(int(self._buckets(targets).max()))
+
+    def longest(self, targets: Tensor) -> int:
+        """Return `length_of` for a large set; the scan ends at the first untrimmed block."""
+        longest = self.lengths[0]
+        for first in range(0, len(targets), _BLOCK):
+            longest = max(longest, self.length_of(targets[first : first + _BLOCK]))
+            if longest == self.context:
+                break
+        return longest
+
+    def length_for(self, batch: Batch, targets: Tensor, sizes: Sequence[int] = ()) -> int:
+        """Return the length at which a batch is computed.
+
+        Args:
+            batch: The batch, which may carry its length.
+            targets: Its untrimmed targets, [B, context].
+            sizes: Batch sizes for which the model draws random numbers. A length that divides one
+                is skipped, because `TrimmedStream` would take the batch axis for positions.
+        """
+        if batch.draws != ():
+            least = batch.draws.shape[-1]
+        elif is_transformed(targets) or is_without_values(targets):
+            return self.context
+        else:
+            least = self.length_of(targets)
+        usable = (each for each in self.lengths if all(size % each for size in sizes))
+        return next((each for each in usable if each >= least), self.context)
+
+    def groups(self, targets: Tensor) -> Iterator[tuple[Tensor, int]]:
+        """Yield the rows of targets [n, context] in each bucket, with the bucket's length."""
+        buckets = torch.cat([self._buckets(block) for block in targets.split(_BLOCK)])
+        for bucket in buckets.unique().tolist():
+            yield (buckets == bucket).nonzero()[:, 0], self._length(bucket)
+
+    def _buckets(self, targets: Tensor) -> Tensor:
+        """Return how many of the lengths are too short for each sequence, [...]."""
+        counted = targets != self.ignored
+        return torch.stack([counted[..., each:].any(-1) for each in self.lengths]).sum(0)
+
+    def _length(self, bucket: int) -> int:
+        return (*self.lengths, self.context)[bucket]
+
+
+def with_length(batch: Batch, length: int) -> Batch:
+    """Return batches [..., B] whose `draws` are the positions to keep, [..., B, length].
+
+    Trimmed runs have no augmentation, and traces are looked up by shapes: each length has its own.
+    """
+    positions = torch.arange(length, device=batch.indices.device)
+    return batch._replace(draws=positions.expand(*batch.indices.shape, length))
+
+
+# torch.vmap names a function by its repr, which would format the targets at every call.
+@dataclass(frozen=True, eq=False, repr=False)
+class TrimmedGradient:
+    """Gradient function that trims to a fixed length unless the batch carries its own.
+
+    The fixed length is that of the longest example. It makes the plan of a runtime independent of
+    the batches that it measures, which are other ones after a resume.
+
+    Attributes:
+        function: `Objective.step` or `Objective.gradient`.
+        trimming: Trimming of the objective.
+        targets: All targets of the objective, [n, context].
+        longest: Length that keeps all of them.
+    """
+
+    function: Callable[[Tensor, LocalParts, Batch], StepGradient]
+    trimming: Trimming
+    targets: Tensor
+    longest: int
+
+    def __call__(self, x: Tensor, own: LocalParts, batch: Batch) -> StepGradient:
+        """See `Objective.step`."""
+        sized = with_length(batch, self.longest) if batch.draws == () else batch
+        return self.function(x, own, sized)
+
+    def length_of(self, indices: Tensor) -> int:
+        """Return the shortest length that keeps the targets of these examples."""
+        return self.trimming.length_of(self.targets[indices])
+
+
+def with_fixed_length(
+    gradients: Gradients, trimming: Trimming | None, targets: Tensor
+) -> Gradients:
+    """Return gradient functions that also trim under vmap and in traces; see `TrimmedGradient`."""
+    if trimming is None:
+        return gradients
+    longest = trimming.longest(targets)
+    step, plain = (
+        TrimmedGradient(function, trimming, targets, longest)
+        for function in (gradients.step, gradients.plain)
+    )
+    return gradients._replace(step=step, plain=plain)
+
+
+def without_fixed_length(gradients: Gradients) -> Gradients:
+    """Return gradient functions that read the length of each batch from its targets."""
+    step, plain = (
+        function.function if isinstance(function, TrimmedGradient) else function
+        for function in (gradients.step, gradients.plain)
+    )
+    return gradients._replace(step=step, plain=plain)

@@ -1,0 +1,1 @@
+"""The numbers of a report: means over seeds, costs to a target, tuning and differences."""

@@ -1,0 +1,154 @@
+"""Per-client results from stored predictions, for `--across client` and the by_client files."""
+
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from math import isnan, nan, sqrt
+from pathlib import Path
+from statistics import NormalDist
+from typing import Any
+
+import numpy as np
+
+from fedlocal.report.analysis.classifier import (
+    BINS,
+    IN_A_BIN,
+    OF_TWO_CLASSES,
+    RATES,
+    SCORES,
+    Tested,
+)
+from fedlocal.report.analysis.comparable import holds_out
+from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation
+from fedlocal.report.overrides import NAME, is_unfinished, resolved_value
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.runs.results.predictions_file import (
+    MOST_CLIENTS,
+    PREDICTIONS,
+    Predictions,
+    load_predictions,
+)
+
+CLIENT, ALL = "client", "all"
+# Key in a summary of the part that counts: the owner of the model, and the client; None for all.
+PART = "predictions of"
+NORMAL = NormalDist().inv_cdf(0.975)
+
+
+def predictions_of(run: FinishedRun) -> Predictions | None:
+    """Return the stored predictions of a run; None if it has none."""
+    path = run.folder / PREDICTIONS
+    # An unfinished run may hold those of the shorter run that it extends.
+    if not path.exists() or run.diverged or is_unfinished(run):
+        return None
+    return _loaded(path, path.stat().st_mtime_ns)
+
+
+@lru_cache(256)
+def _loaded(path: Path, written: int) -> Predictions:
+    return load_predictions(path)
+
+
+def predicted_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
+    """Return the scores that the predictions of some run give."""
+    stored = [one for group in groups if (one := _first(group)) is not None]
+    return SCORES if any(len(one.logit) for one in stored) else ("accuracy",) * bool(stored)
+
+
+def predicted_value(run: FinishedRun, metric: str) -> float:
+    """Return a score of a run; nan if it has none."""
+    return _tested([run]).score(metric)
+
+
+def by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
+    """Return a group for each client and for all, with the further setting `client`.
+
+    Args:
+        groups: The groups of runs; groups without predictions are left out.
+        alone: Whether each client that trains alone is a method too, which all clients test.
+    """
+    parts = [part for group in groups for part in _parts(group, alone)]
+    if not holds_out([run for group in groups for run in group.runs]):
+        return parts
+    # The client says it.
+    return [
+        part._replace(settings={k: v for k, v in part.settings.items() if k != "dataset.held_out"})
+        for part in parts
+    ]
+
+
+def _parts(group: Group, alone: bool) -> Iterator[Group]:
+    if (stored := _first(group)) is None:
+        return
+    names = stored.names.tolist()
+    places = {name: name for name in names if len(names) <= MOST_CLIENTS}
+    if len(names) > 1:
+        places[ALL if ALL not in places else f"{ALL} clients"] = None
+    for owner in stored.owners.tolist() if alone else [""]:
+        method = {"strategy": resolved_value(group.runs[0], "strategy")} | group.settings
+        if owner:
+            called = [key for key in ("strategy", NAME) if method.get(key)]
+            method |= dict.fromkeys(called, f"{owner} alone")
+        for label, client in places.items():
+            runs = tuple(_part_of(run, owner, client) for run in group.runs)
+            if _tested(runs[:1]).is_defined or any(run.diverged for run in runs):
+                yield Group(f"{group.label} {label}", method | {CLIENT: label}, runs)
+
+
+def _part_of(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
+    """Return a run with only the results of one model on one client."""
+    costs = COSTS | REGION_COSTS
+    kept = {k: v for k, v in run.summary.items() if not is_evaluation(k) and k not in costs}
+    kept |= {PART: (owner, client), "divergence": "diverged" * run.diverged}
+    return run._replace(history=[], summary=kept)
+
+
+def _first(group: Group) -> Predictions | None:
+    return next(filter(None, map(predictions_of, group.runs)), None)
+
+
+def _tested(runs: Sequence[FinishedRun]) -> Tested:
+    """Return the predictions of these runs together; none if a run lacks them."""
+    parts = list[Tested]()
+    for run in runs:
+        stored, (owner, client) = predictions_of(run), run.summary.get(PART, ("", None))
+        if stored is None or owner not in stored.owners:
+            return Tested(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
+        model = stored.owners.tolist().index(owner)
+        rows = slice(None) if client is None else (stored.names == client)[stored.client]
+        logit = stored.logit[model, rows] if len(stored.logit) else np.zeros(0)
+        parts.append(Tested(stored.target[rows], stored.predicted[model, rows], logit))
+    return Tested(*map(np.concatenate, zip(*parts, strict=True)))
+
+
+def of_seeds(group: Group) -> list[Tested]:
+    """Return the predictions of each seed, pooled over the folds."""
+    seeds = dict.fromkeys(run.seed for run in group.runs)
+    return [_tested([run for run in group.runs if run.seed == seed]) for seed in seeds]
+
+
+def scores_of(group: Group) -> dict[str, Any]:
+    """Return the scores of a group, each a mean over its seeds, with the interval of the AUC."""
+    each = of_seeds(group)
+    row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in each]))}
+    for name in ("accuracy", *OF_TWO_CLASSES):
+        row[name] = float(np.mean([one.score(name) for one in each]))
+        if name == "auc":
+            half = NORMAL * sqrt(np.mean([one.auc()[1] for one in each]))
+            ends = np.clip([row[name] - half, row[name] + half], 0, 1).tolist()
+            row["auc_low"], row["auc_high"] = (nan, nan) if isnan(half) else ends
+    return row
+
+
+def curve_of(group: Group, kind: str) -> Series:
+    """Return the mean over the seeds of the "roc" or "calibration" curves; empty without any."""
+    each = of_seeds(group)
+    if not all(one.has_both for one in each):
+        return Series([], [], [])
+    if kind == "roc":
+        # Each begins at the origin.
+        points = np.array([[np.r_[0, RATES], np.r_[0, one.roc()]] for one in each])
+    else:
+        bins = max(2, min(BINS, min(len(one.target) for one in each) // IN_A_BIN))
+        points = np.array([one.calibration(bins) for one in each])
+    deviation = points[:, 1].std(0, ddof=1).tolist() if len(each) > 1 else []
+    return Series(points[:, 0].mean(0).tolist(), points[:, 1].mean(0).tolist(), deviation)

@@ -1,0 +1,89 @@
+"""Scores and curves of a classifier on a set of examples.
+
+DeLong, DeLong, Clarke-Pearson. Comparing the Areas under Two or More Correlated Receiver Operating
+Characteristic Curves. Biometrics 44, 1988.
+"""
+
+from math import nan
+from typing import NamedTuple
+
+import numpy as np
+
+from fedlocal.runs.results.predictions_file import NO_CLASS
+from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.logistic_fit import newton, probabilities, sums_of
+
+OF_TWO_CLASSES = ("auc", "sensitivity", "specificity", "brier", "calibration_slope")
+SCORES = ("accuracy", *OF_TWO_CLASSES)
+# Values of 1 - specificity at which curves are averaged.
+RATES = np.linspace(0, 1, 201)
+# Points of a calibration curve at most, and examples of each at least.
+BINS, IN_A_BIN = 10, 25
+
+
+class Tested(NamedTuple):
+    """True and predicted classes [n], and logits of class 1, [n]; [0] for over two classes."""
+
+    target: IntArray
+    predicted: IntArray
+    logit: FloatArray
+
+    @property
+    def is_defined(self) -> bool:
+        """True if there are examples, and the model predicts each."""
+        return len(self.target) > 0 and bool((self.predicted != NO_CLASS).all())
+
+    @property
+    def has_both(self) -> bool:
+        """True if it is defined, and both of two classes occur."""
+        return self.is_defined and len(self.logit) > 0 and 0 < self.target.mean() < 1
+
+    def score(self, name: str) -> float:
+        """Return one of `SCORES`; nan where it is undefined."""
+        if not self.is_defined or (name != "accuracy" and not len(self.logit)):
+            return nan
+        right = self.predicted == self.target
+        if name in ("sensitivity", "specificity"):
+            right = right[self.target == (name == "sensitivity")]
+        if name == "brier":
+            return float(np.mean((probabilities(self.logit) - self.target) ** 2))
+        if name in ("auc", "calibration_slope"):
+            return self.auc()[0] if name == "auc" else self._slope()
+        return float(right.mean()) if len(right) else nan
+
+    def auc(self) -> tuple[float, float]:
+        """Return the area under the ROC curve, and its variance by DeLong."""
+        if not self.has_both:
+            return nan, nan
+        sick, well = (np.sort(self.logit[self.target == label]) for label in (1, 0))
+        above, below = _share_below(well, sick), 1 - _share_below(sick, well)
+        if min(len(sick), len(well)) < 2:
+            return float(above.mean()), nan
+        variance = above.var(ddof=1) / len(sick) + below.var(ddof=1) / len(well)
+        return float(above.mean()), float(variance)
+
+    def roc(self) -> FloatArray:
+        """Return the sensitivity at each of `RATES`."""
+        from sklearn.metrics import roc_curve
+
+        rates, sensitivities, _ = roc_curve(self.target, self.logit)
+        return np.interp(RATES, rates, sensitivities)
+
+    def calibration(self, bins: int) -> FloatArray:
+        """Return mean probability and share of class 1 in bins of equal size, [2, bins]."""
+        shares, parts = probabilities(self.logit), np.array_split(np.argsort(self.logit), bins)
+        return np.array([[each[part].mean() for part in parts] for each in (shares, self.target)])
+
+    def _slope(self) -> float:
+        """Return the coefficient of the logit in a logistic regression of the classes on it."""
+        if not self.has_both or not (scale := float(self.logit.std())) > 1e-12:
+            return nan
+        x = np.stack([np.ones(len(self.logit)), (self.logit - self.logit.mean()) / scale], axis=1)
+        fit = newton(lambda at: sums_of(x, self.target, at), 2)
+        return nan if fit.separating.any() else float(fit.coefficients[1] / scale)
+
+
+def _share_below(ordered: FloatArray, values: FloatArray) -> FloatArray:
+    """Return the share of sorted numbers below each value; equal ones count half."""
+    ends = ordered.searchsorted(values, "left") + ordered.searchsorted(values, "right")
+    return ends / (2 * len(ordered))

@@ -1,0 +1,116 @@
+"""The values in result tables: a group's final metric, or its cost to reach a target."""
+
+from collections.abc import Sequence
+from math import isnan, nan
+from typing import NamedTuple
+
+import numpy as np
+
+from fedlocal.report.analysis.by_client import predicted_metrics, predicted_value
+from fedlocal.report.analysis.comparable import accuracy_of, holds_out
+from fedlocal.report.analysis.series import finals_of, last_value, mean
+from fedlocal.report.analysis.target import COSTS, first_row, metric_of
+from fedlocal.report.analysis.uncertainty import Sample
+from fedlocal.report.overrides import is_unfinished
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.rounds.directions import DECLARED, direction_by_name
+
+# Columns with the cost of the target, and their keys in `target.COSTS`.
+TO_TARGET = {"rounds": "rounds", "steps": "local_steps", "bytes": "bytes", "seconds": "seconds"}
+# Papers on fairness report these; the variance is the square of the deviation.
+OF_CLIENTS = tuple(f"client_accuracy_{kind}" for kind in ("mean", "std", "worst10", "best10"))
+
+
+class Finals(NamedTuple):
+    """Results of all groups.
+
+    Attributes:
+        groups: Runs that differ in seed and fold alone.
+        target: Target whose costs are the columns of `TO_TARGET`; None without any.
+    """
+
+    groups: list[Group]
+    target: float | None = None
+
+    @property
+    def metrics(self) -> list[str]:
+        """Names of all columns."""
+        costs = [] if self.target is None else TO_TARGET
+        return [*dict.fromkeys([*finals_of(self.groups), *predicted_metrics(self.groups), *costs])]
+
+    @property
+    def scores(self) -> list[str]:
+        """The usual columns on the model: its accuracies, or else a loss."""
+        metrics = finals_of(self.groups)
+        away = holds_out([run for group in self.groups for run in group.runs])
+        accuracies = dict.fromkeys([accuracy_of(self.groups), *(() if away else OF_CLIENTS)])
+        losses = [key for key in ("train_loss", "local_loss") if key in metrics]
+        return [key for key in accuracies if key in metrics] or losses[:1]
+
+    def is_cost(self, metric: str) -> bool:
+        """Return whether a column is a cost of the target; one of the runs' own comes first."""
+        return metric in TO_TARGET and metric not in finals_of(self.groups)
+
+    def of(self, metric: str, option: str = "--columns") -> list[Sample]:
+        """Return the result of each group.
+
+        Raises:
+            ValueError: The runs have no such column.
+        """
+        if metric not in (metrics := self.metrics):
+            raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
+        if self.is_cost(metric):
+            return [self._cost(group, TO_TARGET[metric]) for group in self.groups]
+        value = last_value if metric in finals_of(self.groups) else predicted_value
+        return [_sample(one, [value(run, metric) for run in one.runs]) for one in self.groups]
+
+    def _cost(self, group: Group, key: str) -> Sample:
+        """Return the cost if all runs reach the target, else the number of runs that do."""
+        assert self.target is not None
+        column = metric_of(self.target, self.groups)
+        rows = [first_row(run, column, self.target) for run in group.runs]
+        costs = [None if row is None else COSTS[key](row) for row in rows]
+        sample = _sample(group, [nan if cost is None else cost for cost in costs])
+        reached = sum(row is not None for row in rows)
+        measured = any(row.get(column) is not None for run in group.runs for row in run.history)
+        text = f"{reached} of {group.size}" if measured and reached < group.size else ""
+        return sample._replace(text=text)
+
+
+def direction(metric: str, groups: Sequence[Group] = ()) -> int:
+    """Return 1 if larger values are better, -1 if smaller ones are, and 0 if that is unknown.
+
+    The direction that the runs have stored takes precedence over the metric's name. A standard
+    deviation over clients has no direction: it is smallest if all clients are equally bad.
+    """
+    if metric.endswith("_std"):
+        return 0
+    stored = (run.summary.get(DECLARED, {}) for group in groups for run in group.runs)
+    declared = {each.get(metric.removeprefix("best_")) for each in stored} - {None}
+    if not declared:
+        return direction_by_name(metric)
+    return (True in declared) - (False in declared)
+
+
+def _sample(group: Group, values: Sequence[float]) -> Sample:
+    diverged = any(run.diverged for run in group.runs)
+    with np.errstate(invalid="ignore"):
+        middle, deviation = mean(values), float(np.std(values, ddof=1)) if group.size > 1 else 0.0
+    return Sample(
+        middle,
+        deviation,
+        group.size,
+        {run.repeat: value for run, value in zip(group.runs, values, strict=True)},
+        _overlap(group.runs),
+        text="diverged" if diverged and isnan(middle) else "",
+        contends=not diverged and not is_unfinished(group.runs[0]),
+    )
+
+
+def _overlap(runs: Sequence[FinishedRun]) -> float:
+    if len({run.repeat.fold for run in runs}) < 2 or is_unfinished(runs[0]):
+        return 0.0
+    test, train = (
+        sum(run.summary["cross_validation"][n] for run in runs) for n in ("test", "train")
+    )
+    return test / train

@@ -1,0 +1,152 @@
+"""Recompute the simulated time of finished runs under another clock."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+from omegaconf import DictConfig
+
+from fedlocal.config.components import clock_of
+from fedlocal.config.errors import one_line
+from fedlocal.report.overrides import flat_text, is_unfinished
+from fedlocal.report.runs import FinishedRun
+from fedlocal.report.units import Numbers
+from fedlocal.rounds import clock as clocks
+from fedlocal.rounds.clock import Clock, RegionClock
+from fedlocal.rounds.ledger import load_ledger
+from fedlocal.runs.results.retimed import replay
+from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.formats import with_present_targets
+from fedlocal.utils.reading import check_npz
+
+GROUP = "clock."
+# Allowed difference of the kept seconds from those of the kept ledger under the run's own clock.
+TOLERANCE = 1e-6
+CLOCKS = {f"{clocks.__name__}.{name}" for name in clocks.__all__}
+
+
+class RetimedRuns(NamedTuple):
+    """Runs under another clock.
+
+    Attributes:
+        runs: All runs.
+        left_out: Reasons why some runs have no seconds now, by their labels.
+    """
+
+    runs: list[FinishedRun]
+    left_out: dict[str, str]
+
+
+def retime(runs: list[FinishedRun], changes: dict[str, Numbers]) -> RetimedRuns:
+    """Recompute the simulated seconds of finished runs with these clock settings changed.
+
+    All other settings stay as each run had them. A run whose rounds depend on the clock keeps its
+    rounds and bytes and loses its seconds, which are not comparable with those of another clock.
+
+    Args:
+        runs: Finished runs; their folders are only read.
+        changes: New values of `RegionClock`'s times and bandwidths.
+
+    Raises:
+        ValueError: The clock is invalid, or no run can be timed again; names the reasons.
+    """
+    replace(RegionClock(), **changes)
+    reasons = {run.label: _reason(run, changes) for run in runs}
+    left_out = {label: reason for label, reason in reasons.items() if reason}
+    if len(left_out) == len(runs):
+        raise ValueError(f"no run can be timed under another clock: {describe_reasons(left_out)}")
+    return RetimedRuns(
+        [_untimed(run) if reasons[run.label] else _retimed(run, changes) for run in runs], left_out
+    )
+
+
+def describe_reasons(left_out: dict[str, str]) -> str:
+    """Return a line with the runs of each reason."""
+    labels: dict[str, list[str]] = {}
+    for label, reason in left_out.items():
+        labels.setdefault(reason, []).append(label)
+    return "; ".join(f"{reason} (in {', '.join(names)})" for reason, names in labels.items())
+
+
+def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
+    """Return the reason why a run cannot be timed again; "" if it can."""
+    reason = run.summary.get("clock_decided")
+    if is_unfinished(run):
+        return "the run is unfinished"
+    if reason is None or not (run.folder / "ledger.npz").exists():
+        return "the folder has no ledger, because an older fedlocal wrote it"
+    if reason:
+        return reason
+    try:
+        again = _seconds(run, _clock(run, {}))
+    except Exception as error:
+        # A trace's file may be missing, or a class may not be installed here.
+        return f"the clock cannot be built again: {one_line(error)}"
+    kept = np.array([row["sim_seconds"] for row in run.history], dtype=np.float64)
+    if again.shape != kept.shape or not np.allclose(again, kept, rtol=TOLERANCE, atol=0):
+        return (
+            "the ledger and the clock of the folder do not reproduce the seconds in its metrics.csv"
+        )
+    if "seconds_per_example" in changes and load_ledger(run.folder / "ledger.npz").examples is None:
+        return "the ledger has no example counts, because an older fedlocal wrote it"
+    return ""
+
+
+def _retimed(run: FinishedRun, changes: dict[str, Numbers]) -> FinishedRun:
+    times = _seconds(run, _clock(run, changes)).tolist()
+    rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
+    config = run.summary["config"]
+    summary = run.summary | {
+        "sim_seconds": times[-1],
+        "config": config | {"clock": config["clock"] | changes},
+        "overrides": _overrides(run, changes),
+    }
+    return run._replace(history=rows, summary=summary)
+
+
+def _untimed(run: FinishedRun) -> FinishedRun:
+    rows = [row | {"sim_seconds": None} for row in run.history]
+    return run._replace(history=rows, summary=run.summary | {"sim_seconds": None})
+
+
+def _overrides(run: FinishedRun, changes: dict[str, Numbers]) -> list[str]:
+    """Return the run's overrides with the changes among them, so that tables name these."""
+    kept = [
+        one
+        for one in run.summary.get("overrides", [])
+        if one.lstrip("+").split("=")[0] not in {GROUP + key for key in changes}
+    ]
+    return kept + [f"{GROUP}{key}={value}" for key, value in flat_text(changes).items()]
+
+
+def _seconds(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
+    path = run.folder / "ledger.npz"
+    check_npz(path)
+    check_unchanged(path)
+    return replay(load_ledger(path), clock, run.summary["seed"])
+
+
+def _clock(run: FinishedRun, changes: dict[str, Numbers]) -> Clock:
+    clock = with_present_targets(run.summary["config"]["clock"]) | changes
+    if clock.get("_target_") == f"{clocks.__name__}.Clock":
+        # The same, and it takes the links of regions as well.
+        clock["_target_"] = f"{clocks.__name__}.RegionClock"
+    others = [name for name in _targets(clock) if name not in CLOCKS]
+    if others:
+        # A folder may come from others.
+        raise ValueError(
+            f"it needs {others[0]}, and a report never runs code that a run folder names"
+        )
+    return clock_of(DictConfig({"clock": clock}))
+
+
+def _targets(value: Any) -> Iterator[Any]:
+    """Yield every `_target_` of a resolved configuration, and what might still become one."""
+    if isinstance(value, str) and "${" in value:
+        yield value
+    if isinstance(value, dict):
+        yield from (each for key, each in value.items() if key == "_target_")
+    if isinstance(value, dict | list):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _targets(each)

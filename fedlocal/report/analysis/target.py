@@ -1,0 +1,130 @@
+"""Time to accuracy: the cost at which a group of runs first reaches a target.
+
+A target is a test accuracy, or the clients' mean accuracy if some runs have personal parameters.
+The runs' own goal may set a target for another metric instead.
+"""
+
+from math import ceil, floor, isnan
+from typing import Any
+
+import pandas as pd
+
+from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.series import AXES
+from fedlocal.report.overrides import resolved_value
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.tabular.tables import means
+from fedlocal.rounds.directions import DECLARED, direction_by_name
+
+Row = dict[str, Any]
+COSTS = {axis.key: axis.position for axis in AXES} | {
+    "bytes": lambda row: row["uplink_bytes"] + row["downlink_bytes"]
+}
+
+
+class MetricTarget(float):
+    """A target value of another metric than the accuracy.
+
+    Attributes:
+        metric: Its column.
+        sign: 1 if larger values are better, and -1 if smaller values are.
+    """
+
+    metric: str
+    sign: int
+
+    @classmethod
+    def of(cls, value: float, metric: str, sign: int) -> "MetricTarget":
+        """Return the target with these attributes."""
+        target = cls(value)
+        target.metric, target.sign = metric, sign
+        return target
+
+
+def metric_of(target: float, groups: list[Group]) -> str:
+    """Return the column that a target refers to."""
+    return target.metric if isinstance(target, MetricTarget) else accuracy_of(groups)
+
+
+def automatic_target(groups: list[Group], share: float = 0.5) -> float | None:
+    """Return the best accuracy that at least this share of the groups reach with all their seeds.
+
+    It is rounded down to a whole percent, unless that is 0; None without an accuracy.
+    """
+    accuracy = accuracy_of(groups)
+    found = (_best(group, accuracy) for group in groups)
+    reached = sorted((best for best in found if best is not None), reverse=True)
+    if not reached:
+        return None
+    best = reached[ceil(len(reached) * share) - 1]
+    return floor(best * 100) / 100 or best
+
+
+def goal_of(groups: list[Group]) -> float | None:
+    """Return the target of the runs' own goal; None unless all runs have the same goal."""
+    runs, keys = [run for group in groups for run in group.runs], ("metric", "target", "mode")
+    goals = {tuple(resolved_value(run, f"goal.{key}") for key in keys) for run in runs}
+    if len({goal[:2] for goal in goals}) > 1:
+        return None
+    metric, target, mode = goals.pop()
+    if not target or metric == accuracy_of(groups):
+        return float(target) if target else None
+    declared = runs[0].summary.get(DECLARED, {}).get(metric, direction_by_name(metric) > 0)
+    # A goal on epsilon is a budget, which a run spends and does not strive for.
+    if goals or metric == "epsilon" or not all(metric in run.history[0] for run in runs):
+        return None
+    is_larger = {"max": True, "min": False}.get(mode, declared)
+    return MetricTarget.of(float(target), metric, 1 if is_larger else -1)
+
+
+def check_target(target: float) -> float:
+    """Return the target if it is an accuracy.
+
+    Raises:
+        ValueError: It is not in (0, 1].
+    """
+    if not 0 < target <= 1:
+        raise ValueError(f"--target must be a fraction in (0, 1], got {target:g}; 0.9 is 90 %")
+    return target
+
+
+def tabulate_target(groups: list[Group], target: float) -> pd.DataFrame:
+    """Return a row per group: n, the number of seeds that reach the target, and their mean costs.
+
+    Costs are those up to the end of the first evaluated round with the target; None unless all
+    seeds reach it. The number of seeds that do is None where the metric was not measured.
+    """
+    metric = metric_of(target, groups)
+    return pd.DataFrame([_row(group, metric, target) for group in groups], dtype=object)
+
+
+def _row(group: Group, metric: str, target: float) -> Row:
+    rows = [row for run in group.runs if (row := first_row(run, metric, target)) is not None]
+    # A mean over the seeds that get there would flatter a method that often does not.
+    counted = rows if len(rows) == group.size else []
+    costs = means({key: [cost(row) for row in counted] for key, cost in COSTS.items()})
+    # The number of rounds may be a setting, too.
+    settings = {f"given {key}" if key in COSTS else key: v for key, v in group.settings.items()}
+    measured = any(row.get(metric) is not None for run in group.runs for row in run.history)
+    reached = len(rows) if measured else None
+    if isinstance(target, MetricTarget):
+        settings["target metric"] = metric
+    return {**settings, "target": float(target), "n": group.size, "reached": reached} | costs
+
+
+def first_row(run: FinishedRun, metric: str, target: float) -> Row | None:
+    """Return the first row of a run that reaches the target; None if it diverged later."""
+    if run.diverged:
+        return None
+    evaluated = (row for row in run.history if row.get(metric) is not None)
+    sign = target.sign if isinstance(target, MetricTarget) else 1
+    return next((row for row in evaluated if sign * row[metric] >= sign * target), None)
+
+
+def _best(group: Group, accuracy: str) -> float | None:
+    """Return the accuracy that every seed reaches in some round; None if one diverged."""
+    if any(run.diverged for run in group.runs):
+        return None
+    values = [[row.get(accuracy) for row in run.history] for run in group.runs]
+    each = [[one for one in some if one is not None and not isnan(one)] for some in values]
+    return min(max(some) for some in each) if all(each) else None

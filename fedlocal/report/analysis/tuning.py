@@ -1,0 +1,145 @@
+"""`--best KEY`: report each method at its best hyperparameter value on the validation set."""
+
+from collections.abc import Sequence
+from math import isfinite
+from typing import NamedTuple
+
+import numpy as np
+
+from fedlocal.report.analysis.comparable import LEFT_OUT
+from fedlocal.report.analysis.comparison_keys import Settings, values_of
+from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.series import finals_of, last_value
+from fedlocal.report.overrides import labels
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.selection.groups import finished
+from fedlocal.utils.escaping import is_number
+
+USUAL = ("validation_accuracy", "validation_loss")
+
+
+class Tuned(NamedTuple):
+    """Groups at their best values.
+
+    Attributes:
+        groups: Without the chosen keys in their settings.
+        chosen: The values of these keys for each group; several where folds chose differently.
+        by: Metric that chose them.
+        notes: Remarks on the choice.
+    """
+
+    groups: list[Group]
+    chosen: list[Settings]
+    by: str
+    notes: list[str]
+
+    @property
+    def with_values(self) -> list[Group]:
+        """The groups with the chosen values among their settings."""
+        pairs = zip(self.groups, self.chosen, strict=True)
+        return [group._replace(settings=group.settings | chosen) for group, chosen in pairs]
+
+
+def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> Tuned:
+    """Choose the values of some keys for each combination of all others, by the mean over seeds.
+
+    Each fold selects separately, since its test examples are validation examples of other folds. A
+    value with a diverged run is chosen only if every value has one. Unfinished runs are left out.
+
+    Raises:
+        ValueError: A key does not vary, a run lacks the metric, or none is finished.
+    """
+    notes = ["--best leaves out the unfinished runs"] * (len(finished(groups)) < len(groups))
+    if not (groups := finished(groups)):
+        raise ValueError("--best chooses among finished runs, and there is none")
+    varied = [key for key in groups[0].settings if len({one.settings[key] for one in groups}) > 1]
+    if unknown := [key for key in keys if key not in varied]:
+        raise ValueError(
+            f"--best must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
+        )
+    by = _metric(groups, by)
+    others = [key for key in groups[0].settings if key not in keys]
+    rivals: dict[tuple[str, ...], list[Group]] = {}
+    for group in groups:
+        rivals.setdefault(values_of(group.settings, others), []).append(group)
+    rows = [dict(zip(others, values, strict=True)) for values in rivals]
+    tuned, edges = Tuned([], [], by, notes), list[str]()
+    for label, row, some in zip(labels(rows), rows, rivals.values(), strict=True):
+        folds = sorted({run.repeat.fold for group in some for run in group.runs})
+        best = {fold: _best(some, fold, by) for fold in folds}
+        runs = [run for fold, group in best.items() for run in _of_fold(group, fold)]
+        tuned.groups.append(Group(label, row, (*sorted(runs, key=lambda run: run.repeat),)))
+        values = {key: dict.fromkeys(one.settings[key] for one in best.values()) for key in keys}
+        tuned.chosen.append({key: " or ".join(each) for key, each in values.items()})
+        edges += [
+            f"{label}: {key}={end}" for key in keys if (end := _end(some, key, [*values[key]]))
+        ]
+    if edges:
+        edges[3:] = [f"and {len(edges) - 3} more"] * (len(edges) > 3)
+        tuned.notes.append(
+            f"the best value is at the edge of the searched range for {'; '.join(edges)}"
+        )
+    if is_of_test(by):
+        tuned.notes.append(
+            f"--by {by} selects on test examples, so the test results are optimistically biased"
+        )
+    return tuned
+
+
+def is_of_test(metric: str) -> bool:
+    """Return whether a metric is measured on test examples."""
+    return "test_" in metric or "client_" in metric
+
+
+def _metric(groups: list[Group], by: str | None) -> str:
+    metrics = finals_of(groups)
+    by = by or next((key for key in USUAL if key in metrics), USUAL[0])
+    lacking = [
+        run.label
+        for group in groups
+        for run in group.runs
+        if not run.diverged and not isfinite(_value(run, by))
+    ]
+    if lacking and by.startswith("validation_"):
+        raise ValueError(
+            f"--by {by}: run {lacking[0]} has none; dataset.validation_fraction=0.1 gives runs a"
+            " validation set"
+        )
+    if lacking or not direction(by, groups):
+        usable = ", ".join(key for key in metrics if direction(key, groups))
+        raise ValueError(
+            "--by must be a metric that all runs have and for which higher or lower is better,"
+            f" {usable}; got {by}"
+        )
+    return by
+
+
+def _best(groups: list[Group], fold: int, by: str) -> Group:
+    """Return the best of the groups in one fold, by the seeds that all of them have."""
+    rivals = [(group, runs) for group in groups if (runs := _of_fold(group, fold))]
+    common = set.intersection(*({run.seed for run in runs} for _, runs in rivals))
+
+    def score(runs: list[FinishedRun]) -> tuple[bool, float]:
+        if any(run.diverged for run in runs):
+            return False, 0.0
+        values = [_value(run, by) for run in runs if run.seed in common or not common]
+        return True, direction(by, groups) * float(np.mean(values))
+
+    return max(rivals, key=lambda rival: score(rival[1]))[0]
+
+
+def _value(run: FinishedRun, by: str) -> float:
+    hidden = run.summary.get(LEFT_OUT, {}).get(by)
+    return last_value(run, by) if hidden is None else hidden
+
+
+def _of_fold(group: Group, fold: int) -> list[FinishedRun]:
+    return [run for run in group.runs if run.repeat.fold == fold]
+
+
+def _end(groups: list[Group], key: str, chosen: list[str]) -> str:
+    """Return the chosen value if it is the least or the largest of several numbers; else ""."""
+    tried = {group.settings[key] for group in groups}
+    if len(tried) < 2 or len(chosen) > 1 or not all(map(is_number, tried)):
+        return ""
+    return chosen[0] if chosen[0] in (min(tried, key=float), max(tried, key=float)) else ""

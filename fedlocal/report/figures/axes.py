@@ -1,0 +1,86 @@
+"""Scales, limits and ticks of a plot."""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from math import ceil, isfinite, log10
+from typing import Any
+
+from fedlocal.report.analysis.series import Series
+
+# Ratio of the last loss to the smallest first loss that counts as divergence, as in `guard.loss`.
+TOO_HIGH = 100
+# Inches that the label of a tick takes along each axis, with the space beside it.
+ROOM = {"x": 0.55, "y": 0.3}
+
+
+def limit_losses(plot: Any, drawn: Sequence[Series]) -> None:
+    """Limit the view of a plot to the lines that have not diverged, if there are any.
+
+    A line has diverged if it ends above 100 times the smallest first loss, and above 100.
+    """
+    edges = [zip(one.mean, *band(one), strict=True) for one in drawn]
+    lines = [points for one in edges if (points := [p for p in one if isfinite(p[0])])]
+    highest = TOO_HIGH * max(1.0, min((points[0][0] for points in lines), default=1.0))
+    seen = [point for points in lines if points[-1][0] <= highest for point in points]
+    if seen and any(points[-1][0] > highest for points in lines):
+        plot.dataLim.intervaly = min(low for _, low, _ in seen), max(high for *_, high in seen)
+
+
+def is_unseen(line: Any) -> bool:
+    """Return whether a line has values, and all are above the view of its plot or not finite."""
+    values = line.get_ydata()
+    return len(values) > 0 and not any(value <= line.axes.dataLim.y1 for value in values)
+
+
+def band(one: Series) -> tuple[list[float], list[float]]:
+    """Return lower and upper edge of the band; the line itself where there is none."""
+    spread = one.deviation or [0.0] * len(one.mean)
+    pairs = list(zip(one.mean, spread, strict=True))
+    return [mean - width for mean, width in pairs], [mean + width for mean, width in pairs]
+
+
+def is_wide(values: list[float], wide: float) -> bool:
+    """Return whether the largest value is at least `wide` times the smallest, and all are positive.
+
+    Values that are not finite do not count.
+    """
+    finite = [value for value in values if isfinite(value)]
+    return bool(finite) and min(finite) > 0 and max(finite) >= wide * min(finite)
+
+
+def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: float) -> None:
+    """Give an axis as many ticks as it has room for, and a logarithmic scale for values far apart.
+
+    Args:
+        plot: Plot with its lines.
+        name: "x" or "y".
+        values: Values that count; those out of view do not.
+        wide: Least ratio of the largest to the smallest for a logarithmic scale.
+        inches: Length of the axis.
+    """
+    from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
+
+    axis, room = getattr(plot, f"{name}axis"), max(2, int(inches / ROOM[name]))
+    least, most = getattr(plot.dataLim, f"interval{name}")
+    if not is_wide([value for value in values if value <= most], wide):
+        plot.set(**{f"{name}scale": "linear"})
+        axis.set_major_locator(MaxNLocator(min(room, 8), steps=[1, 2, 2.5, 5, 10]))
+        return
+    plot.set(**{f"{name}scale": "log"})
+    decades = log10(most / (least if least > 0 else getattr(plot.dataLim, f"minpos{name}")))
+    axis.set_major_locator(LogLocator(numticks=max(2, min(room, ceil(decades) + 2))))
+    axis.set_major_formatter("{x:g}")
+    # The labels 1, 2 and 5 are 0.3 decades apart, 1 and 3 nearly 0.5.
+    between = (2, 5) if decades <= min(2, 0.3 * room) else (3,) if decades <= 0.47 * room else ()
+    between = between if decades < 3 else ()
+    axis.set_minor_locator(LogLocator(subs=between or "all"))
+    axis.set_minor_formatter("{x:g}" if between else NullFormatter())
+
+
+def mark_values(plot: Any, values: Sequence[float], inches: float) -> None:
+    """Put the ticks of the x axis at the sorted values of a setting, if there is room for them."""
+    places = [log10(value) if plot.get_xscale() == "log" else value for value in values]
+    gaps = [after - before for before, after in pairwise(places)]
+    if gaps and min(gaps) * inches >= ROOM["x"] * sum(gaps):
+        plot.set_xticks(values, [f"{value:g}" for value in values])
+        plot.set_xticks([], minor=True)

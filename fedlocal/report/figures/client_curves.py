@@ -1,0 +1,91 @@
+"""The figure clients.png: the distribution of accuracy over the clients."""
+
+import io
+from math import ceil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from fedlocal.report.figures.lines import COLOURS, add_legend, line_style, save_picture
+from fedlocal.report.overrides import unless_named
+from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.runs import Group
+from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.reading import parsing, read_text
+
+FILE = "clients.csv"
+# The first column that any client has a value of is drawn; with fine-tuning, both of its curves.
+DRAWN = ("accuracy", "loss")
+TUNED = "tuned_"
+TENTH = 0.1
+
+
+def has_clients(groups: list[Group]) -> bool:
+    """Return whether a run has evaluated its clients."""
+    return any((run.folder / FILE).exists() for group in groups for run in group.runs)
+
+
+def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
+    """Draw a curve per group: the fraction of clients whose result is no better than x.
+
+    The clients of all seeds are pooled. A dotted line marks the worst tenth.
+    """
+    from matplotlib.figure import Figure
+
+    if len(groups) > 1:
+        labels = names.labels([group.settings for group in groups])
+        groups = [one._replace(label=label) for one, label in zip(groups, labels, strict=True)]
+    tables = [(group, _clients(group)) for group in groups]
+    tables = [(group, table) for group, table in tables if len(table)]
+    drawn = (name for name in DRAWN if any(len(_values(t, name)) for _, t in tables))
+    column = next(drawn, DRAWN[0])
+    figure = Figure(figsize=(6.0, 4.0), layout="constrained")
+    plot: Any = figure.subplots()
+    # With fine-tuning, a group's second line has its color and other dashes.
+    second = COLOURS * ceil(len(tables) / COLOURS)
+    lines: dict[str, Any] = {}
+    for number, (group, table) in enumerate(tables):
+        kinds = {column: (group.label, 0), TUNED + column: (f"{group.label}, fine-tuned", second)}
+        for name, (label, more) in kinds.items():
+            values = _values(table, name)
+            if len(values):
+                curve = distribution(values, column == "loss")
+                (lines[label],) = plot.step(*curve, where="post", **line_style(number + more))
+    plot.axhline(TENTH, color="grey", linestyle=":", linewidth=1)
+    plot.set(xlabel=f"{column} on a client's own test examples", ylabel="share of clients")
+    if column == "loss":
+        plot.invert_xaxis()
+    plot.grid(alpha=0.3)
+    usual = unless_named([group.settings for group in groups])
+    add_legend(figure, list(lines.values()), list(lines), usual)
+    save_picture(figure, path)
+
+
+def distribution(values: FloatArray, losses: bool = False) -> tuple[FloatArray, FloatArray]:
+    """Return the sorted values, the worst first, and the share of clients up to each.
+
+    >>> distribution(np.array([0.9, 0.5]))
+    (array([0.5, 0.9]), array([0.5, 1. ]))
+    """
+    ordered = np.sort(values)[::-1] if losses else np.sort(values)
+    return ordered, np.arange(1, len(values) + 1) / len(values)
+
+
+def _values(table: pd.DataFrame, column: str) -> FloatArray:
+    """Return the defined values of a column; none where there is no such column."""
+    values = np.array(table[column] if column in table else [], dtype=float)
+    return values[~np.isnan(values)]
+
+
+def _clients(group: Group) -> pd.DataFrame:
+    files = [run.folder / FILE for run in group.runs]
+    found = [_read(file) for file in files if file.exists()]
+    return pd.concat(found) if found else pd.DataFrame()
+
+
+def _read(file: Path) -> pd.DataFrame:
+    text = io.StringIO(read_text(file))
+    with parsing(file, "a table of numbers"):
+        return pd.read_csv(text, usecols=lambda column: column not in ("name", "site"), dtype=float)

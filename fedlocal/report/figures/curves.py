@@ -1,0 +1,72 @@
+"""The figure curves.png: loss and accuracy against rounds, steps, bytes and simulated time."""
+
+from pathlib import Path
+from typing import Any
+
+from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.series import AXES, METRICS, Axis, band_note, metrics_of, series
+from fedlocal.report.figures.axes import band, is_unseen, limit_losses, set_scale
+from fedlocal.report.figures.lines import USUAL, Design, Styles, add_key, save_picture, styles_of
+from fedlocal.report.figures.panels import figure_of, plot_of
+from fedlocal.report.runs import Group
+
+# Inches of a plot.
+WIDE, HIGH = 3.8, 3.0
+
+
+def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
+    """Draw all groups into one figure; if they need panels, the accuracy by local steps alone."""
+    from matplotlib.figure import Figure
+
+    known = metrics_of(groups)
+    drawn = [key for key in ("train_loss", accuracy_of(groups)) if key in known] or ["local_loss"]
+    # Keep a name for the local loss: a run whose nodes never answered has no metric.
+    known = {"local_loss": METRICS["local_loss"]} | known
+    design = design._replace(panels=(), width=2.5 * WIDE)
+    styles = styles_of([group.settings for group in groups], design)
+    if len(styles.panels) > 1:
+        save_picture(figure_of(plot_of(groups, drawn[-1], "local_steps"), design), path)
+        return
+    figure = Figure(figsize=(WIDE * len(AXES), HIGH * len(drawn) + 0.6))
+    grid: Any = figure.subplots(len(drawn), len(AXES), squeeze=False, sharex="col", sharey="row")
+    for plots, key in zip(grid, drawn, strict=True):
+        plots[0].set_ylabel(known[key])
+        for plot, axis in zip(plots, AXES, strict=True):
+            _plot(plot, groups, styles, key, axis)
+    for plot, axis in zip(grid[-1], AXES, strict=True):
+        plot.set_xlabel(axis.label)
+    lines = zip(styles.each, grid[0][0].get_lines(), strict=True)
+    seen = {style: not is_unseen(line) for style, line in lines}
+    legend = add_key(figure, styles, seen, band_note(groups))
+    figure.subplots_adjust(**_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend))
+    save_picture(figure, path)
+
+
+def _margins(figure: Any, **inches: float) -> dict[str, float]:
+    """Return the plots' edges as shares of the figure; tick labels have room for six characters.
+
+    A layout engine would take half a second to find them.
+    """
+    width, height = figure.get_size_inches()
+    return {
+        "left": inches["left"] / width,
+        "right": 1 - inches["right"] / width,
+        "bottom": inches["bottom"] / height,
+        "top": 1 - inches["top"] / height,
+        "wspace": 0.12,
+        "hspace": 0.08,
+    }
+
+
+def _plot(plot: Any, groups: list[Group], styles: Styles, key: str, axis: Axis) -> None:
+    drawn = [series(group, key, axis) for group in groups]
+    for style, one in zip(styles.each, drawn, strict=True):
+        look = styles.drawn(style, len(one.x))
+        plot.plot(one.x, one.mean, **{"marker": "." if len(one.x) < 20 else ""} | look)
+        plot.fill_between(one.x, *band(one), color=look["color"], alpha=0.2, linewidth=0)
+    plot.grid(alpha=0.3)
+    # Where the shortest run would otherwise be squeezed against the edge.
+    set_scale(plot, "x", [one.x[-1] for one in drawn if one.x], 8, WIDE - 0.6)
+    if "loss" in key:
+        limit_losses(plot, drawn)
+        set_scale(plot, "y", [value for one in drawn for value in one.mean], 3, HIGH - 0.3)

@@ -1,0 +1,237 @@
+"""Heat maps of a final metric, averaged over seeds, over two keys of a sweep; and heat.png."""
+
+from collections.abc import Sequence
+from math import ceil, isfinite, isnan
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.comparison_keys import own_keys
+from fedlocal.report.figures.lines import save_picture, wrapped
+from fedlocal.report.overrides import labels, short_names
+from fedlocal.report.runs import Group
+from fedlocal.report.selection.groups import varied_settings
+from fedlocal.report.tabular.tables import means, result
+
+# Of two keys that vary, these make the map's rows and columns.
+USUAL = ("K", "H")
+# A search over real numbers has a cell or a map for each run, which cannot be read.
+MAX_SIDE = 40
+MAX_MAPS = 40
+IN_A_ROW = 4
+# Characters of a line in the names of rows and columns.
+ROW, COLUMN = 50, 12
+# Inches of a character, and of a line.
+WIDE, HIGH = 0.09, 0.18
+
+
+class Cell(NamedTuple):
+    """Final metric of a group.
+
+    Attributes:
+        value: Mean over the seeds; nan where one diverged.
+        text: Mean with three digits, or "diverged".
+    """
+
+    value: float
+    text: str
+
+
+class HeatMap(NamedTuple):
+    """Metric over two keys.
+
+    Attributes:
+        title: Settings of the other keys.
+        row_key: Short name of the rows' key.
+        column_key: Short name of the columns' key.
+        rows: Values of the row key.
+        columns: Values of the column key.
+        cells: Metrics by row and column; None without a run.
+    """
+
+    title: str
+    row_key: str
+    column_key: str
+    rows: list[str]
+    columns: list[str]
+    cells: list[list[Cell | None]]
+
+
+def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
+    """Return the keys of rows and columns: those given, else K and H, else the two that vary most.
+
+    Args:
+        groups: All groups of a report.
+        given: "KEY,KEY" or None.
+
+    Returns:
+        Two keys; None where none are given and fewer than two vary. A key of which each method has
+        its own value, such as a tuned learning rate, does not count.
+
+    Raises:
+        ValueError: The given ones are not two of those that vary.
+    """
+    keys = varied_settings(groups)
+    if given is not None:
+        return _parse_keys(given, keys)
+    own = _own(groups, ())
+    keys = [key for key in keys if key not in own]
+    if len(keys) < 2:
+        return None
+    if all(key in keys for key in USUAL):
+        return USUAL
+    count = {key: len({group.settings[key] for group in groups}) for key in keys}
+    most = sorted(keys, key=lambda key: -count[key])[:2]
+    first, second = sorted(most, key=keys.index)
+    return first, second
+
+
+def heat_maps(groups: list[Group], keys: tuple[str, str], metric: str) -> list[HeatMap]:
+    """Make a map for each setting of the other keys."""
+    titles = labels(_others(groups, keys))
+    rows, columns = (_in_order([group.settings[key] for group in groups]) for key in keys)
+    name = short_names(list(keys))
+    own = ", ".join(short_names(_own(groups, keys)).values())
+    maps: list[HeatMap] = []
+    for title in dict.fromkeys(titles):
+        some = [group for group, other in zip(groups, titles, strict=True) if other == title]
+        cells = _cells(some, keys, rows, columns, metric)
+        parts = [title] * (len(set(titles)) > 1) + [f"each with its own {own}"] * bool(own)
+        shown = "; ".join(parts)
+        maps.append(HeatMap(shown, name[keys[0]], name[keys[1]], rows, columns, cells))
+    return maps
+
+
+def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> str:
+    """Return why maps over these keys are not drawn; "" if they are.
+
+    Args:
+        groups: All groups of a report.
+        keys: Those of rows and columns.
+        filled: Whether half of the cells must have a run, as in a sweep.
+    """
+    rows, columns = (len({group.settings[key] for group in groups}) for key in keys)
+    others = {str(one) for one in _others(groups, keys)}
+    if max(rows, columns) <= MAX_SIDE and len(others) <= MAX_MAPS:
+        cells = rows * columns * len(others)
+        if not filled or 2 * len(groups) >= cells:
+            return ""
+        over = ",".join(short_names(list(keys)).values())
+        return (
+            f"no heat map, as only {len(groups)} of {cells} cells over {over} would have a run;"
+            f" --heat {over} draws it"
+        )
+    return (
+        f"{len(others)} heat maps of {rows} x {columns} over {', '.join(keys)} are too many to"
+        f" look at; at most {MAX_MAPS} of {MAX_SIDE} x {MAX_SIDE} are drawn"
+    )
+
+
+def _others(groups: list[Group], keys: tuple[str, str]) -> list[dict[str, str]]:
+    """Return each group's values of the other keys that vary, which have a map for each."""
+    left_out = (*keys, *_own(groups, keys))
+    varied = [key for key in varied_settings(groups) if key not in left_out]
+    return [{key: group.settings[key] for key in varied} for group in groups]
+
+
+def _own(groups: list[Group], axes: Sequence[str]) -> list[str]:
+    """Return the keys that differ between the cells of one map; see `own_keys`."""
+    return [key for key in own_keys([group.settings for group in groups]) if key not in axes]
+
+
+def default_metric(groups: list[Group]) -> str:
+    """Return the first final metric that is defined: accuracy, train loss, clients' loss."""
+    runs = [run for group in groups for run in group.runs]
+    metrics = accuracy_of(groups), "train_loss", "local_loss"
+    defined = (key for key in metrics if any(result(run, key) is not None for run in runs))
+    return next(defined, "train_loss")
+
+
+def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
+    full = {short: key for key, short in short_names(keys).items()} | {key: key for key in keys}
+    given = [full.get(part.strip(), "") for part in text.split(",")]
+    if len(given) != 2 or not all(given) or given[0] == given[1]:
+        raise ValueError(
+            f"--heat must be two of the keys that differ between the runs, KEY,KEY, got {text!r};"
+            f" the keys that differ are {', '.join(keys) or 'none'}"
+        )
+    return given[0], given[1]
+
+
+def _cells(
+    groups: list[Group], keys: tuple[str, str], rows: list[str], columns: list[str], metric: str
+) -> list[list[Cell | None]]:
+    at = {tuple(group.settings[key] for key in keys): _cell(group, metric) for group in groups}
+    return [[at.get((row, column)) for column in columns] for row in rows]
+
+
+def _cell(group: Group, metric: str) -> Cell | None:
+    value = means({"": [result(run, metric) for run in group.runs]})[""]
+    if value is None:
+        return None
+    return Cell(value, "diverged" if isnan(value) else f"{value:#.3g}".rstrip("."))
+
+
+def _in_order(values: list[str]) -> list[str]:
+    """Sort numbers by size, with an empty value first; keeps the order of anything else."""
+    distinct = list(dict.fromkeys(values))
+    try:
+        return sorted(distinct, key=lambda value: float(value or "-inf"))
+    except ValueError:
+        return distinct
+
+
+def color_map(sign: int) -> str:
+    """Return the color map in which better values are brighter, given a metric's direction."""
+    return "viridis_r" if sign < 0 else "viridis"
+
+
+def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> None:
+    """Draw the maps with one color scale; cells without a run stay empty.
+
+    `sign` is the direction of the metric: -1 if smaller values are better.
+    """
+    from matplotlib.figure import Figure
+
+    columns = min(IN_A_ROW, len(maps))
+    rows = ceil(len(maps) / columns)
+    # All maps have the same rows and columns.
+    beside, row_lines = _extent([wrapped(name, ROW) for name in maps[0].rows])
+    longest, below = _extent([wrapped(name, COLUMN) for name in maps[0].columns])
+    wide = max(3.2, 1.2 + beside + max(0.7, longest + 0.15) * len(maps[0].columns))
+    titles = [wrapped(one.title, int(wide / WIDE)) for one in maps]
+    above = _extent(titles)[1]
+    high = max(2.4, 0.8 + above + below + max(0.5, row_lines + 0.1) * len(maps[0].rows))
+    figure = Figure(figsize=(wide * columns + 1, high * rows), layout="constrained")
+    grid: Any = figure.subplots(rows, columns, squeeze=False)
+    values = [c.value for one in maps for row in one.cells for c in row if c and isfinite(c.value)]
+    low, high = (min(values), max(values)) if values else (0.0, 1.0)
+    for plot in grid.flat[len(maps) :]:
+        plot.axis("off")
+    images = [_map(plot, one, low, high, sign) for plot, one in zip(grid.flat, maps, strict=False)]
+    for plot, title in zip(grid.flat, titles, strict=False):
+        plot.set_title(title, fontsize="small")
+    figure.colorbar(images[0], ax=grid, label=metric, shrink=0.8)
+    save_picture(figure, path)
+
+
+def _extent(texts: list[str]) -> tuple[float, float]:
+    """Return width and height of the largest texts in inches, about."""
+    lines = [text.split("\n") for text in texts]
+    return WIDE * max(len(one) for some in lines for one in some), HIGH * max(map(len, lines))
+
+
+def _map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
+    values = [[cell.value if cell else float("nan") for cell in row] for row in one.cells]
+    image = plot.imshow(values, cmap=color_map(sign), vmin=low, vmax=high, aspect="auto")
+    plot.set_xticks(range(len(one.columns)), [wrapped(name, COLUMN) for name in one.columns])
+    plot.set_yticks(range(len(one.rows)), [wrapped(name, ROW) for name in one.rows])
+    plot.set(xlabel=wrapped(one.column_key), ylabel=wrapped(one.row_key))
+    for i, row in enumerate(one.cells):
+        for j, cell in enumerate(row):
+            if cell:
+                bright = (cell.value > (low + high) / 2) != (sign < 0)
+                dark = bright or not isfinite(cell.value)
+                colour = "black" if dark else "white"
+                plot.text(j, i, cell.text, ha="center", va="center", color=colour, fontsize="small")
+    return image

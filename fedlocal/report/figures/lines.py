@@ -1,0 +1,254 @@
+"""Assign a style to each line of a figure, and build the legend."""
+
+from collections.abc import Mapping, Sequence
+from math import ceil
+from pathlib import Path
+from textwrap import wrap
+from typing import Any, NamedTuple
+
+from fedlocal.report.analysis.comparison_keys import (
+    Contest,
+    Settings,
+    contest_of,
+    is_of_data,
+    values_of,
+)
+from fedlocal.report.overrides import unless_named
+from fedlocal.report.printing import PLAIN, Names
+from fedlocal.utils import escaping
+
+# They stay apart under the common deficiencies of color vision.
+# Petroff. Accessible Color Sequences for Data Visualization. 2021. https://arxiv.org/abs/2107.02681
+PALETTE = (
+    *("#3f90da", "#ffa90e", "#bd1f01", "#832db6", "#94a4a2"),
+    *("#a96b59", "#e76300", "#b9ac70", "#717581", "#92dadd"),
+)
+COLOURS = len(PALETTE)
+DASHES = ("-", "--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
+# Beyond so many colors each has a marker as well.
+PLAIN_COLOURS = 3
+MARKERS = "osv^D<>PXh"
+# More lines in a plot get panels, unless these would be more than can be read.
+LINES, PANELS = 10, 24
+# Addition to the name of a line of which nothing is seen.
+DIVERGED = " (diverged)"
+# Characters of a line in a legend; longer labels wrap to the next line.
+LONGEST = 90
+# Characters in an inch at a font size of one point.
+PER_INCH = 130
+# Characters that the sample of a line takes, with the space between columns.
+BESIDE = 10
+PAD = 0.1
+DPI = 110
+# Larger figures need gigabytes of memory, and longer ones are refused by matplotlib.
+PIXELS, LONGEST_SIDE = 1e8, 6e4
+
+
+class Design(NamedTuple):
+    """The user's options for a figure.
+
+    Attributes:
+        panels: Settings with a panel for each value; further ones get panels where needed.
+        width: In inches.
+        names: Display names.
+        compared: Settings that colors stand for; see `contest_of`.
+    """
+
+    panels: Sequence[str] = ()
+    width: float = 7.0
+    names: Names = PLAIN
+    compared: Sequence[str] = ()
+
+
+USUAL = Design()
+
+
+class Style(NamedTuple):
+    """Numbers of a line's color and dashes, and the title of its panel."""
+
+    colour: int
+    dashes: int = 0
+    panel: str = ""
+
+
+class Styles(NamedTuple):
+    """Styles of all lines.
+
+    Attributes:
+        each: That of each line.
+        colours: What each color stands for; beyond `COLOURS` they repeat with other dashes.
+        dashes: What each kind of dashes stands for; [""] if it is nothing.
+        panels: Titles of the panels.
+        columns: Panels in a row, where two settings or more have panels; else 0.
+        usual: A line on the values that the names leave out; "" for none.
+    """
+
+    each: list[Style]
+    colours: list[str]
+    dashes: list[str]
+    panels: list[str]
+    columns: int = 0
+    usual: str = ""
+
+    def name(self, style: Style) -> str:
+        """Return the name of a line within its panel."""
+        return ", ".join(filter(None, [self.colours[style.colour], self.dashes[style.dashes]]))
+
+    def drawn(self, style: Style, points: int = 0) -> dict[str, Any]:
+        """Return matplotlib's arguments for a line with this number of points."""
+        count = len(self.colours)
+        arguments = line_style(style.colour + COLOURS * style.dashes)
+        arguments["linewidth"] = line_width(style.colour, count)
+        if count > PLAIN_COLOURS:
+            every = max(1, points // 5)
+            marks = every * style.colour // count, every
+            arguments |= {"marker": MARKERS[style.colour % COLOURS], "markevery": marks}
+        # A line of one point would not be seen.
+        return ({"marker": "."} if points == 1 else {}) | arguments | {"markersize": 4}
+
+
+def line_style(number: int) -> dict[str, Any]:
+    """Return color and dashes: ten colors, then the same ones dashed, and so on."""
+    return {
+        "color": PALETTE[number % COLOURS],
+        "linestyle": DASHES[number // COLOURS % len(DASHES)],
+    }
+
+
+def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANELS) -> Styles:
+    """Return the style of each line: colors for the method, dashes and panels for the rest.
+
+    Where there are too few kinds of these, each line of a panel has the next color.
+
+    Args:
+        rows: Settings of each line.
+        design: Choices of the user.
+        most: Panels that may be added to those of the design.
+
+    Raises:
+        ValueError: A setting of the panels does not vary.
+
+    >>> styles_of([{"strategy": s, "H": h} for s in ("fedavg", "mine") for h in "15"])[1:3]
+    (['FedAvg', 'mine'], ['H = 1', 'H = 5'])
+    """
+    contenders, conditions = contest_of(rows, [k for k in design.compared if k in rows[0]])
+    if unknown := [key for key in design.panels if key not in contenders + conditions]:
+        varied = ", ".join(contenders + conditions)
+        raise ValueError(f"--panel must be settings that vary ({varied}); got {unknown[0]}")
+    panels, names = [*design.panels], design.names
+    first, rest = ([key for key in keys if key not in panels] for keys in (contenders, conditions))
+    if not first:
+        first, rest = rest[:1], rest[1:]
+    for key in sorted(reversed(rest), key=lambda key: not is_of_data(key)):
+        crowded = _count(rows, first + rest) > LINES or _count(rows, rest) > len(DASHES)
+        # Runs that are no grid would have a panel each.
+        if crowded and _count(rows, [*panels, key]) <= min(most, len(rows) // 2):
+            panels, rest = [*panels, key], [one for one in rest if one != key]
+    grid = 2 * _count(rows, first + rest) > _count(rows, first) * _count(rows, rest)
+    if _count(rows, first) > COLOURS or _count(rows, rest) > len(DASHES) or not grid:
+        first, rest = first + rest, []
+    (colours, of_colours), (dashes, of_dashes) = (_kinds(rows, keys) for keys in (first, rest))
+    each = [
+        Style(colour, kind, names.title(row, panels))
+        for colour, kind, row in zip(colours, dashes, rows, strict=True)
+    ]
+    return Styles(
+        each,
+        names.labels(of_colours) if first else [""],
+        [names.title(row, rest) for row in of_dashes],
+        [each[block[0]].panel for block in Contest([], panels).blocks(rows)],
+        _count(rows, panels[-1:]) if len(panels) > 1 else 0,
+        unless_named(of_colours),
+    )
+
+
+def _count(rows: Sequence[Settings], keys: Sequence[str]) -> int:
+    return len({values_of(row, keys) for row in rows})
+
+
+def _kinds(rows: Sequence[Settings], keys: Sequence[str]) -> tuple[list[int], list[Settings]]:
+    """Return the number of each row's values of some keys, and the settings of each number."""
+    numbers: dict[tuple[str, ...], int] = {}
+    each = [numbers.setdefault(values_of(row, keys), len(numbers)) for row in rows]
+    return each, [dict(zip(keys, values, strict=True)) for values in numbers]
+
+
+def add_key(figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str = "") -> float:
+    """Add the legend of the colors and dashes, if there is more than one line or a note.
+
+    Args:
+        figure: See `add_legend`.
+        styles: Those of all lines.
+        seen: Whether anything is in view of each line that has been drawn.
+        note: What lines and bands are.
+
+    Returns:
+        See `add_legend`.
+    """
+    from matplotlib.lines import Line2D
+
+    entries = list[tuple[dict[str, Any], str]]()
+    lost = [style for style, is_seen in seen.items() if not is_seen]
+    for colour in sorted({style.colour for style in seen}) if len(styles.colours) > 1 else []:
+        if gone := all(style in lost for style in seen if style.colour == colour):
+            lost = [style for style in lost if style.colour != colour]
+        look = styles.drawn(Style(colour)) | {"markevery": None}
+        entries.append((look, styles.colours[colour] + DIVERGED * gone))
+    for dashes in sorted({style.dashes for style in seen}) if len(styles.dashes) > 1 else []:
+        entries.append(({"color": "black", "linestyle": DASHES[dashes]}, styles.dashes[dashes]))
+    names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in lost]
+    notes = [note, styles.usual, f"diverged: {'; '.join(names)}" if any(names) else ""]
+    title = "\n".join(filter(None, notes))
+    if not entries and not title:
+        return 0.0
+    lines = [Line2D([], [], **look) for look, _ in entries]
+    return add_legend(figure, lines, [name for _, name in entries], title)
+
+
+def line_width(place: int, number: int) -> float:
+    """Return the width of a line; earlier lines are wider, to show behind equal later lines."""
+    return 1.2 + min(0.6, 1.2 / number) * (number - 1 - place)
+
+
+def save_picture(figure: Any, path: Path) -> None:
+    """Write a .png file; a very large figure gets fewer pixels per inch."""
+    width, height = figure.get_size_inches()
+    dpi = min(DPI, (PIXELS / (width * height)) ** 0.5, LONGEST_SIDE / max(width, height))
+    figure.savefig(path, dpi=dpi)
+
+
+def wrapped(label: str, longest: int = LONGEST) -> str:
+    """Return a label for matplotlib, wrapped to a maximum line length."""
+    lines = wrap(escaping.visible(label), longest, break_on_hyphens=False)
+    return "\n".join(map(escaping.figure, lines))
+
+
+def add_legend(figure: Any, lines: Sequence[Any], labels: Sequence[str], title: str = "") -> float:
+    """Add a legend below the plots, in as many columns as fit, and make room for it.
+
+    Args:
+        figure: Figure whose height is that of its plots.
+        lines: Artists that have been drawn.
+        labels: Text of each line.
+        title: Text above them.
+
+    Returns:
+        Height of the legend in inches, by which the figure has grown.
+    """
+    from matplotlib import rcParams
+
+    # Constrained layout keeps this place free.
+    place = "outside lower center" if figure.get_layout_engine() else "lower center"
+    width, height = figure.get_size_inches()
+    room = int(width * PER_INCH / rcParams["font.size"])
+    texts = [wrapped(label, min(LONGEST, room)) for label in labels]
+    longest = max(len(line) for text in texts or [" "] for line in text.splitlines() or [""])
+    title = "\n".join(wrapped(line, room) for line in title.splitlines())
+    rows = ceil(len(texts) / max(1, room // (longest + BESIDE)))
+    found = figure.legend(
+        lines, texts, loc=place, ncols=ceil(len(texts) / rows) if rows else 1, title=title or None,
+        fontsize="small", title_fontsize="small", frameon=False, handlelength=2.6,
+    )  # fmt: skip
+    added = found.get_window_extent().height / figure.dpi + 2 * PAD
+    figure.set_size_inches(width, height + added)
+    return added

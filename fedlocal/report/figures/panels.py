@@ -1,0 +1,287 @@
+"""Plot a sweep's metric against one axis, with lines and panels for the settings that vary."""
+
+from collections.abc import Sequence
+from math import ceil, inf, isfinite
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fedlocal.report.analysis.by_client import CLIENT, by_client, curve_of, predicted_metrics
+from fedlocal.report.analysis.comparison_keys import follows_from, own_keys
+from fedlocal.report.analysis.series import (
+    AXES,
+    OTHER_AXES,
+    Series,
+    band_note,
+    costs_of,
+    finals_of,
+    last,
+    metrics_of,
+    repeats_of,
+    series,
+)
+from fedlocal.report.figures.axes import band, is_unseen, limit_losses, mark_values, set_scale
+from fedlocal.report.figures.lines import LINES, USUAL, Design, add_key, styles_of, wrapped
+from fedlocal.report.overrides import labels, varied_keys
+from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.runs import Group
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+FORMATS = ("svg", "pdf", "png")
+# Curves of a classifier, with the names of their axes.
+OF_CLASSIFIER = {
+    "roc": ("1 - specificity", "sensitivity"),
+    "calibration": ("predicted probability", "observed share"),
+}
+# Inches: the narrowest panel, and what the labels of the vertical axis take.
+NARROWEST, MARGIN = 1.3, 0.6
+# Points of the text in a figure as wide as a page, and in one for a column.
+LARGE, SMALL = 9, 8
+
+
+class Curve(NamedTuple):
+    """A line of the figure: the settings that made it, and its points."""
+
+    settings: dict[str, str]
+    series: Series
+
+
+class Plot(NamedTuple):
+    """Contents of a figure.
+
+    Attributes:
+        curves: All lines; their settings have the same keys.
+        x_label: Name of the axis, with its unit.
+        y_label: Name of the metric.
+        markers: Whether each point is marked, as the values of a setting are.
+        note: What lines and bands are.
+        shares: Whether both axes are shares, whose diagonal is drawn.
+        losses: Whether lines that diverge may leave the view.
+    """
+
+    curves: Sequence[Curve]
+    x_label: str
+    y_label: str
+    markers: bool = False
+    note: str = ""
+    shares: bool = False
+    losses: bool = False
+
+
+def draw_groups(
+    groups: list[Group], path: Path, metric: str, axis: str, design: Design = USUAL
+) -> list[str]:
+    """Draw a metric of all groups against an axis or a setting, or the curves of a classifier.
+
+    Returns:
+        A note on the lines that are left out, since they have no finite value.
+
+    Raises:
+        ValueError: No run has the metric, or an option does not fit.
+    """
+    if metric in OF_CLASSIFIER and metric not in metrics_of(groups):
+        plot, needed = classifier_plot(groups, metric), "curve (it needs examples of both classes)"
+        design = with_clients(plot, design)
+    else:
+        plot = plot_of(groups, metric, axis, design.names)
+        needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
+    draw_panels(plot, path, design)
+    names = labels([curve.settings for curve in plot.curves])
+    drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
+    missing = "; ".join(name for name, seen in zip(names, drawn, strict=True) if not seen)
+    note = f"{path.name} leaves out the lines without a finite {needed}: {missing}"
+    return [note] * bool(missing)
+
+
+def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> Plot:
+    """Return the curves of a metric.
+
+    Args:
+        groups: Runs that differ in seed and fold alone.
+        metric: Column of the metrics.
+        x: Key of an axis, or a setting that varies and is a number. A curve over a setting has the
+            last value of each run.
+        names: Display names.
+
+    Raises:
+        ValueError: No run has the metric, or x is neither.
+    """
+    axes = {axis.key: axis for axis in (*AXES, *OTHER_AXES)}
+    metrics = metrics_of(groups) | costs_of(groups) if x in axes else finals_of(groups)
+    if metric not in metrics:
+        raise ValueError(f"--y must be one of {', '.join(metrics)}, got {metric}")
+    y_label, note, losses = names.metric(metric), band_note(groups), "loss" in metric
+    if x in axes:
+        curves = [Curve(group.settings, series(group, metric, axes[x])) for group in groups]
+        return Plot(curves, names.chosen.get(x, axes[x].label), y_label, False, note, losses=losses)
+    varied = varied_keys([group.settings for group in groups])
+    numbers = [key for key in varied if all(_is_number(group.settings[key]) for group in groups)]
+    if x not in numbers:
+        why = (
+            ", some of whose values are not numbers; select the numeric values with --only"
+            f" {x}=VALUE" * (x in varied)
+        )
+        raise ValueError(f"--x must be one of {', '.join([*axes, *numbers])}, got {x}{why}")
+    tuned = _tuned_along([group.settings for group in groups], x)
+    lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
+    each = zip(lines, groups, strict=True)
+    rows = [(settings, float(settings[x]), *last(group, metric)) for settings, group in each]
+    own = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
+    note = "; ".join(filter(None, [note, own]))
+    return Plot(over_setting(rows, x), names.keys([x])[x], y_label, True, note, losses=losses)
+
+
+def _tuned_along(rows: list[dict[str, str]], x: str) -> list[str]:
+    """Return the methods' own settings that change along x, such as a tuned learning rate."""
+    own = [key for key in own_keys(rows) if key != x]
+    of_line = [key for key in varied_keys(rows) if key not in (x, *own)]
+    return [key for key in own if not follows_from(rows, key, of_line)]
+
+
+def classifier_plot(groups: list[Group], kind: str) -> Plot:
+    """Return the curves of `OF_CLASSIFIER`, in each client where the groups are few.
+
+    Raises:
+        ValueError: No run has predictions of two classes.
+    """
+    if "auc" not in predicted_metrics(groups):
+        raise ValueError(f"--y {kind} needs runs on two classes with a predictions.npz")
+    parts = by_client(groups, alone=False)
+    if len(groups) > LINES:
+        # The last part of each group has all of its clients.
+        parts = [part for group in groups for part in by_client([group], alone=False)[-1:]]
+    curves = [Curve(part.settings, curve_of(part, kind)) for part in parts]
+    seeds = [group._replace(runs=(*{r.seed: r for r in group.runs}.values(),)) for group in groups]
+    note = "the test examples of the folds together" * ("folds" in repeats_of(groups))
+    note = "; ".join(filter(None, [note, band_note(seeds)]))
+    return Plot(curves, *OF_CLASSIFIER[kind], kind != "roc", note, shares=True)
+
+
+def with_clients(plot: Plot, design: Design) -> Design:
+    """Return a design in which the clients of a `classifier_plot` have panels."""
+    several = len({curve.settings[CLIENT] for curve in plot.curves}) > 1
+    return design._replace(panels=[*dict.fromkeys([*design.panels, *[CLIENT] * several])])
+
+
+def over_setting(rows: list[tuple[dict[str, str], float, float, float]], key: str) -> list[Curve]:
+    """Join points whose settings differ in one key alone.
+
+    Args:
+        rows: Settings, x, mean and deviation of each point.
+        key: The setting on the x axis.
+    """
+    points: dict[tuple[tuple[str, str], ...], list[tuple[float, float, float]]] = {}
+    for settings, *point in rows:
+        rest = tuple((name, value) for name, value in settings.items() if name != key)
+        points.setdefault(rest, []).append((point[0], point[1], point[2]))
+    return [
+        Curve(dict(rest), Series(*map(list, zip(*sorted(found), strict=True))))
+        for rest, found in points.items()
+    ]
+
+
+def _is_number(text: str) -> bool:
+    try:
+        return isfinite(float(text))
+    except ValueError:
+        return False
+
+
+def draw_panels(plot: Plot, path: Path, design: Design = USUAL) -> None:
+    """Draw a figure into a file that ends in .svg, .pdf or .png.
+
+    Raises:
+        ValueError: Another kind of file, or a setting of the panels does not vary.
+    """
+    from matplotlib import rc_context
+
+    if path.suffix[1:] not in FORMATS:
+        raise ValueError(f"a figure is a file ending in {', '.join(FORMATS)}, got {path.name}")
+    figure = figure_of(plot, design)
+    # The same curves give the same file. Publishers refuse the fonts of type 3.
+    with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none", "pdf.fonttype": 42}):
+        dated = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(path.suffix[1:])
+        figure.savefig(path, dpi=200, metadata=dated)
+
+
+def figure_of(plot: Plot, design: Design = USUAL) -> "Figure":
+    """Return the figure; all panels have the same axes.
+
+    An axis is logarithmic if its values are far apart, as the bytes with and without compression.
+    """
+    from matplotlib import rc_context
+
+    with rc_context({"font.size": LARGE if design.width > 5 else SMALL}):
+        return _figure(plot, design)
+
+
+def _figure(plot: Plot, design: Design) -> "Figure":
+    from matplotlib.figure import Figure
+
+    styles = styles_of([curve.settings for curve in plot.curves], design)
+    titles = styles.panels
+    columns = columns_of(len(titles), styles.columns, int((design.width - MARGIN) / NARROWEST))
+    rows, wide = ceil(len(titles) / columns), (design.width - MARGIN) / columns
+    high = min(3.0, wide if plot.shares else max(1.25, 0.72 * wide))
+    figure = Figure(figsize=(design.width, 0.45 + (high + 0.15) * rows), layout="constrained")
+    grid: Any = figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True).ravel()
+    panels = dict(zip(titles, grid, strict=False))
+    lines = {}
+    for (_, points), style in zip(plot.curves, styles.each, strict=True):
+        if count := sum(map(isfinite, points.mean)):
+            look = styles.drawn(style, count)
+            look |= {"marker": look.get("marker", "."), "markevery": None} if plot.markers else {}
+            (lines[style],) = panels[style.panel].plot(points.x, points.mean, **look)
+            edges = band(points)
+            panels[style.panel].fill_between(points.x, *edges, color=look["color"], alpha=0.2, lw=0)
+    for unused in grid[len(titles) :]:
+        unused.remove()
+    _set_axes([*panels.values()], plot, wide - 0.2, high)
+    for place, (title, panel) in enumerate(panels.items()):
+        panel.grid(alpha=0.3)
+        panel.set_title(wrapped(title, int(15 * wide)), fontsize="small", pad=3)
+        panel.tick_params(labelsize="small", which="both")
+        if place >= len(titles) - columns:
+            panel.tick_params(labelbottom=True, which="both")
+            panel.set_xlabel(wrapped(plot.x_label, int(14 * wide)))
+        if place % columns == 0:
+            panel.set_ylabel(wrapped(plot.y_label, int(14 * high)))
+    seen = {style: not is_unseen(line) for style, line in lines.items()}
+    add_key(figure, styles, seen, plot.note)
+    return figure
+
+
+def columns_of(panels: int, of_grid: int, most: int) -> int:
+    """Return the panels in a row: those of a grid of settings if they fit, else even rows.
+
+    >>> columns_of(12, 3, 4), columns_of(5, 0, 4), columns_of(12, 3, 2)
+    (3, 3, 2)
+    """
+    return of_grid if 0 < of_grid <= most else ceil(panels / ceil(panels / max(1, most)))
+
+
+def _set_axes(panels: Sequence[Any], plot: Plot, wide: float, high: float) -> None:
+    """Set the limits and scales that all panels share; `wide` and `high` are inches of one."""
+    from matplotlib.transforms import Bbox
+
+    runs = [curve.series for curve in plot.curves]
+    if plot.markers:
+        # Over a setting, each point is a run.
+        runs = [Series([x], [y], []) for one in runs for x, y in zip(one.x, one.mean, strict=True)]
+    limits = [panel.dataLim.frozen() for panel in panels if panel.get_lines()]
+    for panel in panels:
+        if limits:
+            panel.update_datalim(Bbox.union(limits).get_points())
+        if plot.shares:
+            panel.axline((0, 0), slope=1, color="0.6", linewidth=0.6, zorder=0)
+            panel.set(xlim=(-0.02, 1.02), ylim=(-0.02, 1.02))
+        if plot.losses:
+            limit_losses(panel, runs)
+    values = [value for one in runs for value in one.mean]
+    # Accuracies are read on a linear scale.
+    linear = plot.shares or "accuracy" in plot.y_label.lower()
+    set_scale(panels[0], "y", values, inf if linear else 8, high)
+    set_scale(panels[0], "x", [one.x[-1] for one in runs if one.x], inf if plot.shares else 8, wide)
+    if plot.markers and not plot.shares:
+        mark_values(panels[0], sorted({one.x[0] for one in runs}), wide)

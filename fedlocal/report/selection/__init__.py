@@ -1,0 +1,1 @@
+"""The selection of a report's runs, and their grouping by settings."""

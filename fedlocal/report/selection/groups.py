@@ -1,0 +1,278 @@
+"""Select the runs of a report, and group those that differ only in seed or fold."""
+
+from collections import Counter
+
+import pandas as pd
+
+from fedlocal.report.overrides import (
+    flat_text,
+    is_unfinished,
+    labels,
+    override_keys,
+    overrides,
+    resolved_value,
+    varied_keys,
+)
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.selection.lengths import has_no_effect
+from fedlocal.utils.checks import did_you_mean
+
+# Neither the destination of metrics nor checkpoints change a run's numbers.
+IRRELEVANT = ("seed", "tracking", "checkpoint", "baselines")
+FOLD = "dataset.fold"
+# A different value of these gives other examples, whose losses and accuracies do not compare.
+OF_DATA = ("dataset", "dataset._target_", "dataset.path")
+
+
+def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
+    """Return the runs with all of these settings.
+
+    Args:
+        runs: Finished runs.
+        wanted: Each "KEY=VALUE", as on the command line of a run; repeated keys mean "or".
+
+    Raises:
+        ValueError: No KEY=VALUE, or no run with it; names the values that there are.
+    """
+    values: dict[str, list[str]] = {}
+    for setting in wanted:
+        key, given, value = setting.partition("=")
+        if not given:
+            raise ValueError(f"--only must be KEY=VALUE, got {setting!r}")
+        values.setdefault(key, []).append("" if value == "null" else value)
+    for key, some in values.items():
+        counts = Counter(resolved_value(run, key) for run in runs)
+        for value in (value for value in some if value not in counts):
+            held = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
+            raise ValueError(
+                f"no run has {key}={value}{did_you_mean(value, counts)}; {key} is {held}"
+            )
+        runs = [run for run in runs if resolved_value(run, key) in some]
+    return runs
+
+
+def data_notes(runs: list[FinishedRun]) -> list[str]:
+    """Name the datasets if there are several, and how to choose one."""
+    for key in OF_DATA:
+        found = Counter(resolved_value(run, key) for run in runs)
+        if len(found) > 1:
+            sets = ", ".join(f"{value or 'none'} ({count})" for value, count in found.items())
+            first = next(filter(None, found))
+            return [
+                f"runs on different data cannot be compared: {sets}; select one dataset with"
+                f" --only {key}={first}"
+            ]
+    return []
+
+
+def training_notes(runs: list[FinishedRun]) -> list[str]:
+    """Return a note if runs on the same clients train on different numbers of examples.
+
+    By default, personalized methods hold out a part of each client's examples for testing.
+    """
+    first: dict[str, tuple[int, FinishedRun]] = {}
+    for run in runs:
+        split, weights = run.summary.get("partition_sha256"), run.summary.get("client_weights")
+        if split is None or weights is None:
+            continue
+        count = round(sum(weights))
+        other, before = first.setdefault(split, (count, run))
+        if count != other:
+            return [
+                f"run {before.label} trains on {other} examples and run {run.label} on {count} of"
+                " the same clients, since clients do not train on their test examples; to compare"
+                " the runs, give all runs evaluate.clients=true, or all false"
+            ]
+    return []
+
+
+def choice_notes(runs: list[FinishedRun]) -> list[str]:
+    """Return notes on the privacy cost of selecting one of several runs on the same data.
+
+    The selection reads the results of all runs, so their privacy costs add up.
+    """
+    compared: dict[tuple[str, ...], list[FinishedRun]] = {}
+    for run in (_with_privacy_so_far(run, runs) for run in runs):
+        report = run.summary.get("privacy") or {}
+        if report.get("epsilon") is not None:
+            data = *(resolved_value(run, key) for key in OF_DATA), report["neighbours"]
+            compared.setdefault(data, []).append(run)
+    return [_price_of_choice(group) for group in compared.values() if len(group) > 1]
+
+
+def _with_privacy_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
+    """Return an unfinished run with its epsilon, and a finished run's neighboring relation."""
+    kind, delta = (resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
+    if not is_unfinished(run) or not delta:
+        return run
+    alike = (one.summary for one in runs if resolved_value(one, "privacy._target_") == kind)
+    report = next((one["privacy"] for one in alike if "privacy" in one), {"neighbours": kind})
+    cost = {"epsilon": run.summary.get("epsilon"), "delta": float(delta)}
+    return run._replace(summary=run.summary | {"privacy": report | cost})
+
+
+def _price_of_choice(runs: list[FinishedRun]) -> str:
+    epsilon, delta = (
+        sum(run.summary["privacy"][key] for run in runs) for key in ("epsilon", "delta")
+    )
+    shared = len({run.seed for run in runs}) < len(runs)
+    return (
+        f"choosing one of these {len(runs)} private runs by its results spends the privacy budgets"
+        f" of all of them, in total an epsilon of {epsilon:.3g} with delta={delta:.2g}"
+        + "; runs with the same seed share their noise, which raises the privacy cost, so give"
+        " each run a different seed" * shared
+    )
+
+
+def with_contents(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
+    """Return the runs and a note; add `dataset.contents` if a data file changed between runs.
+
+    That setting numbers the versions of the data in the order of the runs.
+    """
+    seen: dict[str, list[str]] = {}
+    numbers = list[int]()
+    for run in runs:
+        digest, data = run.summary.get("data_sha256"), run.summary.get("config", {}).get("dataset")
+        known = seen.setdefault(repr(data), [])
+        known += [digest] * (digest is not None and digest not in known)
+        numbers.append(known.index(digest) + 1 if digest else 1)
+    if max(numbers) == 1:
+        return runs, []
+
+    def numbered(run: FinishedRun, number: int) -> FinishedRun:
+        config, given = run.summary.get("config", {}), run.summary.get("overrides", [])
+        data = config.get("dataset")
+        more = {"dataset": (data if isinstance(data, dict) else {}) | {"contents": number}}
+        added = {"config": config | more, "overrides": [*given, f"dataset.contents={number}"]}
+        return run._replace(summary=run.summary | added)
+
+    note = (
+        f"the data have changed between runs, first for run {runs[numbers.index(2)].label}; the"
+        " setting dataset.contents separates runs on different data"
+    )
+    return [*map(numbered, runs, numbers)], [note]
+
+
+def repeat_notes(groups: list[Group]) -> list[str]:
+    """Say where folds are missing, or the groups have different seeds."""
+    notes, groups = list[str](), finished(groups)
+    for group in groups:
+        folds = {run.repeat.fold for run in group.runs}
+        if min(folds) >= 0 and len(folds) < (
+            every := int(resolved_value(group.runs[0], "dataset.folds") or 0)
+        ):
+            notes = [f"some results cover only {len(folds)} of the {every} folds"]
+    if len({frozenset(run.seed for run in group.runs) for group in groups}) > 1:
+        notes.append("the means are over different seeds; --compare uses only the common seeds")
+    return notes
+
+
+def groups_of(runs: list[FinishedRun]) -> list[Group]:
+    """Return the runs in groups of equal resolved configurations, in order of their first runs.
+
+    A seed counts once in a group and fold, since repeating a run would reduce the deviation: its
+    repetitions form further groups, distinguished by a setting `repeat`. Runs that differ in
+    settings that they do not read, and in nothing else, count once.
+    """
+    runs = _of_other_settings(runs)
+    numbers = _group_numbers(runs)
+    members = [
+        tuple(sorted((runs[at] for at in rows), key=lambda run: run.repeat))
+        for rows in numbers.groupby(numbers).groups.values()
+    ]
+    settings = _group_settings(runs, numbers)
+    names = labels(settings)
+    if len(members) == 1:
+        names = [members[0][0].label if len(members[0]) == 1 else "all seeds"]
+    return [Group(*one) for one in zip(names, settings, members, strict=True)]
+
+
+def finished(groups: list[Group]) -> list[Group]:
+    """Return the groups of finished runs."""
+    return [group for group in groups if not is_unfinished(group.runs[0])]
+
+
+def varied_settings(groups: list[Group]) -> list[str]:
+    """Return the settings that differ between groups."""
+    return varied_keys([group.settings for group in groups])
+
+
+def _of_other_settings(runs: list[FinishedRun]) -> list[FinishedRun]:
+    """Return the runs without duplicates that differ only in settings that they do not read."""
+    first: dict[tuple[str, ...], dict[str, str]] = {}
+    kept = list[FinishedRun]()
+    for run in runs:
+        unread = {
+            key: text for key, text in overrides(run).items() if key in run.summary.get("used", ())
+        }
+        same = str(run.repeat), str(run.summary.get("params_sha256")), str(_relevant(run))
+        if first.setdefault(same, unread) == unread:
+            kept.append(run)
+    return kept
+
+
+def _group_numbers(runs: list[FinishedRun]) -> pd.Series:
+    """Return the number of each run's group."""
+    seeds = pd.Series([run.seed for run in runs])
+    configs = pd.DataFrame([_relevant(run) for run in runs], index=seeds.index)
+    of_parts = [key for key in configs if key.split(".")[-1] == "seed"]
+    shared = configs.drop(columns=of_parts)
+    # A seed of the data, or of a part, that equals the run's own does not distinguish groups.
+    own = configs[of_parts].ne(seeds.astype(str), axis=0).groupby(_numbers(shared)).transform("any")
+    kind = _numbers(shared.join(configs[of_parts].where(own, "")))
+    repeat = seeds.groupby([kind, seeds, pd.Series([run.repeat.fold for run in runs])]).cumcount()
+    return _numbers(pd.DataFrame({"kind": kind, "repeat": repeat}))
+
+
+def _group_settings(runs: list[FinishedRun], numbers: pd.Series) -> list[dict[str, str]]:
+    """Return each group's overridden settings, and further ones where groups agree in these."""
+    keys = [key for key in override_keys(runs) if all(_is_relevant(key, run) for run in runs)]
+    given = [{key: resolved_value(run, key) for key in keys} for run in runs]
+    settings = _common(pd.DataFrame(given, index=numbers.index), numbers)
+    if _distinct(settings) < len(settings):
+        configs = pd.DataFrame([_relevant(run) for run in runs], index=numbers.index).fillna("")
+        settings = _distinguished(settings, _common(configs, numbers))
+    if _distinct(settings) < len(settings):
+        same = _numbers(settings)
+        settings = settings.assign(repeat=(same.groupby(same).cumcount() + 1).astype(str))
+    # pandas 2 has no records of a frame without columns.
+    return [row.to_dict() for _, row in settings.iterrows()]
+
+
+def _common(values: pd.DataFrame, numbers: pd.Series) -> pd.DataFrame:
+    """Return the columns in which the runs of every group agree, with a row for each group."""
+    first = values[~numbers.duplicated()].reset_index(drop=True)
+    agree = (values == first.loc[numbers].set_index(values.index)).all()
+    return first.loc[:, [key for key in first if agree[key]]]
+
+
+def _distinguished(rows: pd.DataFrame, others: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows with those columns of others that distinguish more of them."""
+    for key in others.columns[others.nunique() > 1]:
+        joined = rows.assign(**{key: others[key]})
+        if _distinct(joined) > _distinct(rows):
+            rows = joined
+    return rows
+
+
+def _distinct(rows: pd.DataFrame) -> int:
+    return _numbers(rows).nunique()
+
+
+def _numbers(rows: pd.DataFrame) -> pd.Series:
+    """Number the distinct rows in order of their appearance."""
+    # A frame without columns has one distinct row.
+    keys = [pd.Series(0, index=rows.index), *(rows[key] for key in rows)]
+    return rows.groupby(keys, sort=False, dropna=False).ngroup()
+
+
+def _relevant(run: FinishedRun) -> dict[str, str]:
+    values = flat_text(run.summary["config"]) if "config" in run.summary else overrides(run)
+    return {key: value for key, value in values.items() if _is_relevant(key, run)}
+
+
+def _is_relevant(key: str, run: FinishedRun) -> bool:
+    if has_no_effect(run, key):
+        return False
+    # A loader of the user's may have a fold of its own.
+    return key.split(".")[0] not in IRRELEVANT and (key != FOLD or run.repeat.fold < 0)

@@ -1,0 +1,185 @@
+"""Decide whether runs of different lengths are comparable.
+
+Some settings follow from the length, such as that of a cosine schedule. A run that is extended
+keeps them, and then differs from a fresh run of its new length. Without such settings, the cap on
+rounds does not matter to a run that stopped at its goal.
+"""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fedlocal.report.overrides import (
+    SCHEDULED_FOR,
+    as_text,
+    flat_text,
+    overrides,
+    resolved_value,
+    with_setting,
+)
+from fedlocal.report.runs import FinishedRun
+from fedlocal.report.selection.hydra_records import read_record
+from fedlocal.utils.flat_config import flatten
+
+LENGTHS = ("rounds", "steps")
+EVERY = "evaluate.every"
+_OF_ROUNDS = "${rounds}"
+_REFERS_TO_LENGTH = re.compile(r"\$\{(rounds|steps)}")
+# Settings that an extended run computes again, and that do not change its training.
+_RENEWED = (*LENGTHS, "evaluate", "checkpoint", "goal", "tracking", "callbacks", "name", "spill")
+# Keys that are the number of rounds by default, for folders without Hydra's records.
+_USUAL = ("rate.rounds", "rate.rate.rounds", "outer_rate.rounds", "privacy.rounds")
+
+
+class Schedule(NamedTuple):
+    """Settings that a run has kept from another length, and that length, as "2 rounds"."""
+
+    settings: dict[str, str]
+    length: str = ""
+
+
+def with_schedules(
+    runs: list[FinishedRun], compared: Sequence[str]
+) -> tuple[list[FinishedRun], list[str], list[str]]:
+    """Keep runs apart whose schedules were made for different lengths.
+
+    Returns:
+        The runs, with the setting `scheduled_for` if it differs; the compared keys, where that
+        setting replaces a kept one; and notes.
+    """
+    schedules = [_kept_schedule(run) for run in runs]
+    kept = {key for one in schedules for key in one.settings}
+    # The schedule of a method is no comparison of methods.
+    groups = tuple(f"{key}." for key in compared if key != "strategy")
+    lengths = [
+        one.length if any(not key.startswith(groups) for key in one.settings) else ""
+        for one in schedules
+    ]
+    if len({*lengths}) == 1:
+        return runs, [*compared], []
+    first = next(at for at, length in enumerate(lengths) if length)
+    settings = " ".join(f"{key}={value}" for key, value in schedules[first].settings.items())
+    note = (
+        f"run {runs[first].label} began with {lengths[first]} and keeps {settings} from that"
+        f" length, so its schedule is not that of a fresh run; the setting {SCHEDULED_FOR} keeps"
+        " such runs apart. Repeat them in a new folder, or add"
+        f" {SCHEDULED_FOR} to --compare"
+    )
+    marked = [with_setting(run, SCHEDULED_FOR, one) for run, one in zip(runs, lengths, strict=True)]
+    return marked, [*dict.fromkeys(SCHEDULED_FOR if k in kept else k for k in compared)], [note]
+
+
+def without_caps(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
+    """Return the runs, without round limits that changed no result; and notes.
+
+    That holds if all runs without early stopping have the same length, and the other runs stopped
+    within that length. A sweep that repeats the same run under several limits keeps the limits.
+    """
+    stopped = [run for run in runs if _stopped_at_goal(run)]
+    if not stopped or len({_given_length(run) for run in runs}) == 1:
+        return runs, []
+    caps = {_given_length(run): run for run in runs if not _stopped_at_goal(run)}
+    within = all(_ends_within(run, other) for run in stopped for other in caps.values())
+    uncapped = [_uncapped(run) for run in runs]
+    if len(caps) > 1 or not within or _count_distinct(uncapped) < _count_distinct(runs):
+        return runs, []
+    if keys := [key for run in stopped for key in _following_length(run)]:
+        return runs, [
+            "runs that stopped at their goal under different limits on their length are kept"
+            f" apart, since {keys[0]} depends on that limit"
+        ]
+    note = (
+        "runs that stopped at their goal are compared, although the limits on their length differ"
+    )
+    every = dict.fromkeys(resolved_value(run, EVERY) for run in runs)
+    if len(every) > 1:
+        note += f"; they checked the goal every {' or '.join(every)} rounds ({EVERY})"
+    return uncapped, [note]
+
+
+def _kept_schedule(run: FinishedRun) -> Schedule:
+    """Return the settings that follow from the length that a run began with, if it has another."""
+    first = read_record(run.folder, "overrides")
+    if first is not None:
+        began = _given_length(run._replace(summary={"overrides": first}))
+        # An override that refers to another setting is stored with its value.
+        if began == _given_length(run) or "${" in str(began):
+            return Schedule({})
+    rounds = resolved_value(run, "rounds")
+    settings = {
+        key: value
+        for key, formula in _following_length(run).items()
+        if (value := resolved_value(run, key)) and (formula != _OF_ROUNDS or value != rounds)
+    }
+    if not settings or not rounds:
+        return Schedule({})
+    config = read_record(run.folder, "config") or {"rounds": next(iter(settings.values()))}
+    unit = "steps" if "steps" in str(config.get("rounds")) else "rounds"
+    length = as_text(config.get(unit))
+    if length == resolved_value(run, unit):
+        return Schedule({})
+    return Schedule(settings, f"{length} {unit}" if length.isdecimal() else "the default length")
+
+
+def _following_length(run: FinishedRun) -> dict[str, str]:
+    """Return the settings of a run's training that follow from its length, with their formulas."""
+    formulas = _formulas(run.folder)
+    if formulas is None:
+        usual = (key for key in _USUAL if resolved_value(run, key) and key not in overrides(run))
+        formulas = dict.fromkeys(usual, _OF_ROUNDS)
+    return {key: formula for key, formula in formulas.items() if not has_no_effect(run, key)}
+
+
+def has_no_effect(run: FinishedRun, key: str) -> bool:
+    """Return whether a key is `privacy.rounds` in a run whose noise follows from no epsilon."""
+    return key == "privacy.rounds" and not resolved_value(run, "privacy.epsilon")
+
+
+def _formulas(folder: Path) -> dict[str, str] | None:
+    if (config := read_record(folder, "config")) is None:
+        return None
+    return {
+        key: str(value)
+        for key, value in flatten(config).items()
+        if key.partition(".")[0] not in _RENEWED and _REFERS_TO_LENGTH.search(str(value))
+    }
+
+
+def _given_length(run: FinishedRun) -> tuple[str | None, ...]:
+    return tuple(map(overrides(run).get, LENGTHS))
+
+
+def _stopped_at_goal(run: FinishedRun) -> bool:
+    """Return whether a run reached its target and ended there, or ran out of patience."""
+    if resolved_value(run, "goal.stop") == "true" and run.summary.get("rounds_to_target"):
+        return not run.diverged
+    cap = resolved_value(run, "rounds")
+    is_early = cap.isdecimal() and len(run.history) < int(cap)
+    return is_early and bool(resolved_value(run, "goal.patience")) and not run.diverged
+
+
+def _ends_within(run: FinishedRun, other: FinishedRun) -> bool:
+    """Return whether a run would have ended in the same round under the cap of another one."""
+    key, column = ("rounds", "round") if "rounds" in overrides(other) else ("steps", "local_steps")
+    cap = resolved_value(other, key)
+    return cap.isdecimal() and run.history[-1][column] <= int(cap)
+
+
+def _uncapped(run: FinishedRun) -> FinishedRun:
+    """Return a run without its length, and without the default interval of its evaluations."""
+    config: dict[str, Any] = run.summary.get("config", {})
+    config = {key: value for key, value in config.items() if key not in LENGTHS}
+    if EVERY not in overrides(run) and isinstance(config.get("evaluate"), dict):
+        config["evaluate"] = config["evaluate"] | {"every": None}
+    given = [f"{key}={value}" for key, value in overrides(run).items() if key not in LENGTHS]
+    changes = {"overrides": given} | ({"config": config} if "config" in run.summary else {})
+    return run._replace(summary=run.summary | changes)
+
+
+def _count_distinct(runs: list[FinishedRun]) -> int:
+    def settings(run: FinishedRun) -> str:
+        values = flat_text(run.summary.get("config", {})) | overrides(run)
+        return str(sorted(one for one in values.items() if not one[0].startswith("checkpoint.")))
+
+    return len({*map(settings, runs)})

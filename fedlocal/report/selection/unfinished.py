@@ -1,0 +1,104 @@
+"""Runs that were interrupted or stopped, or are still running, with their rounds so far."""
+
+from math import isfinite
+from pathlib import Path
+from typing import Any
+
+from fedlocal.report.overrides import UNFINISHED, is_unfinished, with_setting
+from fedlocal.report.runs import (
+    FinishedRun,
+    find_folders,
+    labels_of,
+    parse_rows,
+    read_run,
+    read_runs,
+    unfinished_notes,
+    with_present_settings,
+)
+from fedlocal.report.selection.hydra_records import read_record
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.formats import check_format
+from fedlocal.utils.reading import parsing, read_json, read_text
+
+ORIGIN = "origin.json"
+
+
+def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
+    """Read the finished and the unfinished runs in or below the folders; and notes on the latter.
+
+    An unfinished run has the setting `unfinished`, which keeps it apart from the finished ones.
+
+    Raises:
+        ValueError: No run has a round, or a finished one is damaged.
+    """
+    found, unfinished = find_folders(folders, "summary.json", ORIGIN), dict[Path, FinishedRun]()
+    without_rounds, notes = list[Path](), list[str]()
+    for folder in (one for one in found if not (one / "summary.json").exists()):
+        try:
+            if (run := _read(folder)) is None:
+                without_rounds.append(folder)
+            else:
+                unfinished[folder] = run
+        except ValueError as error:
+            if len(found) == 1:
+                raise
+            notes.append(f"not finished, and left out: {error}")
+    notes += unfinished_notes(without_rounds)
+    if not unfinished:
+        return read_runs(folders), notes
+    shown = [one for one in found if one in unfinished or (one / "summary.json").exists()]
+    runs = [
+        unfinished[one]._replace(label=label) if one in unfinished else read_run(one, label)
+        for one, label in zip(shown, labels_of(shown), strict=True)
+    ]
+    first = next(filter(is_unfinished, runs))
+    more = f" and {len(unfinished) - 1} more" * (len(unfinished) > 1)
+    note = (
+        f"unfinished, and shown up to the last round so far: run {first.label}{more}; such runs are"
+        " neither averaged nor compared with finished ones, and fedlocal resume=DIR continues them"
+    )
+    return runs, [note, *notes]
+
+
+def _read(folder: Path) -> FinishedRun | None:
+    """Read an unfinished run; None if it has no round."""
+    path = folder / "metrics.csv"
+    text = read_text(path) if path.exists() else ""
+    # A process that was killed, or is still writing, may leave a part of a row.
+    rows = parse_rows(path, text[: text.rfind("\n") + 1])
+    if not rows:
+        return None
+    last = {key: value for row in rows for key, value in row.items() if value is not None}
+    metrics = {key: value for key, value in last.items() if isfinite(value) or key == "epsilon"}
+    with parsing(folder / ORIGIN, "the origin of a run"):
+        summary = with_present_settings(metrics | _description(folder))
+    run = FinishedRun(folder, folder.name, rows, summary)
+    return with_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
+
+
+def _description(folder: Path) -> dict[str, Any]:
+    """Return what a summary says of the settings of a run, from the files of its start."""
+    origin = read_json(folder / ORIGIN)
+    check_format(folder / ORIGIN, origin.get("format", 0))
+    config, given = origin["config"], [*map(str, origin["overrides"])]
+    folds, fold, site = (config["dataset"].get(key) for key in ("folds", "fold", "held_out"))
+    return {
+        "seed": int(config["seed"]),
+        "overrides": given,
+        "choices": _choices(folder, given, config),
+        "config": config,
+        **({"cross_validation": {"fold": int(fold or 0)}} if folds else {}),
+        **({} if site is None else {"held_out": str(site)}),
+    }
+
+
+def _choices(folder: Path, given: list[str], config: dict[str, Any]) -> dict[str, str]:
+    """Return the option of each group: the given one, else the one that Hydra recorded."""
+    prefix = "hydra.runtime.choices."
+    recorded = {
+        key.removeprefix(prefix): value
+        for key, value in flatten(read_record(folder, "hydra") or {}).items()
+        if key.startswith(prefix) and value
+    }
+    pairs = (one.lstrip("+").partition("=")[::2] for one in given)
+    return recorded | {key: value for key, value in pairs if isinstance(config.get(key), dict)}

@@ -1,0 +1,1 @@
+"""The tables of a report, as CSV, Markdown and LaTeX."""

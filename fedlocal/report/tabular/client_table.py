@@ -1,0 +1,50 @@
+"""The files by_client.csv, .md and .tex: each method's scores per client and overall."""
+
+from math import isnan
+from pathlib import Path
+
+import pandas as pd
+
+from fedlocal.report.analysis.by_client import scores_of
+from fedlocal.report.analysis.classifier import SCORES
+from fedlocal.report.analysis.comparison_keys import contest_of
+from fedlocal.report.printing import Names
+from fedlocal.report.runs import Group
+from fedlocal.report.tabular.paper_table import Column, setting_columns, table_of
+from fedlocal.report.tabular.tables import write_csv
+
+NOTES = (
+    "n is the number of test examples.",
+    "The test examples of the folds are pooled; scores are means over seeds.",
+    "The interval of the AUC (95%, DeLong) reflects the sampling of test examples, with the models"
+    " held fixed.",
+)
+
+
+def write_client_table(parts: list[Group], names: Names, into: Path) -> None:
+    """Write the scores of the groups of `by_client`."""
+    rows = [part.settings for part in parts]
+    contest = contest_of(rows)
+    blocks, keys = contest.blocks(rows), [*contest.conditions, *contest.contenders]
+    order = [at for block in blocks for at in block]
+    rows, scores = [rows[at] for at in order], [scores_of(parts[at]) for at in order]
+    frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
+    write_csv(frame.where(frame.notna(), None), into / "by_client.csv")
+    plain = [False] * len(rows)
+    columns = setting_columns(rows, keys, names)
+    columns.append(Column("n", [str(one["examples"]) for one in scores], plain))
+    for metric in SCORES:
+        if not all(isnan(one[metric]) for one in scores):
+            columns.append(Column(names.metric(metric), [_text(x, metric) for x in scores], plain))
+    breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
+    table = table_of(columns, breaks)._replace(notes=NOTES)
+    for kind in ("md", "tex"):
+        table.write(into / f"by_client.{kind}")
+
+
+def _text(scores: dict[str, float], metric: str) -> str:
+    if isnan(scores[metric]):
+        return "-"
+    if metric == "auc" and not isnan(scores["auc_low"]):
+        return "{auc:.3f} [{auc_low:.3f}, {auc_high:.3f}]".format(**scores)
+    return f"{scores[metric]:.{2 if metric == 'calibration_slope' else 3}f}"

@@ -1,0 +1,220 @@
+"""The files comparison.csv, .md and .tex: differences between methods under each condition."""
+
+from collections.abc import Sequence
+from math import isfinite, isnan, nan
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pandas as pd
+
+from fedlocal.report.analysis.comparison_keys import Contest, Settings, served_notes, values_of
+from fedlocal.report.analysis.final_metrics import Finals, direction
+from fedlocal.report.analysis.uncertainty import (
+    LEVEL,
+    Difference,
+    Sample,
+    differences,
+    holm,
+    paired,
+    pairs_needed,
+    sign_flips,
+)
+from fedlocal.report.printing import PLAIN, Names, interval_columns
+from fedlocal.report.tabular.paper_table import (
+    Column,
+    PaperTable,
+    best_of,
+    setting_columns,
+    table_of,
+    unit_of,
+)
+from fedlocal.report.tabular.tables import write_csv
+
+OF_SEEDS = "a - b: mean difference over pairs of runs with the same seed, with its 95% t interval."
+OF_FOLDS = (
+    "a - b: mean difference over folds, with its 95% t interval, widened because the folds'"
+    " training examples overlap (Nadeau and Bengio)."
+)
+OF_P = (
+    "p: two-sided sign-flip permutation test, Holm-corrected over the comparisons within one"
+    " experimental condition."
+)
+
+
+class Comparison(NamedTuple):
+    """The best method of a condition against another method, or a method against the baseline.
+
+    Attributes:
+        metric: The metric that is compared.
+        a: Settings of the best method; with a baseline, of the other method.
+        b: Settings of the other method, or of the baseline.
+        interval: Mean and confidence interval of a - b.
+        alone: Uncorrected p-value of the sign-flip test; nan over folds, and for too few pairs.
+        p: The p-value, corrected for the comparisons of this condition.
+        needed: Fewest pairs with which `p` can be below the level; 0 over folds.
+    """
+
+    metric: str
+    a: Settings
+    b: Settings
+    interval: Difference
+    alone: float
+    p: float
+    needed: int
+
+
+def compare(
+    finals: Finals, metrics: Sequence[str], contest: Contest, against: str | None = None
+) -> list[Comparison]:
+    """Return the comparisons of each metric and condition.
+
+    Args:
+        finals: Results of all groups.
+        metrics: Columns that are compared.
+        contest: Keys of the methods and of the conditions.
+        against: The baseline, as the column `b` names it; None compares with the best method.
+
+    Raises:
+        ValueError: No two methods share a condition, or a condition has no single baseline.
+    """
+    rows = [group.settings for group in finals.groups]
+    blocks = [block for block in contest.blocks(rows) if len(block) > 1]
+    if not blocks:
+        raise ValueError(_why_none(rows, contest))
+    comparisons: list[Comparison] = []
+    for metric in metrics:
+        results, sign = finals.of(metric), direction(metric, finals.groups)
+        for block in blocks:
+            if against is None:
+                best = block[best_of([results[at] for at in block], sign) or 0]
+                pairs = [(best, at) for at in block if at != best]
+            else:
+                baseline = _baseline(against, block, rows, contest)
+                pairs = [(at, baseline) for at in block if at != baseline]
+            comparisons += _within(metric, pairs, rows, results)
+    return comparisons
+
+
+def _why_none(rows: list[Settings], contest: Contest) -> str:
+    """Return the message for a comparison in which no two methods share a condition."""
+    contenders = ", ".join(contest.contenders)
+    conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
+    if len({values_of(row, contest.contenders) for row in rows}) < 2 or not conditions:
+        return f"--compare: no two finished runs differ in {contenders}; resume the unfinished runs"
+    return (
+        f"--compare: no two runs differ in {contenders} and agree in {', '.join(conditions)}; also"
+        " name the keys that belong to the compared methods, as --compare"
+        f" {contest.contenders[0]},{conditions[0]}"
+    )
+
+
+def _baseline(against: str, block: list[int], rows: list[Settings], contest: Contest) -> int:
+    """Return the method of a condition that has this whole name, or else this first value."""
+    names = {at: _name(rows[at], contest) for at in block}
+    found = [at for at in block if names[at] == against]
+    found = found or [at for at in block if rows[at][contest.contenders[0]] == against]
+    if len(found) != 1:
+        condition = " ".join(f"{key}={rows[block[0]][key]}" for key in contest.conditions)
+        where, advice = (
+            (f" at {condition}", "; --only selects a subset of the runs") if condition else ("", "")
+        )
+        raise ValueError(
+            f"--against must name one compared method{where}: {', '.join(names.values())}; got"
+            f" {against}{advice}"
+        )
+    return found[0]
+
+
+def _within(
+    metric: str, pairs: list[tuple[int, int]], rows: list[Settings], results: list[Sample]
+) -> list[Comparison]:
+    """Return the comparisons of one condition, given the places of a and b in each."""
+
+    def sample(at: int) -> Sample:
+        # The costs of a diverged run say nothing.
+        one = results[at]
+        return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
+
+    samples, folds = [(sample(a), sample(b)) for a, b in pairs], bool(results[pairs[0][0]].overlap)
+    alone = [nan if folds else sign_flips(differences(*two)) for two in samples]
+    needed = 0 if folds else pairs_needed(len(pairs))
+    return [
+        Comparison(metric, rows[a], rows[b], paired(*two), one, p, needed)
+        for (a, b), two, one, p in zip(pairs, samples, alone, holm(alone), strict=True)
+    ]
+
+
+def comparison_table(
+    comparisons: Sequence[Comparison], finals: Finals, contest: Contest, names: Names = PLAIN
+) -> PaperTable:
+    """Return the table of comparisons; a difference is bold if its interval excludes 0."""
+    plain, cells = [False] * len(comparisons), dict[int, tuple[str, str, str]]()
+    metrics = [*dict.fromkeys(one.metric for one in comparisons)]
+    for metric in metrics:
+        target = finals.target if finals.is_cost(metric) else None
+        heading, size = unit_of(metric, finals.of(metric), names, target)
+        places = [at for at, one in enumerate(comparisons) if one.metric == metric]
+        numbers = [[value / size for value in comparisons[at].interval[1:]] for at in places]
+        texts = zip(*interval_columns(numbers), strict=True)
+        cells |= {at: (heading, *text) for at, text in zip(places, texts, strict=True)}
+    headings, means, intervals = zip(*(cells[at] for at in sorted(cells)), strict=True)
+    clear = [one.interval.low > 0 or one.interval.high < 0 for one in comparisons]
+    columns = [Column("metric", [*headings], plain)] * (len(metrics) > 1)
+    columns += setting_columns([one.a for one in comparisons], contest.conditions, names)
+    columns += [
+        Column("a", [names.title(one.a, contest.contenders, "") for one in comparisons], plain),
+        Column("b", [names.title(one.b, contest.contenders, "") for one in comparisons], plain),
+        Column("pairs", [str(one.interval.pairs) for one in comparisons], plain),
+        Column("a - b", [*means], clear),
+        Column("95% interval", [*intervals], plain),
+    ]
+    notes = [f"Shown: {headings[0]}."] * (len(metrics) == 1)
+    notes += [OF_SEEDS if comparisons[0].needed else OF_FOLDS]
+    notes += ["Bold: the interval does not include 0."] * any(clear)
+    if not all(isnan(one.p) for one in comparisons):
+        columns.append(Column("p", [_p(one.p) for one in comparisons], plain))
+        notes.append(OF_P)
+    notes += _shortfalls(comparisons) + served_notes(finals.groups, names)
+    return table_of(columns)._replace(notes=notes)
+
+
+def write_comparison(
+    comparisons: Sequence[Comparison], contest: Contest, table: PaperTable, into: Path
+) -> None:
+    """Write the numbers as .csv, and the table for print as .md and .tex."""
+    rows = [_row(one, contest) for one in comparisons]
+    write_csv(pd.DataFrame(rows, dtype=object), into / "comparison.csv")
+    for kind in ("md", "tex"):
+        table.write(into / f"comparison.{kind}")
+
+
+def _name(row: Settings, contest: Contest) -> str:
+    first, *others = contest.contenders
+    return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
+
+
+def _row(one: Comparison, contest: Contest) -> dict[str, Any]:
+    a, b = _name(one.a, contest), _name(one.b, contest)
+    numbers = one.interval._asdict() | {"p": one.p, "p_uncorrected": one.alone}
+    fixed = {"metric": one.metric, "a": a, "b": b}
+    fixed |= {key: None if isnan(value) else value for key, value in numbers.items()}
+    fixed["seeds_needed"] = one.needed if one.interval.pairs < one.needed else None
+    return {
+        f"given {key}" if key in fixed else key: one.a[key] for key in contest.conditions
+    } | fixed
+
+
+def _p(value: float) -> str:
+    return "-" if isnan(value) else f"{value:.3f}" if value >= 0.001 else "< 0.001"
+
+
+def _shortfalls(comparisons: Sequence[Comparison]) -> list[str]:
+    notes = list[str]()
+    if few := [one.needed for one in comparisons if one.interval.pairs < one.needed]:
+        notes.append(f"A p below {LEVEL} needs {max(few)} seeds or more.")
+    if not all(isfinite(one.interval.difference) for one in comparisons):
+        notes.append(
+            "A difference is undefined if the methods have no common seed, or if a run has no"
+            " value."
+        )
+    return notes

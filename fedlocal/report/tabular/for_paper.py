@@ -1,0 +1,124 @@
+"""Write a report's tables for a paper: the results, and optionally their differences."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from fedlocal.report.analysis.by_client import CLIENT, by_client, predicted_metrics
+from fedlocal.report.analysis.comparison_keys import Contest, contest_of
+from fedlocal.report.analysis.final_metrics import Finals
+from fedlocal.report.analysis.series import REGION_COSTS, costs_of
+from fedlocal.report.analysis.tuning import is_of_test
+from fedlocal.report.overrides import SCHEDULED_FOR
+from fedlocal.report.report import Report
+from fedlocal.report.runs import Group
+from fedlocal.report.selection.groups import finished
+from fedlocal.report.tabular.comparison import (
+    Comparison,
+    compare,
+    comparison_table,
+    write_comparison,
+)
+from fedlocal.report.tabular.paper_table import PaperTable, check_file, sweep_table
+
+COSTS = ("uplink_bytes", "downlink_bytes", "sim_seconds")
+
+
+class Paper(NamedTuple):
+    """Table of the results; the differences with their table, or none."""
+
+    results: PaperTable
+    contest: Contest
+    differences: Sequence[Comparison] = ()
+    comparison: PaperTable | None = None
+
+    def write(self, into: Path, table: Path | None) -> None:
+        """Write the comparison into a folder, and the results into a file if one is given."""
+        if table is not None:
+            check_file(table)
+            self.results.write(table)
+        if self.comparison is not None:
+            write_comparison(self.differences, self.contest, self.comparison, into)
+
+
+def for_paper(
+    report: Report,
+    columns: Sequence[str] = (),
+    across: Sequence[str] = (),
+    against: str | None = None,
+) -> Paper:
+    """Return the tables.
+
+    Args:
+        report: With the compared settings and the names for print.
+        columns: Metrics; by default the accuracies, or else a loss, and what the runs cost; the
+            first of these with `across`.
+        across: Settings with a column for each of their values, and `client`.
+        against: The method that all others are compared with; None for the best one.
+
+    Raises:
+        ValueError: An option does not fit the runs.
+    """
+    groups, design, tuned = report.shown, report.design, report.tuned
+    scores = Finals(groups).scores
+    if CLIENT in across and CLIENT not in groups[0].settings:
+        groups = _by_client(groups, columns)
+        scores = ["auc" if "auc" in predicted_metrics(groups) else "accuracy"]
+    finals, rows = Finals(groups, report.target), [group.settings for group in groups]
+    contest = contest_of(rows, design.compared)
+    of_regions = [key for key in REGION_COSTS if key in costs_of(groups)]
+    metrics = columns or (scores[:1] if across else [*scores, *COSTS, *of_regions])
+    shown = finals, metrics, contest
+    if tuned is not None and not across:
+        chosen = {id(one.runs): row for one, row in zip(tuned.groups, tuned.chosen, strict=True)}
+        valued = [one._replace(settings=one.settings | chosen[id(one.runs)]) for one in groups]
+        keys = [*contest.contenders, *tuned.chosen[0]]
+        shown = finals._replace(groups=valued), metrics, contest._replace(contenders=keys)
+    results = sweep_table(*shown, across, design.names)
+    notes = _length_notes(groups, contest)
+    if SCHEDULED_FOR in contest.conditions:
+        notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
+    if len(finished(groups)) < len(groups):
+        notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
+    if tuned is not None:
+        keys = " and ".join(design.names.keys([*tuned.chosen[0]]).values())
+        notes.append(f"Each result uses the {keys} with the best {design.names.metric(tuned.by)}.")
+        biased = "This selection used test examples, so the results are optimistically biased."
+        notes += [biased] * is_of_test(tuned.by)
+    # The privacy cost of a choice counts the runs that `--best` has left out, too.
+    notes += report.below
+    paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
+    if not design.compared:
+        return paper
+    finals = finals._replace(groups=finished(groups))
+    differences = compare(finals, columns or scores[:1], contest, against)
+    table = comparison_table(differences, finals, contest, design.names)
+    table = table._replace(notes=[*table.notes, *notes])
+    return paper._replace(differences=differences, comparison=table)
+
+
+def _length_notes(groups: list[Group], contest: Contest) -> list[str]:
+    """Return a note if the methods of a condition took different numbers of steps or tokens."""
+    for block in contest.blocks([group.settings for group in groups]):
+        runs = [run for at in block for run in groups[at].runs if not run.diverged]
+        for key, name in (("local_steps", "local steps"), ("tokens", "tokens")):
+            work = {run.summary.get(key) for run in runs} - {None}
+            if len(work) > 1:
+                least, most = sorted(work)[:: len(work) - 1]  # type: ignore[type-var]
+                return [
+                    f"Runs under the same condition differ in their number of {name}, from {least}"
+                    f" to {most}."
+                ]
+    return []
+
+
+def _by_client(groups: list[Group], columns: Sequence[str]) -> list[Group]:
+    parts, scores = by_client(groups), predicted_metrics(groups)
+    if len({part.settings[CLIENT] for part in parts}) < 2:
+        raise ValueError(
+            "--across client needs classification runs that are tested on each of 2 to 20 clients"
+            " and store predictions.npz; run with evaluate.clients=true"
+        )
+    if unknown := [metric for metric in columns if metric not in scores]:
+        raise ValueError(f"--across client has the columns {', '.join(scores)}, got {unknown[0]}")
+    return parts

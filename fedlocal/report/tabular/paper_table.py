@@ -1,0 +1,267 @@
+"""Table of a sweep for a paper: the settings that vary, and results with the best ones in bold."""
+
+from collections.abc import Mapping, Sequence
+from math import isfinite, nan
+from pathlib import Path
+from typing import NamedTuple
+
+import pandas as pd
+
+from fedlocal.report.analysis.comparison_keys import (
+    Contest,
+    Settings,
+    contest_of,
+    served_notes,
+    values_of,
+)
+from fedlocal.report.analysis.final_metrics import Finals, direction
+from fedlocal.report.analysis.series import repeats_of
+from fedlocal.report.analysis.target import MetricTarget
+from fedlocal.report.analysis.uncertainty import Sample, may_be_equal
+from fedlocal.report.printing import PLAIN, VARIANT, Names, column
+from fedlocal.report.tabular.tables import to_latex, to_markdown
+from fedlocal.utils.escaping import markdown, visible
+
+# Units with their sizes; a column takes the first one of which its largest value has enough.
+OF_BYTES = (("GB", 1e9, 1), ("MB", 1e6, 1), ("kB", 1e3, 1), ("B", 1.0, 0))
+OF_TIME = (("hours", 3600.0, 3), ("minutes", 60.0, 5), ("seconds", 1.0, 0))
+UNITS = {
+    "uplink_bytes": ("{} up", OF_BYTES),
+    "downlink_bytes": ("{} down", OF_BYTES),
+    "region_uplink_bytes": ("regions' {} up", OF_BYTES),
+    "region_downlink_bytes": ("regions' {} down", OF_BYTES),
+    "bytes_to_target": ("{} to target", OF_BYTES),
+    "sim_seconds": ("simulated {}", OF_TIME),
+}
+OF_TARGET = {"bytes": ("{}", OF_BYTES), "seconds": ("simulated {}", OF_TIME)}
+# More columns have narrow spaces between them in LaTeX.
+ROOMY = 8
+BOLD = "Bold: the best mean{}, and all means down to the worst one whose difference from the best"
+BOLD += " has a 95% interval that includes 0."
+
+
+class PaperTable(NamedTuple):
+    """Texts of a table.
+
+    Attributes:
+        texts: With headings.
+        best: Whether each of them is bold.
+        notes: Sentences below it.
+        breaks: Rows with which another condition begins.
+        results: Number of result columns, which follow the columns of settings.
+    """
+
+    texts: pd.DataFrame
+    best: pd.DataFrame
+    notes: Sequence[str] = ()
+    breaks: Sequence[int] = ()
+    results: int = 1
+
+    def markdown(self) -> str:
+        """Return the table in Markdown."""
+        below = "".join(f"\n{markdown(note)}\n" for note in self.notes)
+        return to_markdown(self.texts, self.best) + below
+
+    def latex(self) -> str:
+        """Return the table as a tabular with booktabs rules; its notes are comments."""
+        above = "".join(f"% {visible(note)}\n" for note in self.notes)
+        table = to_latex(self.texts, self.best, self.breaks, for_print=True)
+        if len(self.texts.columns) > ROOMY:
+            table = f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{table}}}\n"
+        return above + table
+
+    def write(self, file: Path) -> None:
+        """Write the table as the name of the file says; see `check_file`."""
+        file.write_text(self.markdown() if file.suffix == ".md" else self.latex(), encoding="utf-8")
+
+
+class Column(NamedTuple):
+    """Heading and texts of a result, and whether each is bold."""
+
+    heading: str
+    texts: list[str]
+    best: list[bool]
+
+
+def check_file(file: Path) -> None:
+    """Raise ValueError unless a table can be written to a file of this name."""
+    if file.suffix not in (".md", ".tex"):
+        raise ValueError(f"a table is a file ending in .md or .tex, got {file.name}")
+
+
+def paper_table(
+    settings: Sequence[Mapping[str, str]],
+    results: Mapping[str, Sequence[tuple[float, ...]]],
+    unranked: Sequence[str] = (),
+) -> PaperTable:
+    """Return a table of results from their means and deviations, in the order of the rows.
+
+    Args:
+        settings: Values of the settings in each row.
+        results: For each metric and row the mean, the deviation, and perhaps the number of seeds.
+        unranked: Columns that are not measured, such as predictions, and so have no best row.
+    """
+    rows = [dict(row) for row in settings]
+    blocks = contest_of(rows).blocks(rows)
+    samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
+    signs = {key: 0 if key in unranked else direction(key) for key in samples}
+    columns = [_column(key, signs[key], some, blocks, PLAIN) for key, some in samples.items()]
+    keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
+    return table_of([*keys, *columns])
+
+
+def sweep_table(
+    finals: Finals,
+    metrics: Sequence[str],
+    contest: Contest,
+    across: Sequence[str] = (),
+    names: Names = PLAIN,
+) -> PaperTable:
+    """Return the table of a sweep at the end of its runs.
+
+    Args:
+        finals: The results.
+        metrics: Their columns.
+        contest: Keys of the methods, and of the conditions within which one is the best.
+        across: Settings with a column for each of their values.
+        names: Display names.
+
+    Raises:
+        ValueError: A metric or a setting that the runs do not have.
+    """
+    rows, varied = [group.settings for group in finals.groups], [*contest[1], *contest[0]]
+    if unknown := [key for key in across if key not in varied]:
+        raise ValueError(
+            f"--across must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
+        )
+    blocks, down = contest.blocks(rows), [key for key in varied if key not in across]
+    order = [place for block in blocks for place in block]
+    places = {(values_of(rows[at], down), values_of(rows[at], across)): at for at in order}
+    lines = [*dict.fromkeys(line for line, _ in places)]
+    tops = [values_of(rows[block[0]], across) for block in Contest([], [*across]).blocks(rows)]
+    shared = len([key for key in contest.conditions if key in down])
+    first = [*dict.fromkeys(line[:shared] for line in lines)]
+    lines.sort(key=lambda line: first.index(line[:shared]))
+    columns = setting_columns([dict(zip(down, line, strict=True)) for line in lines], down, names)
+    notes = []
+    for metric in metrics:
+        target = finals.target if finals.is_cost(metric) else None
+        sign = direction(metric, finals.groups)
+        whole = _column(metric, sign, finals.of(metric), blocks, names, target)
+        for top in tops:
+            title = names.title(dict(zip(across, top, strict=True)), across)
+            alone = title and len(metrics) == 1
+            heading = title if alone else ", ".join(filter(None, [whole.heading, title]))
+            cells = [places.get((line, top)) for line in lines]
+            texts = ["-" if at is None else whole.texts[at] for at in cells]
+            columns.append(
+                Column(heading, texts, [at is not None and whole.best[at] for at in cells])
+            )
+            notes = [f"Shown: {whole.heading}."] if alone else []
+    starts = [at for at in range(1, len(lines)) if lines[at][:shared] != lines[at - 1][:shared]]
+    table = table_of(columns, starts if len(first) < len(lines) else [])
+    notes += _notes(finals, metrics, contest, names, table)
+    return table._replace(notes=notes, results=len(columns) - len(down))
+
+
+def setting_columns(rows: Sequence[Settings], keys: Sequence[str], names: Names) -> list[Column]:
+    """Return a column for each of some settings; a variant's name replaces its setting."""
+    named = [names.by_variant({key: row[key] for key in keys}) for row in rows]
+    rows = [variant or row for variant, row in zip(named, rows, strict=True)]
+    if any(named) and not any(row[VARIANT] for row in rows):
+        keys = [key for key in keys if key != VARIANT]
+    return [
+        Column(heading, [names.value(key, row[key]) for row in rows], [False] * len(rows))
+        for key, heading in names.keys(keys).items()
+    ]
+
+
+def table_of(columns: Sequence[Column], breaks: Sequence[int] = ()) -> PaperTable:
+    """Return the table of these columns; equal headings get spaces that tell them apart."""
+    headings = [one.heading for one in columns]
+    headings = [one + " " * headings[:at].count(one) for at, one in enumerate(headings)]
+    texts = pd.DataFrame(dict(zip(headings, (one.texts for one in columns), strict=True)))
+    best = pd.DataFrame(dict(zip(headings, (one.best for one in columns), strict=True)))
+    return PaperTable(texts, best, breaks=breaks)
+
+
+def unit_of(
+    metric: str, samples: Sequence[Sample], names: Names, target: float | None = None
+) -> tuple[str, float]:
+    """Return the heading of a column with its unit, and the size of the unit.
+
+    `target` is the target whose cost the column is.
+    """
+    heading, size = names.metric(metric), 1.0
+    form, units = (UNITS if target is None else OF_TARGET).get(metric, ("", ()))
+    largest = max((one.mean for one in samples if isfinite(one.mean)), default=0.0)
+    if units:
+        unit, size, _ = next(one for one in units if largest >= one[1] * one[2])
+        chosen = names.chosen.get(metric)
+        heading = f"{chosen} ({unit})" if chosen else form.format(unit)
+    of_other = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
+    return heading + (f" to {of_other}{target:g}" if target is not None else ""), size
+
+
+def best_of(samples: Sequence[Sample], sign: int) -> int | None:
+    """Return the place of the best mean; None if no run has one, or `sign` is 0."""
+    able = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
+    return max(able, key=lambda at: sign * samples[at].mean) if able and sign else None
+
+
+def _column(
+    metric: str,
+    sign: int,
+    samples: Sequence[Sample],
+    blocks: Sequence[Sequence[int]],
+    names: Names,
+    target: float | None = None,
+) -> Column:
+    heading, size = unit_of(metric, samples, names, target)
+    deviations = [one.deviation or (0.0 if one.size > 1 else nan) for one in samples]
+    numbers = column(
+        [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)]
+    )
+    if metric in UNITS or target is not None:
+        # A method that sends nothing does not compete for the lowest value.
+        samples = [one if one.mean else one._replace(mean=nan) for one in samples]
+    best = [False] * len(samples)
+    for block in blocks:
+        printed = [numbers[at].partition(" ")[0] for at in block]
+        for at in _bold([samples[at] for at in block], printed, sign):
+            best[block[at]] = True
+    return Column(heading, [one.text or n for one, n in zip(samples, numbers, strict=True)], best)
+
+
+def _bold(samples: Sequence[Sample], printed: Sequence[str], sign: int) -> list[int]:
+    """Return the indices of the best mean and all means down to the worst that may equal it.
+
+    The list is empty if all means print the same and no run has failed.
+    """
+    if (top := best_of(samples, sign)) is None:
+        return []
+    able = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
+    if len({printed[at] for at in able}) == 1 and not any(one.text for one in samples):
+        return []
+    alike = [
+        at for at in able if printed[at] == printed[top] or may_be_equal(samples[top], samples[at])
+    ]
+    worst = min(alike, key=lambda at: sign * samples[at].mean)
+    reached = (at for at in able if sign * samples[at].mean >= sign * samples[worst].mean)
+    return sorted({*reached, *(at for at in able if printed[at] == printed[worst])})
+
+
+def _notes(
+    finals: Finals, metrics: Sequence[str], contest: Contest, names: Names, table: PaperTable
+) -> list[str]:
+    groups, notes = finals.groups, list[str]()
+    if repeats := repeats_of(groups):
+        notes.append(f"± is the standard deviation over {repeats}.")
+    if table.best.any(axis=None):
+        conditions = ", ".join(names.keys(contest.conditions).values())
+        within = f" for each {conditions}" if conditions else ""
+        notes.append(BOLD.format(within) if repeats else f"Bold: the best value{within}.")
+    costs = [one for key in metrics if finals.is_cost(key) for one in finals.of(key)]
+    if any(one.text for one in costs):
+        notes.append("If some runs miss the target, the cell shows how many runs reach it.")
+    return notes + served_notes(groups, names)

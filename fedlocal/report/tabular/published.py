@@ -1,0 +1,199 @@
+"""Table of our results next to the published results that the runs' recipes state."""
+
+from collections.abc import Sequence
+from functools import reduce
+from math import isnan, nan
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.overrides import as_text, resolved_value, varied_keys
+from fedlocal.report.printing import Names
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.tabular.paper_table import PaperTable
+from fedlocal.report.tabular.tables import write_csv
+from fedlocal.utils.published import PUBLISHED, PublishedResult
+from fedlocal.utils.reading import parsing
+
+
+class Comparison(NamedTuple):
+    """The runs of one configuration and a published result.
+
+    Attributes:
+        group: The runs.
+        result: The published result.
+        values: The result's statistic for each run, in the result's unit; nan if it has none.
+        record: What the runs stored of their recipe; see `fedlocal.config.protocol`.
+    """
+
+    group: Group
+    result: PublishedResult
+    values: list[float]
+    record: dict[str, Any]
+
+    @property
+    def mean(self) -> float:
+        """Mean over the runs; nan if a run has no value."""
+        return float(np.mean(self.values))
+
+    @property
+    def std(self) -> float:
+        """Sample standard deviation over the runs; nan for a single run."""
+        return float(np.std(self.values, ddof=1)) if len(self.values) > 1 else nan
+
+    @property
+    def difference(self) -> float:
+        """Our mean minus the published value; nan if the runs changed the protocol."""
+        return nan if self.record["changed"] else self.mean - self.result.value
+
+
+def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
+    """Return a comparison for each published result of each group.
+
+    Raises:
+        ValueError: The record in a run's summary is damaged.
+    """
+    found = list[Comparison]()
+    for group in groups:
+        if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
+            continue
+        with parsing(run.folder / "summary.json", "the published results of a run"):
+            record = run.summary[PUBLISHED]
+            results = [PublishedResult(**one) for one in record["results"]]
+            record = record | {key: [*map(str, record[key])] for key in ("changed", "deviations")}
+        for result in results:
+            sign = direction(result.metric, [group]) or 1
+            values = [statistic(run, result, sign) for run in group.runs]
+            found.append(Comparison(group, result, values, record))
+    return found
+
+
+def statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float:
+    """Compute a run's counterpart of a published result; nan if the run has none.
+
+    Args:
+        run: The run.
+        result: The published result.
+        sign: 1 if larger values of the metric are better, otherwise -1.
+    """
+    rows = [row for row in run.history if row.get(result.metric) is not None]
+    if result.statistic == "rounds_to_target":
+        assert result.target is not None
+        reached = (row for row in rows if sign * (row[result.metric] - result.target) >= 0)
+        return next((float(row["round"]) for row in reached), nan)
+    if result.round is not None:
+        reaches = bool(run.history) and run.history[-1]["round"] >= result.round
+        rows = [row for row in rows if reaches and row["round"] <= result.round]
+    values = [row[result.metric] * (100 if _is_percent(result) else 1) for row in rows]
+    if not values or any(map(isnan, values)):
+        return nan
+    if result.statistic == "best":
+        return sign * max(sign * value for value in values)
+    if result.statistic == "smoothed":
+        return reduce(lambda mean, x: result.smoothing * mean + (1 - result.smoothing) * x, values)
+    return values[-1]
+
+
+def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTable:
+    """Return the table for reading, with the sources and known deviations as notes."""
+    settings = _settings(comparisons)
+    heads = names.keys([*settings[0]])
+    rows = [
+        {heads[key]: names.value(key, text) for key, text in row.items()}
+        | {
+            "source": one.result.source,
+            "statistic": _described(one.result, names),
+            "runs": str(one.group.size),
+            "ours": _ours(one),
+            "published": _with_deviation(one.result.value, one.result.std, _digits(one.result)),
+            "difference": _difference(one),
+        }
+        for row, one in zip(settings, comparisons, strict=True)
+    ]
+    texts = pd.DataFrame(rows)
+    same = [key for key in ("statistic", "source") if len({row[key] for row in rows}) == 1]
+    shared = {key: rows[0][key] for key in same}
+    notes = [f"Statistic: {shared['statistic']}."] if "statistic" in shared else []
+    texts = texts.drop(columns=[*shared])
+    return PaperTable(texts, texts.map(lambda _: False), notes + _notes(comparisons), results=4)
+
+
+def write_published(comparisons: Sequence[Comparison], names: Names, into: Path) -> None:
+    """Write published.md and published.tex, and published.csv with full precision."""
+    for kind in ("md", "tex"):
+        published_table(comparisons, names).write(into / f"{PUBLISHED}.{kind}")
+    rows = [
+        row
+        | {key: getattr(one.result, key) for key in ("source", "metric", "statistic", "round")}
+        | {"n": one.group.size, "ours": one.mean, "ours_std": one.std}
+        | {"published": one.result.value, "published_std": one.result.std}
+        | {"difference": one.difference, "changed": " ".join(one.record["changed"])}
+        | {"npz_test_examples": one.record.get("npz_test_examples")}
+        for row, one in zip(_settings(comparisons), comparisons, strict=True)
+    ]
+    defined = [{k: None if x is not None and x != x else x for k, x in r.items()} for r in rows]
+    write_csv(pd.DataFrame(defined, dtype=object), into / f"{PUBLISHED}.csv")
+
+
+def _settings(comparisons: Sequence[Comparison]) -> list[dict[str, str]]:
+    """Return the method of each row, and the settings that differ between the rows."""
+    keys = varied_keys([one.group.settings for one in comparisons])
+    return [
+        {"strategy": resolved_value(one.group.runs[0], "strategy")}
+        | {key: one.group.settings[key] for key in keys}
+        for one in comparisons
+    ]
+
+
+def _is_percent(result: PublishedResult) -> bool:
+    return "accuracy" in result.metric and result.statistic != "rounds_to_target"
+
+
+def _described(result: PublishedResult, names: Names) -> str:
+    metric = names.metric(result.metric)
+    if result.statistic == "rounds_to_target":
+        return f"rounds to {metric} {result.target:g}"
+    until = "" if result.round is None else f" at round {result.round}"
+    return f"{result.statistic} {metric}{until}" + " (%)" * _is_percent(result)
+
+
+def _digits(result: PublishedResult) -> int:
+    """Return the decimals of the published number; a percentage has at least one."""
+    return max(len(as_text(result.value).partition(".")[2]), int(_is_percent(result)))
+
+
+def _with_deviation(mean: float, std: float | None, digits: int) -> str:
+    return f"{mean:.{digits}f}" + ("" if std is None or isnan(std) else f" ± {std:.{digits}f}")
+
+
+def _ours(one: Comparison) -> str:
+    if not isnan(one.mean):
+        return _with_deviation(one.mean, one.std, _digits(one.result))
+    if any(run.diverged for run in one.group.runs):
+        return "diverged"
+    if one.result.statistic == "rounds_to_target":
+        return f"reached by {sum(not isnan(value) for value in one.values)} of {one.group.size}"
+    return "-"
+
+
+def _difference(one: Comparison) -> str:
+    if one.record["changed"]:
+        return f"changed: {', '.join(one.record['changed'])}"
+    return "-" if isnan(one.difference) else f"{one.difference:+z.{_digits(one.result)}f}"
+
+
+def _notes(comparisons: Sequence[Comparison]) -> list[str]:
+    sizes = (one.record.get("npz_test_examples") for one in comparisons)
+    notes = [
+        *(f"Source: {one.result.source} {one.result.url}".strip() for one in comparisons),
+        *(f"Deviation: {text}" for one in comparisons for text in one.record["deviations"]),
+        *(
+            f"The images are from an .npz file with {size:,} test images."
+            for size in sizes
+            if size is not None
+        ),
+    ]
+    return [*dict.fromkeys(notes)]

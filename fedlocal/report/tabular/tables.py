@@ -1,0 +1,221 @@
+r"""Tables of runs and groups, and their files: CSV, Markdown and LaTeX.
+
+Source: Fear. Publication quality tables in LaTeX. https://ctan.org/pkg/booktabs
+"""
+
+from collections.abc import Container
+from math import nan
+from pathlib import Path
+from textwrap import wrap
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from fedlocal.report.analysis.series import REGION_COSTS, is_evaluation
+from fedlocal.report.overrides import as_text, override_keys, resolved_value
+from fedlocal.report.printing import column
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.utils.escaping import csv_cell, is_number, latex, markdown, visible
+
+RESULTS = (
+    "round",
+    "local_steps",
+    "train_loss",
+    "test_loss",
+    "test_accuracy",
+    "uplink_bytes",
+    "downlink_bytes",
+    "sim_seconds",
+    "wall_seconds",
+)
+DEVIATION = "_std"
+# Characters of a heading that always stay in one line.
+NARROWEST = 14
+
+
+def tabulate(runs: list[FinishedRun]) -> pd.DataFrame:
+    """Return a row per run: the settings that any run overrides, then its final metrics.
+
+    Cells are None where a quantity is undefined, and nan where the run diverged.
+    """
+    keys, results = override_keys(runs), results_of(runs)
+    rows = [
+        {"run": run.label}
+        | {key: resolved_value(run, key) for key in keys}
+        | {key: result(run, key) for key in results}
+        for run in runs
+    ]
+    return pd.DataFrame(rows, dtype=object)
+
+
+def tabulate_groups(groups: list[Group]) -> pd.DataFrame:
+    """Return a row per group: its settings, its seeds, and each result with its deviation."""
+    results = results_of([run for group in groups for run in group.runs])
+    rows = [
+        {**group.settings, "n": group.size, "seeds": seeds(group)}
+        | means({key: [result(run, key) for run in group.runs] for key in results})
+        for group in groups
+    ]
+    return pd.DataFrame(rows, dtype=object)
+
+
+def results_of(runs: list[FinishedRun]) -> tuple[str, ...]:
+    """Return the columns of results, with those of the runs' own evaluations.
+
+    Per-client metrics appear as mean, standard deviation and deciles. The clients' local training
+    loss is shown if no model was evaluated.
+    """
+    found = dict.fromkeys(key for run in runs for row in run.history[-1:] for key in row)
+    found |= dict.fromkeys(key for run in runs for key in run.summary)
+    own = [key for key in found if key not in RESULTS and is_evaluation(key)]
+    columns = (*RESULTS[:5], *own, *RESULTS[5:])
+    evaluated = any(result(run, key) is not None for run in runs for key in columns[2:-4])
+    columns = (*columns[:-2], *(key for key in REGION_COSTS if key in found), *columns[-2:])
+    first = ("tokens",) * ("tokens" in found) + ("local_loss",) * (not evaluated)
+    return (*columns[:2], *first, *columns[2:])
+
+
+def result(run: FinishedRun, key: str) -> Any:
+    """Return a run's final metric; None where it is undefined, nan where the run diverged."""
+    value = run.summary.get(key)
+    defined = any(row.get(key) is not None for row in run.history)
+    return nan if value is None and defined else value
+
+
+def means(columns: dict[str, list[Any]]) -> dict[str, float | None]:
+    """Compute mean and sample standard deviation of each column; None where a value is missing.
+
+    Both have six digits, and whole numbers all of theirs.
+
+    >>> means({"loss": [1.0, 4.0], "acc": [0.5, None]})
+    {'loss': 2.5, 'loss_std': 2.12132, 'acc': None, 'acc_std': None}
+    """
+    row: dict[str, float | None] = {}
+    for key, values in columns.items():
+        defined = bool(values) and None not in values
+        # A seed that diverged has no number, and so the mean has none.
+        numbers = np.array(values if defined else [], dtype=float)
+        numbers = np.where(np.isfinite(numbers), numbers, nan)
+        row[key] = _rounded(np.mean(numbers)) if defined else None
+        several = defined and len(numbers) > 1
+        row[key + DEVIATION] = _rounded(numbers.std(ddof=1)) if several else None
+    return row
+
+
+def _rounded(value: float | np.floating[Any]) -> float:
+    return float(f"{value:.0f}" if abs(value) >= 1e6 else f"{value:.6g}")
+
+
+def seeds(group: Group) -> str:
+    """Return the seeds of a group's runs, separated by spaces."""
+    return " ".join(dict.fromkeys(str(run.summary.get("seed", "")) for run in group.runs)).strip()
+
+
+def for_reading(table: pd.DataFrame) -> pd.DataFrame:
+    """Return the nonempty columns as text, each mean with its deviation; see `printing.column`."""
+    deviations = [key for key in table if key.removesuffix(DEVIATION) in table.columns.drop(key)]
+    text = table.drop(columns=deviations).map(short)
+    for key in deviations:
+        means = table[key.removesuffix(DEVIATION)]
+        pairs = zip(means, table[key], strict=True)
+        texts = column([(nan if x is None else x, nan if one is None else one) for x, one in pairs])
+        text[means.name] = [short(x) if t == "-" else t for x, t in zip(means, texts, strict=True)]
+    return text.loc[:, (text != "").any()]
+
+
+def short(value: Any) -> str:
+    """Return a cell as text of four digits; whole numbers keep all of theirs."""
+    if not isinstance(value, float):
+        return "" if value is None else str(value)
+    # A mean of bytes may have a fraction.
+    return f"{value:.0f}" if 1e4 <= abs(value) < 1e15 else f"{value:.4g}"
+
+
+def is_numeric(texts: pd.Series) -> bool:
+    """Tell whether all texts begin with a number, or stand for a missing one."""
+    first = (text.lstrip("[< ").split(" ")[0].rstrip(",") for text in texts)
+    return all(is_number(text) for text in first if text not in ("", "-", "diverged"))
+
+
+def write_csv(table: pd.DataFrame, path: Path) -> None:
+    """Write a table with full precision."""
+    exact = table.map(lambda value: as_text(value) if isinstance(value, int | float) else value)
+    exact = exact.map(lambda value: csv_cell(value) if isinstance(value, str) else value)
+    exact.rename(columns=csv_cell).to_csv(path, index=False)
+
+
+def write_table(table: pd.DataFrame, read: pd.DataFrame, stem: Path) -> None:
+    """Write a table with full precision as .csv, and its texts as .md and .tex.
+
+    The .tex file leaves out the columns in which all of several rows are alike, and names them.
+    """
+    write_csv(table, stem.with_suffix(".csv"))
+    stem.with_suffix(".md").write_text(to_markdown(read), encoding="utf-8")
+    alike = [str(key) for key, texts in read.items() if len(read) > 1 and texts.nunique() == 1]
+    note = f"% The same in all rows, and left out: {visible(', '.join(alike))}\n" if alike else ""
+    text = note + to_latex(read.drop(columns=alike))
+    stem.with_suffix(".tex").write_text(text, encoding="utf-8")
+
+
+def to_markdown(table: pd.DataFrame, bold: pd.DataFrame | None = None) -> str:
+    """Return a table of texts in Markdown: numbers to the right.
+
+    Args:
+        table: The texts.
+        bold: Whether each of them is bold; None for no bold text.
+    """
+    plain = table.map(markdown)
+    if bold is not None:
+        plain = plain.where(~bold, "**" + plain + "**")
+    places = ["right" if is_numeric(texts) else "left" for _, texts in table.items()]
+    plain = plain.rename(columns=markdown)
+    return plain.to_markdown(index=False, disable_numparse=True, colalign=places) + "\n"
+
+
+def to_latex(
+    table: pd.DataFrame,
+    bold: pd.DataFrame | None = None,
+    breaks: Container[int] = (),
+    for_print: bool = False,
+) -> str:
+    r"""Return a table of texts as a tabular with booktabs rules: numbers to the right.
+
+    Args:
+        table: The texts.
+        bold: Whether each of them is bold; None for no bold text.
+        breaks: Rows with a space above them.
+        for_print: Whether wide headings take several lines, and numbers have minus signs.
+    """
+    places = "".join("r" if is_numeric(texts) else "l" for _, texts in table.items())
+    cells = table.map(latex)
+    for name in (
+        name for name, place in zip(table, places, strict=True) if for_print and place == "r"
+    ):
+        cells[name] = cells[name].str.replace(r"(?<![\w.])-(?=\d)", "$-$", regex=True)
+    heads = [
+        _stacked(str(name), max(NARROWEST, *map(len, texts)), place)
+        if for_print
+        else latex(str(name))
+        for (name, texts), place in zip(table.items(), places, strict=True)
+    ]
+    if bold is not None:
+        cells = cells.where(~bold, "\\textbf{" + cells + "}")
+    head, *rows = (" & ".join(row) + " \\\\" for row in [heads, *cells.to_numpy()])
+    body = ["\\addlinespace\n" * (at in breaks) + row for at, row in enumerate(rows)]
+    return "\n".join([
+        "% \\usepackage{booktabs} goes into the preamble.", f"\\begin{{tabular}}{{{places}}}",
+        "\\toprule", head, "\\midrule", *body, "\\bottomrule", "\\end{tabular}", "",
+    ])  # fmt: skip
+
+
+def _stacked(heading: str, width: int, place: str) -> str:
+    """Return a heading for LaTeX, with a line for each part if it is wider than so many signs."""
+    parts = heading.strip().split(", ") if len(heading) > width else [heading]
+    whole = {"break_long_words": False, "break_on_hyphens": False}
+    lines = [latex(line) for part in parts for line in wrap(part, width, **whole)]  # type: ignore[arg-type]
+    return (
+        f"\\shortstack[{place}]{{" + " \\\\ ".join(lines) + "}"
+        if len(lines) > 1
+        else latex(heading)
+    )

@@ -1,0 +1,73 @@
+"""The self-contained page report.html, which works offline."""
+
+from pathlib import Path
+
+from fedlocal.report.figures.graphs import graphs_of
+from fedlocal.report.report import Report
+from fedlocal.report.tabular.published import published_table
+from fedlocal.report.webpage.page_charts import as_json, graph_charts, partition_charts
+from fedlocal.report.webpage.page_curves import (
+    BAND,
+    curve_charts,
+    entries_of,
+    first_charts,
+    lines_of,
+)
+from fedlocal.report.webpage.page_tables import heat_tables, result_table, target_tables, text_table
+from fedlocal.utils.escaping import html
+
+PARTS = Path(__file__).with_name("page")
+
+
+def check_plotly() -> None:
+    """Refuse to make a page without plotly.
+
+    Raises:
+        ValueError: plotly is not installed.
+    """
+    try:
+        import plotly  # noqa: F401
+    except ModuleNotFoundError as error:
+        raise ValueError("--html needs plotly: uv pip install 'fedlocal[report]'") from error
+
+
+def write_page(report: Report, path: Path) -> None:
+    """Write the page; it holds plotly.js (MIT license, about 5 MB) and fetches nothing."""
+    from jinja2 import Environment, FileSystemLoader, StrictUndefined
+    from plotly.offline import get_plotlyjs
+
+    parts = Environment(
+        loader=FileSystemLoader(PARTS),
+        autoescape=True,
+        finalize=lambda value: html(value) if type(value) is str else value,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    parts.filters["json"] = as_json
+    graphs = graphs_of(report.groups)
+    lost = [f"the graph of {label} is not drawn: {why}" for label, why in graphs.lost.items()]
+    settings = report.groups[0].settings
+    alike = [key for key in settings if len({one.settings[key] for one in report.groups}) == 1]
+    curves = curve_charts(report.shown, report.design)
+    published = published_table(report.published, report.design.names) if report.published else None
+    page = parts.get_template("page.html").render(
+        plotly=get_plotlyjs,
+        runs=len(report.runs),
+        groups=report.groups,
+        alike=[f"{key}={settings[key]}" for key in alike if settings[key]],
+        notes=report.notes + report.below + lost,
+        published=published and text_table(published.texts, "published"),
+        published_notes=published and published.notes,
+        target=target_tables(report),
+        lines=entries_of(lines_of(report.shown, report.design)),
+        curves=curves,
+        first=first_charts(report.groups, curves),
+        band=BAND if any(group.size > 1 for group in report.groups) else "",
+        heat=heat_tables(report),
+        partitions=partition_charts(report.runs),
+        graphs=graph_charts(graphs.pictures),
+        results=result_table(report.group_table, alike, "groups"),
+        single=result_table(report.run_table, alike, "runs"),
+    )
+    path.write_text(page, encoding="utf-8")

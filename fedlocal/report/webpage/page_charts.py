@@ -1,0 +1,182 @@
+"""Plotly charts of partitions and communication graphs for report.html."""
+
+from base64 import b64encode
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from fedlocal.report.figures.graphs import GraphPicture
+from fedlocal.report.runs import FinishedRun
+from fedlocal.report.webpage.partition_summary import (
+    MAX_PICTURES,
+    PartitionSummary,
+    summarise_partitions,
+)
+from fedlocal.utils.escaping import visible
+
+GRID = {
+    "gridcolor": "#e6e8eb",
+    "zeroline": False,
+    "ticks": "outside",
+    "automargin": True,
+    # On logarithmic axes, too, whole numbers in place of their first digits, which few have room.
+    "tickformat": "~g",
+    "nticks": 5,
+}
+LAYOUT = {
+    "font": {"family": "system-ui, 'Segoe UI', 'DejaVu Sans', sans-serif", "size": 13},
+    "height": 380,
+    "margin": {"l": 60, "r": 20, "t": 30, "b": 50},
+    "hovermode": "closest",
+    "hoverlabel": {"namelength": -1},
+    "showlegend": False,
+}
+# More arrow heads, and names of nodes, cannot be told apart.
+MAX_HEADS, MAX_NAMES = 300, 60
+GAP = (
+    "The spectral gap is the fraction of the nodes' disagreement that one gossip round"
+    " removes: 1 means all of it, 0 means none."
+)
+
+
+class Chart(NamedTuple):
+    """Figure that a menu of the page offers.
+
+    Attributes:
+        name: Text in the menu.
+        data: Traces, as plotly documents them.
+        layout: Layout besides that of all charts.
+        caption: Text below the figure.
+    """
+
+    name: str
+    data: list[dict[str, Any]]
+    layout: dict[str, Any]
+    caption: str = ""
+
+
+def as_json(charts: Sequence[Chart]) -> Any:
+    """Return the charts as JSON, escaped so that no text can close the page's script element."""
+    from markupsafe import Markup
+    from plotly.io import to_json
+
+    figures = [
+        {"data": one.data, "layout": LAYOUT | one.layout, "caption": visible(one.caption)}
+        for one in charts
+    ]
+    return Markup(f"[{','.join(str(to_json(one, validate=False)) for one in figures)}]")
+
+
+def packed(values: ArrayLike) -> dict[str, str]:
+    """Return numbers as plotly reads them in base64, with the seven digits of 32 bits."""
+    return {"dtype": "f4", "bdata": b64encode(np.asarray(values, "<f4").tobytes()).decode()}
+
+
+def partition_charts(runs: list[FinishedRun]) -> list[Chart]:
+    """Return the examples of each client, and what clients share, for each distinct partition."""
+    found = summarise_partitions(runs)
+    left = len(found) - MAX_PICTURES
+    more = f" {left} further partitions are left out of this page." if left > 0 else ""
+    return [chart for one in found[:MAX_PICTURES] for chart in _partition(one, more)]
+
+
+def graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
+    """Return the distinct graphs, their nodes on a circle."""
+    return [_graph(one) for one in pictures]
+
+
+def _partition(one: PartitionSummary, more: str) -> list[Chart]:
+    several = (
+        "No two clients hold the same example."
+        if one.shared is None
+        else f"{one.copies} examples are duplicates, not counting the first copy of each."
+    )
+    note = f" {one.note}." if one.note else ""
+    caption = f"{one.total} clients. {several}{note}{more}"
+    clients = _numbered("client", one.total)
+    down = clients | {"autorange": "reversed"}
+    before = f"{one.label}: " if one.label else ""
+    if one.counts.shape[1] == 1:
+        bars = {"type": "bar", "x": one.clients, "y": one.counts[:, 0]}
+        layout = {"xaxis": clients, "yaxis": GRID | {"title": {"text": "examples"}}}
+        charts = [Chart(f"{before}examples of each client", [bars], layout, caption)]
+    else:
+        counts = _cells(one.counts, "Blues", "examples", 200) | {
+            "y": one.clients,
+            "reversescale": True,
+            "hovertemplate": "client %{y}, class %{x}: %{z} examples<extra></extra>",
+        }
+        layout = {"xaxis": _numbered("class", one.counts.shape[1]), "yaxis": down}
+        charts = [Chart(f"{before}examples of each class", [counts], layout, caption)]
+    if one.shared is not None:
+        shares = _cells(one.shared.round(3), "Viridis", "share", 144) | {
+            "x": one.clients,
+            "y": one.clients,
+            "zmax": 1,
+            "hovertemplate": "%{z} of the examples of client %{y}<br>are also at client %{x}"
+            "<extra></extra>",
+        }
+        layout = {"xaxis": clients, "yaxis": down}
+        name = f"{before}fraction of the row client's examples that the column client also holds"
+        charts.append(Chart(name, [shares], layout, caption))
+    return charts
+
+
+def _cells(values: np.ndarray, colours: str, unit: str, most: int) -> dict[str, Any]:
+    """Return a trace of colored cells, which show their numbers if there are few enough."""
+    return {
+        "type": "heatmap",
+        "z": values,
+        "zmin": 0,
+        "colorscale": colours,
+        "colorbar": {"title": {"text": unit}, "thickness": 12},
+        "texttemplate": "%{z}" if values.size <= most else "",
+    }
+
+
+def _numbered(name: str, count: int) -> dict[str, Any]:
+    """Return an axis of whole numbers, each of them where there are few."""
+    steps = {"dtick": 1, "tick0": 0} if count <= 20 else {}
+    hidden = {"zeroline": False, "showgrid": False, "automargin": True}
+    return {"title": {"text": name}, "tickformat": "d", **hidden, **steps}
+
+
+def _graph(one: GraphPicture) -> Chart:
+    ends = one.nodes[one.links]
+    first, second = ends[:, 0], ends[:, 1]
+    # Lines of one trace are apart where a point is missing.
+    lines = np.stack([first, second, np.full_like(first, np.nan)], axis=1).reshape(-1, 2)
+    many = len(ends) > MAX_HEADS
+    links = _trace(lines, mode="lines", line={"color": "#8b949e", "width": 0.5 if many else 1.3})
+    data = [links | {"hoverinfo": "skip"}]
+    if one.directed and not many:
+        across, up = (second - first).T
+        # Plotly counts a marker's angle from the top, clockwise.
+        angle = np.degrees(np.arctan2(across, up)).round(2)
+        heads = {"symbol": "arrow", "size": 9, "angle": angle, "color": "#59636e"}
+        near = first + 0.8 * (second - first)
+        data.append(_trace(near, mode="markers", marker=heads) | {"hoverinfo": "skip"})
+    count = len(one.nodes)
+    clients = count - one.auxiliary
+    few = count <= MAX_NAMES
+    colours = ["#1f77b4"] * clients + ["#d62728"] * one.auxiliary
+    data.append(
+        _trace(one.nodes, mode="markers+text" if few else "markers")
+        | {
+            "text": [str(n) if n < clients else f"z{n - clients + 1}" for n in range(count)],
+            "textfont": {"color": "#fff", "size": 11},
+            "marker": {"size": 22 if few else 5, "color": colours},
+            "hovertemplate": "%{text}<extra></extra>",
+        }
+    )
+    hidden = {"visible": False, "range": [-1.15, 1.15]}
+    layout = {"xaxis": hidden, "yaxis": hidden | {"scaleanchor": "x"}, "height": 460}
+    users = "Used by " + "; ".join(one.groups) if len(one.groups) > 1 else ""
+    caption = ". ".join(filter(None, (one.title, one.note, users, GAP)))
+    return Chart(one.title, data, layout, caption)
+
+
+def _trace(points: np.ndarray, **more: Any) -> dict[str, Any]:
+    return {"type": "scatter", "x": packed(points[:, 0]), "y": packed(points[:, 1]), **more}

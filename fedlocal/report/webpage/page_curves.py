@@ -1,0 +1,172 @@
+"""Plotly curves for report.html, with a line and a band for each group of runs."""
+
+from math import ceil, inf, isfinite
+from textwrap import wrap
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.series import AXES, KEPT, Axis, Series, metrics_of, series
+from fedlocal.report.figures.axes import is_wide
+from fedlocal.report.figures.lines import (
+    COLOURS,
+    PALETTE,
+    USUAL,
+    Design,
+    Style,
+    line_width,
+    styles_of,
+)
+from fedlocal.report.runs import Group
+from fedlocal.report.webpage.page_charts import GRID, Chart, packed
+from fedlocal.utils.escaping import html, visible
+
+# Panels in a row, which a phone has room for, and the pixels of a row.
+COLUMNS, HIGH = 2, 190
+# More points cannot be seen, and make the page slow.
+MAX_POINTS = 500
+# Those of curves.png, as plotly and SVG write them.
+DASHES = ("solid", "8px,4px", "2px,3px", "8px,3px,2px,3px", "10px,2px,2px,2px,2px,2px")
+BAND = (
+    "Line: mean over the n seeds of a configuration, at the rounds in which every seed has a"
+    " value, plotted at the seeds' mean position on the x axis; band: one standard deviation (of"
+    f" the sample, n - 1) to either side. A line ends where a seed diverges; {KEPT}."
+)
+
+
+class Line(NamedTuple):
+    """Name and style of a group's lines, and number and title of their panel."""
+
+    name: str
+    colour: str
+    dash: str
+    width: float
+    panel: tuple[int, str] = (0, "")
+
+
+def lines_of(groups: list[Group], design: Design = USUAL) -> list[Line]:
+    """Return the line of each group, as curves.png draws it."""
+    styles = styles_of([group.settings for group in groups], design._replace(panels=()))
+
+    def line(group: Group, style: Style) -> Line:
+        dashes = DASHES[(style.dashes + style.colour // COLOURS) % len(DASHES)]
+        width = line_width(style.colour, len(styles.colours))
+        panel = styles.panels.index(style.panel), style.panel
+        name = styles.name(style) or group.label
+        return Line(name, PALETTE[style.colour % COLOURS], dashes, width, panel)
+
+    return [*map(line, groups, styles.each)]
+
+
+def entries_of(lines: list[Line]) -> list[Line]:
+    """Return the lines of the legend, each of which stands for one in every panel."""
+    return [*dict.fromkeys(Line(*line[:-1]) for line in lines)]
+
+
+def curve_charts(groups: list[Group], design: Design = USUAL) -> list[Chart]:
+    """Return a chart for each metric and axis that some group has values of."""
+    lines = lines_of(groups, design)
+    charts = (
+        _chart(groups, lines, metric, label, axis)
+        for metric, label in metrics_of(groups).items()
+        for axis in AXES
+    )
+    return [chart for chart in charts if chart.data]
+
+
+def first_charts(groups: list[Group], charts: list[Chart]) -> list[int]:
+    """Return the places of the charts that the page opens with: accuracy and loss.
+
+    They go by local steps, as rounds of different H are different amounts of work.
+    """
+    known = metrics_of(groups)
+    wanted = [key for key in (accuracy_of(groups), "train_loss", "local_loss") if key in known]
+    names = [_name(known[key], AXES[1]) for key in wanted[:2]]
+    places = {chart.name: place for place, chart in enumerate(charts)}
+    return [places[name] for name in names if name in places] or [0]
+
+
+def _name(metric: str, axis: Axis) -> str:
+    return f"{metric} against {axis.label}"
+
+
+def _chart(groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis) -> Chart:
+    found = [series(group, metric, axis) for group in groups]
+    values = [value for one in found for value in one.mean]
+    log_x = is_wide([one.x[-1] for one in found if one.x], 8)
+    log_y = "loss" in metric and is_wide(values, 3)
+    # A logarithmic axis has no place for the edge of a band below 0.
+    floor = min(filter(isfinite, values)) / 10 if log_y else -inf
+    data: list[dict[str, Any]] = []
+    panels = [title for _, title in sorted({line.panel for line in lines})]
+    entries = {line: str(number) for number, line in enumerate(entries_of(lines))}
+    for one, line in zip(found, lines, strict=True):
+        axes = {f"{name}axis": name + _suffix(line.panel[0]) for name in "xy"}
+        more = {"legendgroup": entries[Line(*line[:-1])]} | axes
+        data += [trace | more for trace in _traces(one, line, floor)] if one.x else []
+    x, y = (
+        GRID | {"title": {"text": html(text)}, "type": "log" if log else "linear"}
+        for text, log in ((axis.label, log_x), (label, log_y))
+    )
+    long = any(len(one.x) > MAX_POINTS for one in found)
+    caption = f"Longer lines are subsampled to {MAX_POINTS} evenly spaced points." if long else ""
+    layout = _panels(panels, x, y) if len(panels) > 1 else {"xaxis": x, "yaxis": y}
+    return Chart(_name(label, axis), data, layout, caption)
+
+
+def _panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str, Any]:
+    """Return the layout of several panels, whose axes move together."""
+    rows = ceil(len(titles) / COLUMNS)
+    grid = {"rows": rows, "columns": COLUMNS, "pattern": "independent", "xgap": 0.12, "ygap": 0.35}
+    layout: dict[str, Any] = {"grid": grid, "height": 80 + HIGH * rows, "annotations": []}
+    for place, title in enumerate(titles):
+        n, left, below = _suffix(place), place % COLUMNS == 0, place >= len(titles) - COLUMNS
+        layout[f"xaxis{n}"] = x | {"matches": "x", "nticks": 3} | ({} if below else {"title": {}})
+        layout[f"yaxis{n}"] = y | {"matches": "y"} | ({} if left else {"title": {}})
+        layout[f"yaxis{n}"]["showticklabels"] = left
+        above = {"xref": f"x{n} domain", "yref": f"y{n} domain", "x": 0.5, "y": 1}
+        text = {"text": html(visible(title)), "font": {"size": 11}, "showarrow": False}
+        layout["annotations"].append(above | text | {"yanchor": "bottom"})
+    return layout
+
+
+def _suffix(panel: int) -> str:
+    """Return the number that plotly gives to the axes of a panel."""
+    return str(panel + 1) if panel else ""
+
+
+def _traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
+    """Return the band, if there is one, and the line above it."""
+    places = np.linspace(0, len(one.x) - 1, min(len(one.x), MAX_POINTS)).round().astype(int)
+    x, mean = np.array(one.x)[places], np.array(one.mean)[places]
+    drawn = {
+        "type": "scatter",
+        "x": packed(x),
+        "y": packed(mean),
+        "name": "<br>".join(map(html, wrap(visible(line.name), 40))),
+        # A line of one point would not be seen.
+        "mode": "lines+markers" if len(x) < 20 else "lines",
+        "line": {"color": line.colour, "dash": line.dash, "width": 1.2 * line.width},
+        "marker": {"size": 5},
+        "hovertemplate": "%{y:.4g}<extra>%{fullData.name}</extra>",
+    }
+    if not one.deviation:
+        return [drawn]
+    deviation = np.array(one.deviation)[places]
+    drawn["customdata"] = packed(deviation)
+    drawn["hovertemplate"] = "%{y:.4g} ± %{customdata:.2g}<extra>%{fullData.name}</extra>"
+    known = np.isfinite(mean) & np.isfinite(deviation)
+    x, mean, deviation = x[known], mean[known], deviation[known]
+    low = np.maximum(mean - deviation, floor)
+    band = {
+        "type": "scatter",
+        "x": packed(np.concatenate([x, x[::-1]])),
+        "y": packed(np.concatenate([mean + deviation, low[::-1]])),
+        "mode": "lines",
+        "line": {"width": 0},
+        "fill": "toself",
+        "fillcolor": f"{line.colour}33",
+        "hoverinfo": "skip",
+    }
+    return [band, drawn]

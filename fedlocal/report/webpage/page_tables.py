@@ -1,0 +1,213 @@
+"""Tables for report.html: the cost of reaching an accuracy, heat maps, results and runs."""
+
+from math import inf, nan
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import pandas as pd
+
+from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.comparison_keys import contest_of, values_of
+from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.series import AXES
+from fedlocal.report.analysis.target import (
+    MetricTarget,
+    automatic_target,
+    metric_of,
+    tabulate_target,
+)
+from fedlocal.report.figures.heat_maps import HeatMap, color_map, heat_maps
+from fedlocal.report.overrides import UNFINISHED, short_names, varied_keys
+from fedlocal.report.printing import column, name_of
+from fedlocal.report.report import Report
+from fedlocal.report.tabular.tables import DEVIATION, RESULTS, for_reading, is_numeric
+from fedlocal.utils.escaping import html
+
+if TYPE_CHECKING:
+    from pandas.io.formats.style import Styler
+
+MEGA = 1e6
+MEGABYTES = {
+    "uplink_bytes": "MB up",
+    "downlink_bytes": "MB down",
+    "region_uplink_bytes": "regions' MB up",
+    "region_downlink_bytes": "regions' MB down",
+}
+# A column of the costs is an accuracy that at least this share of the settings reach.
+SHARES = (0.25, 0.5, 0.75, 1.0)
+
+
+class Target(NamedTuple):
+    """The costs of reaching several accuracies.
+
+    Attributes:
+        accuracy: Name of the accuracy.
+        main: The accuracy that sorts the rows.
+        why: How that accuracy was chosen.
+        costs: Table of each cost by its name, the bytes first.
+    """
+
+    accuracy: str
+    main: str
+    why: str
+    costs: dict[str, str]
+
+
+def result_table(table: pd.DataFrame, left_out: list[str], name: str) -> str:
+    """Return the settings and final results of runs or groups, with bytes in MB.
+
+    Args:
+        table: Row per run or group.
+        left_out: Columns that the page shows elsewhere.
+        name: Distinguishes the tables of the page.
+    """
+    scaled = {
+        key: pd.Series([value and value / MEGA for value in table[key]], dtype=object)
+        for key in (*MEGABYTES, *(f"{key}{DEVIATION}" for key in MEGABYTES))
+        if key in table
+    }
+    read = for_reading(table.assign(**scaled)).drop(columns=left_out, errors="ignore")
+    heads = short_names(list(read)) | MEGABYTES
+    return _styled(read, [heads[key].replace("_", " ") for key in read], name).to_html()
+
+
+def text_table(texts: pd.DataFrame, name: str) -> str:
+    """Return a table of texts; `name` distinguishes the tables of the page."""
+    return _styled(texts, [*map(str, texts)], name).to_html()
+
+
+def target_tables(report: Report) -> Target | None:
+    """Return what the target and the accuracies of `SHARES` cost; None without a target.
+
+    The settings that reach the target for the fewest bytes come first.
+    """
+    if report.target is None:
+        return None
+    shares = () if isinstance(report.target, MetricTarget) else SHARES
+    automatic = (automatic_target(report.groups, share) for share in shares)
+    levels = sorted({report.target, *filter(None, automatic)})
+    found = {one: tabulate_target(report.groups, one).to_dict("records") for one in levels}
+    lower = [one for one in reversed(levels) if one <= report.target]
+
+    def cost(row: int) -> list[tuple[bool, float]]:
+        """Return the bytes until the target and the lower accuracies; last if a seed fails."""
+        reached = [found[level][row] for level in lower]
+        return [
+            (one["reached"] != one["n"], inf if one["bytes"] is None else one["bytes"])
+            for one in reached
+        ]
+
+    order = sorted(range(len(report.groups)), key=cost)
+    labels = [report.groups[row].label for row in order]
+    # Different values of H are compared here, too.
+    rows = [group.settings for group in report.groups]
+    compared = [key for key in report.design.compared if key in varied_keys(rows)]
+    conditions = {*contest_of(rows, compared).conditions} - {"H"}
+    # An unfinished run is alone in its block.
+    blocks = [
+        str(row if rows[row].get(UNFINISHED) else values_of(rows[row], conditions)) for row in order
+    ]
+    columns = {f"{level:g}": [rows[row] for row in order] for level, rows in found.items()}
+    return Target(
+        name_of(metric_of(report.target, report.groups)),
+        f"{report.target:g}",
+        report.target_reason,
+        {
+            axis.label: _cost_table(axis.key, labels, blocks, columns)
+            for axis in sorted(AXES, key=lambda axis: axis.key != "bytes")
+        },
+    )
+
+
+def heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
+    """Return titles and maps of every final result that varies, the chosen one first."""
+    if report.heat is None:
+        return {}
+    metrics = dict.fromkeys((report.metric, accuracy_of(report.groups), "train_loss", *RESULTS))
+    maps = {metric: heat_maps(report.groups, report.heat, metric) for metric in metrics}
+    return {
+        metric.replace("_", " "): _shaded(some, metric, direction(metric, report.groups))
+        for metric, some in maps.items()
+        if metric == report.metric
+        or len({cell.text for one in some for row in one.cells for cell in row if cell}) > 1
+    }
+
+
+def _styled(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
+    """Return a table of texts, with numbers to the right."""
+    texts = texts.set_axis(range(len(heads)), axis="columns")
+    # The print style of the page lets them go over several lines.
+    right = [
+        {"selector": "", "props": "text-align: right"},
+        {"selector": "td", "props": "overflow-wrap: normal; white-space: nowrap"},
+    ]
+    numbers: Any = {place: right for place, cells in texts.items() if is_numeric(cells)}
+    style = (
+        texts.style.set_uuid(name.replace(" ", "_")).hide(axis="index").set_table_styles(numbers)
+    )
+    style.format(html).format_index(lambda place: html(heads[place]), axis="columns")
+    return style
+
+
+def _cost_table(
+    key: str, labels: list[str], blocks: list[str], columns: dict[str, list[dict[str, Any]]]
+) -> str:
+    """Return a column for each accuracy; the lowest cost is bold, if all seeds reach it.
+
+    Costs are compared within one block of rows; a block with a single row has no bold cost.
+    """
+    texts = pd.DataFrame(
+        {"setting": labels} | {level: _costs(rows, key) for level, rows in columns.items()}
+    )
+    whole = pd.DataFrame(
+        {
+            place: [row[key] or nan for row in rows]
+            for place, rows in enumerate(columns.values(), 1)
+        },
+        dtype=float,
+    )
+    within: Any = whole.groupby(pd.Series(blocks))
+    least = (whole == within.transform("min")) & (within.transform("nunique") > 1)
+    bold = least.map({True: "font-weight: bold", False: ""}.get)
+    style = _styled(texts, list(texts), f"cost_{key}")
+    return style.apply(lambda _: bold, axis=None, subset=list(bold)).to_html()
+
+
+def _costs(rows: list[dict[str, Any]], key: str) -> list[str]:
+    """Return means and deviations, or how many seeds reach the accuracy if not all do.
+
+    A text is empty where the accuracy was not measured.
+    """
+    unit = MEGA if key == "bytes" else 1.0
+    values = [[nan if row[k] is None else row[k] for k in (key, key + DEVIATION)] for row in rows]
+    numbers = column([(mean / unit, deviation / unit) for mean, deviation in values])
+
+    def text(row: dict[str, Any], number: str) -> str:
+        if row["reached"] == row["n"]:
+            return "unknown" if row[key] is None else number
+        return {None: "", 0: "-"}.get(row["reached"], f"{row['reached']} of {row['n']}")
+
+    return [*map(text, rows, numbers)]
+
+
+def _shaded(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]]:
+    """Return title and table of each map, all colored on one scale; see `color_map`."""
+    # For pandas' annotations this is no frame.
+    values: list[Any] = [
+        pd.DataFrame([[cell.value if cell else nan for cell in row] for row in one.cells])
+        for one in maps
+    ]
+    low, high = min(one.min().min() for one in values), max(one.max().max() for one in values)
+    tables: list[tuple[str, str]] = []
+    for place, (one, shown) in enumerate(zip(maps, values, strict=True)):
+        texts = pd.DataFrame([[cell.text if cell else "" for cell in row] for row in one.cells])
+        texts.insert(0, "rows", one.rows)
+        heads = [f"{one.row_key} ↓  {one.column_key} →", *one.columns]
+        shown.columns += 1
+        colours = {"gmap": shown, "vmin": low, "vmax": high}
+        # Else a cell without a number is black.
+        none = shown.isna().map({True: "background: none; color: inherit", False: ""}.get)
+        style = _styled(texts, heads, f"heat_{metric}_{place}")
+        style.background_gradient(color_map(sign), axis=None, subset=list(shown), **colours)
+        style.apply(lambda _, css=none: css, axis=None, subset=list(shown))
+        tables.append((one.title, style.to_html()))
+    return tables

@@ -1,0 +1,69 @@
+"""Compute metrics batch by batch, for sets whose outputs would not fit into memory.
+
+A language model has a score for every vocabulary entry at every position: 200 MB for a text of 1024
+tokens.
+"""
+
+from torch import Tensor
+
+from fedlocal.data.windows.lazy_windows import LazyWindows
+from fedlocal.objective import Objective
+from fedlocal.objective.checks.rowwise_check import agree
+from fedlocal.objective.class_criteria import CrossEntropy
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.metric_counts import follow_from_counts
+from fedlocal.objective.precision import comparable
+from fedlocal.objective.steps.target_weights import is_mean_over_tokens
+from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
+
+# Numbers in the outputs of one part, unless a single example has more.
+NUMBERS = 1 << 24
+
+
+def has_perplexity(objective: Objective) -> bool:
+    """Return whether the loss is the mean negative log-likelihood of the tokens of sequences."""
+    loss, y = objective.loss, objective.y
+    return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
+
+
+def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
+    """Return whether loss and metrics of a set follow from those of its parts.
+
+    Class weights and metrics are summed only in runs on token windows, whose sets may be huge.
+    """
+    loss, is_plain = objective.loss, is_mean_over_tokens(objective.loss, objective.y)
+    if not objective.rowwise or objective.random[1]:
+        return False
+    if is_plain and not metrics.metrics:
+        return True
+    are_windows = isinstance(objective.y, LazyWindows) and objective.trimming is None
+    is_mean = is_plain or type(loss) is CrossEntropy
+    return are_windows and is_mean and follow_from_counts(metrics.metrics.values())
+
+
+@comparable()
+def part_size(
+    objective: Objective,
+    x: Tensor,
+    local: LocalParts,
+    inputs: Tensor,
+    batch_size: int,
+    metrics: OwnMetrics,
+) -> int | None:
+    """Return the size of the parts of a set that `can_be_summed`; None if it is scored whole."""
+    if len(inputs) < 2:
+        return None
+    first = objective.output(x, local, inputs[:1], ())
+    size = max(1, NUMBERS // first.numel())
+    if len(inputs) <= size or first.dim() <= objective.y.dim():
+        return None
+    if metrics.metrics and first.shape[-1] == 1:
+        # To metrics, targets with a single score each are labels, which are not counted by class.
+        return None
+    size = min(size, batch_size)
+    # A model may look at the number of its examples, and change during a run.
+    if first.isfinite().any() and not agree(
+        first, objective.output(x, local, inputs[: max(size, 2)], ())[:1]
+    ):
+        return None
+    return size

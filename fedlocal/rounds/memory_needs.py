@@ -1,0 +1,78 @@
+"""Find the parts of a run that need every update, or every old client state, in memory."""
+
+from fedlocal.rounds.extensions.attack import Dishonest
+from fedlocal.rounds.extensions.availability import ComeAndGo
+from fedlocal.rounds.extensions.base import Extension, has_cohorts
+from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
+from fedlocal.rounds.extensions.diagnostics import Diagnostics
+from fedlocal.rounds.extensions.faults import Failures
+from fedlocal.rounds.extensions.guard import EndsDiverged, Guarded, LeavesOut
+from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Observes, Polls
+from fedlocal.rounds.extensions.known_minimum import KnownMinimum
+from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.extensions.server_training import ServerTrains
+from fedlocal.rounds.extensions.stacks import SentStacks
+from fedlocal.rounds.extensions.tokens import TrainedTokens
+from fedlocal.rounds.population import InProcess
+from fedlocal.rounds.region_rows import can_share_rows
+from fedlocal.rounds.runtime_interface import TrainsInGroups
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.sum_readers import stack_readers
+from fedlocal.utils.opt_in import opted_in
+
+# Extensions that read no more of an update than its norm and its loss, and no old client state.
+# Classes are compared exactly: a subclass, like any extension of a user, may read everything.
+READ_NEITHER = (
+    *(AtQuorum, ComeAndGo, EndsDiverged, Epsilon, Failures, Guarded, KnownMinimum, Observes),
+    *(Polls, RegionLinks, SentStacks, ServerTrains, StillBusy, TrainedTokens),
+)
+# Extensions that may read single updates, but no old client state.
+READ_UPDATES = (Diagnostics, Dishonest, WithinDeadline)
+
+
+def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
+    """Return the class of the run's runner if it hands over its results in this process."""
+    is_here = type(sim.population) is InProcess and has_cohorts(sim)
+    return opted_in(sim.cohort, "run", TrainsInGroups) if is_here else None
+
+
+def single_update_readers(sim: Simulation) -> list[str]:
+    """Return the names of the components and extensions that read the update of each client."""
+    names = (_name(sim, each) for each in sim.extensions if _reads_updates(each))
+    return [*dict.fromkeys([*stack_readers(sim.strategy), *names])]
+
+
+def old_state_readers(sim: Simulation) -> list[str]:
+    """Return the names of the extensions that read client states from before a round."""
+    harmless = READ_NEITHER + READ_UPDATES
+    return [_name(sim, each) for each in sim.extensions if type(each) not in harmless]
+
+
+def stores_rows_once(sim: Simulation) -> bool:
+    """Return whether the server's state may have one stored row for each region."""
+    is_read = not trains_in_groups(sim) or single_update_readers(sim) or old_state_readers(sim)
+    return can_share_rows(sim.strategy, len(sim.clients), len(sim.start)) and not is_read
+
+
+def _reads_updates(extension: Extension) -> bool:
+    if type(extension) is WithinDeadline:
+        return extension.options.late == "next_round"
+    if type(extension) is Diagnostics:
+        # The others hold a gradient or a model of every client, if not its update.
+        return {*extension.names} != {"staleness"}
+    # `EnoughUpdates` only counts them.
+    return type(extension) not in (*READ_NEITHER, EnoughUpdates)
+
+
+def _name(sim: Simulation, extension: Extension) -> str:
+    """Return the setting that enables a built-in extension; else the extension's class name."""
+    if type(extension) is LeavesOut:
+        return f"guard={extension.options.mode}"
+    settings = {
+        Diagnostics: "diagnostics",
+        Dishonest: "attack",
+        EnoughUpdates: f"mixing={type(sim.strategy.mixing).__name__}",
+        WithinDeadline: "deadline.late=next_round",
+    }
+    return settings.get(type(extension), f"the extension {type(extension).__name__}")

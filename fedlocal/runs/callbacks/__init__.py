@@ -1,0 +1,16 @@
+"""Callbacks, which are called at the start of a run, after each round and at its end."""
+
+from fedlocal.runs.callbacks.base import Callback, Callbacks, OnRound, Snapshot, check_callbacks
+from fedlocal.runs.callbacks.checkpoints import Checkpoints, StopAtSignal
+from fedlocal.runs.callbacks.metrics_file import MetricsFile
+
+__all__ = [
+    "Callback",
+    "Callbacks",
+    "Checkpoints",
+    "MetricsFile",
+    "OnRound",
+    "Snapshot",
+    "StopAtSignal",
+    "check_callbacks",
+]

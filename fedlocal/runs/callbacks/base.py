@@ -1,0 +1,172 @@
+"""The base class of callbacks, and the snapshot of the run that they receive."""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import cached_property
+from typing import Any
+
+from torch import nn
+
+from fedlocal.rounds.metrics import Row, is_evaluated
+from fedlocal.rounds.run_loop import Progress, is_finished, with_whole_stacks
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.run_result import consensus_model, result_of
+
+METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
+
+
+class Snapshot:
+    """A view of a run between two rounds. It returns copies, so changes do not affect the run.
+
+    Attributes:
+        round: Number of completed rounds.
+        rounds: Total number of rounds of the run.
+    """
+
+    def __init__(self, sim: Simulation, progress: Progress) -> None:
+        self._sim, self._progress = sim, progress
+        self.round, self.rounds = progress.state.round_index, sim.rounds
+        # The lists of a run grow while a snapshot is kept.
+        self._is_finished = is_finished(sim, progress)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run has completed."""
+        return self._is_finished
+
+    @property
+    def divergence(self) -> str:
+        """Why the guard ended the run after this round; "" if it did not."""
+        return self._progress.state.divergence
+
+    @property
+    def row(self) -> Row:
+        """Metrics of the last round; {} before the first."""
+        return dict(self._progress.history[self.round - 1]) if self.round else {}
+
+    @property
+    def history(self) -> list[Row]:
+        """Metrics of all rounds so far."""
+        return [dict(row) for row in self._progress.history[: self.round]]
+
+    @property
+    def progress(self) -> Progress:
+        """The state from which the run can be resumed; do not write to its tensors."""
+        return with_whole_stacks(stored_progress(self))
+
+    @cached_property
+    def result(self) -> Result:
+        """The result as if the run ended after this round; computed on first access."""
+        return result_of(self._sim, stored_progress(self))
+
+    @property
+    def model(self) -> nn.Module:
+        """The global model in eval mode, or the mean model if the clients' models differ."""
+        return consensus_model(self._sim, self._progress.state)
+
+    def client_model(self, client: int) -> nn.Module:
+        """Return one client's model in eval mode. See `Result.client_model`."""
+        return self.result.client_model(client)
+
+
+def stored_progress(run: Snapshot) -> Progress:
+    """Return the progress of a snapshot as the run stores it, possibly with `SharedRows`."""
+    _, history, records, *_ = progress = run._progress
+    return progress._replace(history=history[: run.round], records=records[: run.round])
+
+
+class Callback:
+    """Base class of callbacks. Override the methods that you need; each receives a `Snapshot`.
+
+    Attributes:
+        every: Rounds between two calls of `on_round`, which is also called after the last round.
+    """
+
+    every: int = 1
+
+    def on_start(self, run: Snapshot) -> None:
+        """Called before the first round, and when a run resumes."""
+
+    def on_round(self, run: Snapshot) -> None:
+        """Called after every `every`-th round."""
+
+    def on_evaluate(self, run: Snapshot) -> None:
+        """Called after every round with an evaluation, before `on_round`."""
+
+    def on_end(self, run: Snapshot) -> None:
+        """Called after the last round, or on an interruption (`run.is_finished` is then False)."""
+
+
+class OnRound(Callback):
+    """Calls a function with the row of metrics of each round."""
+
+    def __init__(self, function: Callable[[Row], None]) -> None:
+        self._function = function
+
+    def on_round(self, run: Snapshot) -> None:
+        self._function(run.row)
+
+
+class Callbacks:
+    """Callbacks of one run. As a context it calls `on_start` and, in any case, `on_end`."""
+
+    def __init__(self, sim: Simulation, progress: Progress, callbacks: Iterable[Any]) -> None:
+        self._sim, self._progress = sim, progress
+        self._callbacks = [*callbacks]
+
+    def __enter__(self) -> "Callbacks":
+        self._call("on_start", self._callbacks)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        snapshot = Snapshot(self._sim, self._progress)
+        with ExitStack() as stack:
+            # The first one last: a stack calls in reverse, and all of them although one fails.
+            for each in reversed(self._callbacks):
+                stack.callback(_method(each, "on_end"), snapshot)
+
+    @property
+    def progress(self) -> Progress:
+        """Progress of the run after its last round."""
+        return self._progress
+
+    def after_round(self, progress: Progress) -> None:
+        """Call the callbacks that are due after this round."""
+        self._progress = progress
+        done, last = progress.state.round_index, is_finished(self._sim, progress)
+        if is_evaluated(self._sim, progress.state):
+            self._call("on_evaluate", self._callbacks)
+        due = [each for each in self._callbacks if last or done % getattr(each, "every", 1) == 0]
+        self._call("on_round", due)
+
+    def _call(self, name: str, callbacks: Sequence[Any]) -> None:
+        snapshot = Snapshot(self._sim, self._progress)
+        for each in callbacks:
+            _method(each, name)(snapshot)
+
+
+def check_callbacks(callbacks: Any) -> list[Any]:
+    """Return the callbacks as a list.
+
+    Raises:
+        ValueError: A callback is a class, has none of the methods, or has `every` below 1.
+    """
+    given = [callbacks] if any(hasattr(callbacks, name) for name in METHODS) else [*callbacks]
+    for each in given:
+        name = each.__name__ if isinstance(each, type) else type(each).__name__
+        if isinstance(each, type):
+            raise ValueError(f"callbacks: {name} is a class; make an object: {name}()")
+        if not any(callable(getattr(each, method, None)) for method in METHODS):
+            raise ValueError(
+                f"callbacks: {name} has none of the methods {', '.join(METHODS)}; for a function of"
+                " each row use on_round="
+            )
+        every = getattr(each, "every", 1)
+        if not isinstance(every, int) or every < 1:
+            raise ValueError(f"callbacks: {name}.every must be a whole number >= 1, got {every!r}")
+    return given
+
+
+def _method(callback: Any, name: str) -> Callable[[Snapshot], None]:
+    return getattr(callback, name, None) or getattr(Callback(), name)

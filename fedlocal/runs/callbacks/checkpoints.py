@@ -1,0 +1,51 @@
+"""Callback that saves checkpoints, and one that ends a run at a signal."""
+
+from collections.abc import Sequence
+from functools import cached_property
+from pathlib import Path
+
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.callbacks.base import Callback, Snapshot, stored_progress
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import Identity, identity_of
+from fedlocal.utils.interrupt import Interrupted
+
+
+class Checkpoints(Callback):
+    """Saves the state of a run when it is due, and when the run ends at a signal."""
+
+    def __init__(
+        self, folder: Path, schedule: Checkpointing, sim: Simulation, held: Sequence[int] = ()
+    ) -> None:
+        """Save to `folder`.
+
+        Args:
+            folder: Folder of the checkpoint.
+            schedule: Rounds at which it is due.
+            sim: The run.
+            held: Deferred signals.
+        """
+        self._folder, self._schedule = folder, schedule
+        self._sim, self._held = sim, held
+
+    def on_round(self, run: Snapshot) -> None:
+        if self._held or self._schedule.due(run.round):
+            save_checkpoint(self._folder, Checkpoint(self._identity, stored_progress(run)))
+
+    @cached_property
+    def _identity(self) -> Identity:
+        return identity_of(self._sim)
+
+
+class StopAtSignal(Callback):
+    """Ends a run after the round in which a signal arrived."""
+
+    def __init__(self, held: Sequence[int], folder: Path | None = None) -> None:
+        """Watch the deferred signals; `folder` is that of the run."""
+        self._held, self._folder = held, folder
+
+    def on_round(self, run: Snapshot) -> None:
+        """Raise Interrupted if there was a signal."""
+        if self._held:
+            place = f"after round {run.round} of {run.rounds}"
+            raise Interrupted(place, self._folder, self._held[0])

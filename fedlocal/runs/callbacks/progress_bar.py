@@ -1,0 +1,172 @@
+"""Show a run's progress as a terminal bar, a notebook line or log lines."""
+
+import warnings
+from threading import Timer
+from time import monotonic
+from typing import Any, ClassVar
+
+from rich.console import Console
+from rich.filesize import decimal
+from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeRemainingColumn
+from rich.progress import Progress as Bar
+from rich.table import Column
+
+from fedlocal.rounds.metrics import CLIENT_ACCURACY
+from fedlocal.runs.callbacks.base import Callback, Snapshot
+from fedlocal.utils.escaping import visible
+
+# Seconds between two updates of a notebook.
+INTERVAL = 0.2
+# Seconds between two lines of a log, at least, and as a share of the run so far.
+QUIET, SHARE = 10.0, 0.02
+# Characters of a run's name in a log.
+LONGEST = 60
+
+
+def progress_display(name: str = "", console: Console | None = None) -> Callback:
+    """Return the progress callback that suits the output: terminal, notebook or log."""
+    console = console or Console()
+    if console.is_jupyter:
+        return Display(NotebookLine())
+    return Display(ProgressBar(name, console) if console.is_terminal or not name else Log(name))
+
+
+class Display(Callback):
+    """Forwards a run to a display callback, and continues without the callback if it fails."""
+
+    def __init__(self, shown: Callback) -> None:
+        self._shown = shown
+
+    def on_start(self, run: Snapshot) -> None:
+        self._try("on_start", run)
+
+    def on_round(self, run: Snapshot) -> None:
+        self._try("on_round", run)
+
+    def on_end(self, run: Snapshot) -> None:
+        self._try("on_end", run)
+
+    def _try(self, method: str, run: Snapshot) -> None:
+        try:
+            getattr(self._shown, method)(run)
+        except Exception as error:
+            self._shown = Callback()
+            warnings.warn(f"the progress is not shown: {error!r}", stacklevel=2)
+
+
+class ProgressBar(Callback):
+    """Shows loss, accuracy, bytes and rounds per second; silent without a terminal."""
+
+    def __init__(self, name: str, console: Console) -> None:
+        # The other columns take 83 characters.
+        room = Column(no_wrap=True, overflow="ellipsis", max_width=max(8, console.width - 83))
+        self._bar = Bar(
+            # Overrides hold brackets, which rich would read as markup.
+            TextColumn("{task.description}", markup=False, table_column=room),
+            BarColumn(bar_width=10),
+            MofNCompleteColumn(),
+            TextColumn("{task.fields[metrics]}"),
+            TimeRemainingColumn(compact=True),
+            console=console,
+            disable=not console.is_terminal,
+            # A line with the result follows.
+            transient=True,
+        )
+        self._task = self._bar.add_task(visible(name), total=None, metrics="")
+
+    def on_start(self, run: Snapshot) -> None:
+        self._bar.start()
+        self._show(run)
+
+    def on_round(self, run: Snapshot) -> None:
+        self._show(run)
+
+    def on_end(self, run: Snapshot) -> None:
+        self._bar.stop()
+
+    def _show(self, run: Snapshot) -> None:
+        if not self._bar.disable:
+            metrics = f"{status(run.row)}  {rate(run.row)}" if run.row else ""
+            self._bar.update(self._task, completed=run.round, total=run.rounds, metrics=metrics)
+
+
+class Log(Callback):
+    """Prints a log line when a round ends, unless the previous line was printed recently.
+
+    Of concurrent runs, as in a stacked sweep, the first one prints for all.
+    """
+
+    _going: ClassVar[list["Log"]] = []
+
+    def __init__(self, name: str) -> None:
+        text = visible(name)
+        self._name = text if len(text) <= LONGEST else f"{text[: LONGEST - 1]}…"
+        self._began = self._last = 0.0
+        # The first round begins with a trial of the model and a trace, which may take long.
+        self._waiting = Timer(QUIET, self._print, ["a round is in progress"])
+        self._waiting.daemon = True
+
+    def on_start(self, run: Snapshot) -> None:
+        self._began = self._last = monotonic()
+        self._going.append(self)
+        self._waiting.start()
+
+    def on_round(self, run: Snapshot) -> None:
+        self._waiting.cancel()
+        now = monotonic()
+        if not run.is_finished and now - self._last >= max(QUIET, SHARE * (now - self._began)):
+            self._last = now
+            self._print(f"round {run.round}/{run.rounds}  {status(run.row)}  {rate(run.row)}")
+
+    def on_end(self, run: Snapshot) -> None:
+        self._waiting.cancel()
+        self._going.remove(self)
+
+    def _print(self, text: str) -> None:
+        if self._going[:1] == [self]:
+            others = len(self._going) - 1
+            print(
+                f"{self._name}  {text}" + f"  (and {others} more jobs)" * bool(others), flush=True
+            )
+
+
+class NotebookLine(Callback):
+    """Shows one line of text in a notebook, which stays when the run is over."""
+
+    def __init__(self) -> None:
+        from IPython.display import display
+
+        self._line: Any = display({"text/plain": ""}, raw=True, display_id=True)
+        self._shown = 0.0
+
+    def on_round(self, run: Snapshot) -> None:
+        if run.is_finished or monotonic() - self._shown > INTERVAL:
+            self._shown = monotonic()
+            text = f"round {run.round}/{run.rounds}  {status(run.row)}"
+            self._line.update({"text/plain": text}, raw=True)
+
+
+def status(row: dict[str, Any]) -> str:
+    """Return a line with a round's loss, accuracy (R2 for regression) if defined, and bytes.
+
+    If clients are evaluated, the accuracy is the mean of the clients' accuracies.
+    """
+    moved = row["uplink_bytes"] + row["downlink_bytes"]
+    is_own = row.get(CLIENT_ACCURACY) is not None
+    accuracy = ("client acc", CLIENT_ACCURACY) if is_own else ("acc", "test_accuracy")
+    parts = [
+        f"{label} {row[key]:.4g}"
+        for label, key in (("loss", "train_loss"), accuracy, ("test R2", "test_r2"))
+        if row.get(key) is not None
+    ]
+    return "  ".join([*parts, decimal(moved)])
+
+
+def rate(row: dict[str, Any]) -> str:
+    """Return the measured speed: rounds per second, or seconds per round for a slow run.
+
+    >>> rate({"round": 5, "wall_seconds": 2.0}), rate({"round": 2, "wall_seconds": 90.0})
+    ('2.5 rounds/s', '45.0 s/round')
+    """
+    speed = row["round"] / max(row["wall_seconds"], 1e-9)
+    return f"{1 / speed:.1f} s/round" if 0 < speed < 1 else f"{speed:.1f} rounds/s"

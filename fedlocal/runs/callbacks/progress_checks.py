@@ -1,0 +1,202 @@
+"""Callbacks that watch a run: its loss, its duration, and Python values of the user's code."""
+
+import sys
+from collections.abc import Iterable
+from math import isfinite
+from typing import NamedTuple
+
+from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.rounds.metrics import EPSILON
+from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, stored_progress
+from fedlocal.runtime.changed_values import Changes
+
+# Seconds of a run that is long enough to be announced.
+LONG = 20.0
+# Seconds of rounds from which the others are estimated.
+ENOUGH = 1.0
+# Longest wait for a first evaluation, in seconds; at most a tenth of all rounds.
+PATIENCE = 60.0
+UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
+
+
+class LossCheck(Callback):
+    """Warns once on the terminal when the clients' loss diverges (`Guard.loss`).
+
+    Attributes:
+        limit: Largest multiple of the first round's loss.
+    """
+
+    def __init__(self, limit: float) -> None:
+        self.limit = limit
+        self._first: float | None = None
+        self._warned = False
+
+    def on_start(self, run: Snapshot) -> None:
+        rows = run.history[:1]
+        self._first = rows[0]["local_loss"] if rows else None
+
+    def on_round(self, run: Snapshot) -> None:
+        loss = run.row["local_loss"]
+        if loss is None or self._warned or run.divergence:
+            return
+        first = self._first = loss if self._first is None else self._first
+        if isfinite(loss) and loss <= self.limit * abs(first):
+            return
+        self._warned = True
+        mend = "a smaller lr usually helps"
+        if EPSILON in run.row:
+            mend = (
+                "privacy adds noise in every round; more clients in a round, a larger epsilon or a"
+                " smaller clip usually help, or a smaller lr"
+            )
+        print(
+            f"fedlocal: round {run.round}: the clients' loss is {loss:.3g}, after"
+            f" {first:.3g} in the first round; {mend}",
+            file=sys.stderr,
+        )
+
+
+class OwnModelCheck(Callback):
+    """Warns once on the terminal when the clients' personalized models diverge.
+
+    Attributes:
+        limit: Largest allowed multiple of the global model's loss on the same examples.
+    """
+
+    def __init__(self, limit: float) -> None:
+        self.limit = limit
+        self._warned = False
+
+    def on_round(self, run: Snapshot) -> None:
+        own, shared = (run.row.get(f"{of}client_loss_mean") for of in ("", "global_"))
+        if own is None or shared is None or self._warned or run.divergence:
+            return
+        if isfinite(own) and own <= self.limit * max(abs(shared), 1.0):
+            return
+        self._warned = True
+        print(
+            f"fedlocal: round {run.round}: the loss of the personalized models is {own:.3g}, and"
+            f" that of the global model {shared:.3g}; a smaller learning rate for the personalized"
+            " models (own_lr) or a weaker pull usually helps",
+            file=sys.stderr,
+        )
+
+
+class AnswerCheck(Callback):
+    """Warns on the terminal when no client has answered in the first rounds.
+
+    Attributes:
+        every: Number of those rounds. A single round without a reply is normal if few clients take
+            part.
+    """
+
+    every = 20
+
+    def on_round(self, run: Snapshot) -> None:
+        if run.round > self.every or run.divergence or any(row["answered"] for row in run.history):
+            return
+        noise = " except for the privacy noise" if EPSILON in run.row else ""
+        print(
+            f"fedlocal: no client's update has been aggregated in {run.round} rounds, and the"
+            f" model is still the initial one{noise}; check deadline.seconds, faults,"
+            " participation and the guard, or whether the nodes run",
+            file=sys.stderr,
+        )
+
+
+def progress_checks(limit: float) -> list[Callback]:
+    """Return all callbacks that warn about a run's progress; `limit` is `Guard.loss`."""
+    return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck()]
+
+
+class _Times(NamedTuple):
+    """The timing fields of a `RunState`; the whole state would keep its models in memory."""
+
+    round_index: int
+    wall_seconds: float
+    evaluation_seconds: float
+
+
+class Duration(Callback):
+    """Prints the estimated duration of a long run once on the terminal.
+
+    Rounds with and without an evaluation are timed separately. The first round of a process is left
+    out, since it prepares the others.
+
+    Attributes:
+        schedule: The rounds that are evaluated.
+    """
+
+    def __init__(self, schedule: Evaluate) -> None:
+        self.schedule = schedule
+        self._start: _Times | None = None
+        self._first: _Times | None = None
+        self._is_known = False
+
+    def on_start(self, run: Snapshot) -> None:
+        self._start = _times(run)
+
+    def on_round(self, run: Snapshot) -> None:
+        if self._is_known or run.is_finished:
+            return
+        now = _times(run)
+        if self._start is None or self._first is None:
+            self._first = now
+            return
+        seconds = _unevaluated(now) - _unevaluated(self._first)
+        evaluations = self._evaluations(run, self._start.round_index, run.round)
+        # An evaluation may take longer than a round; one that comes late is not waited for.
+        is_late = seconds >= PATIENCE or run.round >= run.rounds / 10
+        if seconds < ENOUGH or not (evaluations or is_late):
+            return
+        self._is_known = True
+        total = now.wall_seconds
+        total += seconds / (run.round - self._first.round_index) * (run.rounds - run.round)
+        if evaluations:
+            each = (now.evaluation_seconds - self._start.evaluation_seconds) / evaluations
+            total += each * self._evaluations(run, run.round, run.rounds)
+        if total >= LONG:
+            text = f"fedlocal: all {run.rounds} rounds take about {duration(total)}"
+            print(text, file=sys.stderr, flush=True)
+
+    def _evaluations(self, run: Snapshot, after: int, until: int) -> int:
+        every = self.schedule.every
+        is_extra = until == run.rounds and until % every != 0
+        return until // every - after // every + is_extra
+
+
+def _times(run: Snapshot) -> _Times:
+    state = stored_progress(run).state
+    return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
+
+
+def _unevaluated(times: _Times) -> float:
+    return times.wall_seconds - times.evaluation_seconds
+
+
+def duration(seconds: float) -> str:
+    """Return a time in its largest unit, with a half where that matters.
+
+    >>> duration(44), duration(89), duration(700), duration(9000)
+    ('44 seconds', '1.5 minutes', '12 minutes', '2.5 hours')
+    """
+    unit, size = next(one for one in UNITS if seconds >= one[1] or one[1] == 1)
+    count = seconds / size
+    rounded = round(count) if size == 1 or count >= 5 else round(2 * count) / 2
+    return f"{rounded:g} {unit}{'s' * (rounded != 1)}"
+
+
+class ChangeCheck(Callback):
+    """Stops tracing and padding if another callback changed a value that model or loss reads."""
+
+    def __init__(self, changes: Changes) -> None:
+        self._changes = changes
+
+    def on_round(self, run: Snapshot) -> None:
+        # A resumed run may have another runner than the run that was built.
+        self._changes.check(run._sim.cohort)
+
+
+def snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
+    """Return the class names of the user's callbacks that may keep a `Snapshot` of a round."""
+    return [type(each).__name__ for each in callbacks if type(each) not in (OnRound, ChangeCheck)]

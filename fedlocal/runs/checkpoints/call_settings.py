@@ -1,0 +1,73 @@
+"""Compare the settings of a `simulate` call with those of the call that began the run.
+
+The checkpoint's digest covers every setting, but a later commit may change it by adding a field to
+a component. The settings are therefore also stored one by one, and those that both commits have
+are compared.
+"""
+
+import json
+from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
+from pathlib import Path
+from typing import Any
+
+from fedlocal._compat.import_hooks import present_name
+from fedlocal.rounds.extensions.diagnostics import Diagnostics
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.fingerprint import describe_loss, params_sha256
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT
+from fedlocal.utils.reading import parsing, read_json
+
+FILE = "settings.json"
+
+
+def save_settings(place: Path, sim: Simulation) -> None:
+    """Write the settings of a run into the folder of its checkpoint."""
+    place.mkdir(exist_ok=True)
+    content = {"format": FORMAT, "settings": _describe_settings(sim)}
+    write_atomically(place / FILE, json.dumps(content, indent=1) + "\n")
+
+
+def find_changed_settings(place: Path, sim: Simulation) -> list[str]:
+    """Return a line for each setting that differs from the stored one; none if none are stored.
+
+    Raises:
+        ValueError: The file is damaged.
+    """
+    if not (place / FILE).is_file():
+        return []
+    with parsing(place / FILE, "the settings of a run", "remove the file"):
+        stored = {key: str(text) for key, text in read_json(place / FILE)["settings"].items()}
+    return [
+        f"{key}: {stored[key]} -> {text}"
+        for key, text in _describe_settings(sim).items()
+        if key in stored and text not in (stored[key], present_name(stored[key]))
+    ]
+
+
+def _describe_settings(sim: Simulation) -> dict[str, str]:
+    objective = sim.objective
+    extensions = (one for one in sim.extensions if not isinstance(one, Diagnostics))
+    parts = {
+        "strategy": sim.strategy,
+        "initial model": params_sha256(sim.start)[:12],
+        "loss": describe_loss(objective.loss),
+        **{name: getattr(sim, name) for name in ("batch_size", "participation", "seed", "clock")},
+        **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
+        **{type(one).__name__: one for one in extensions},
+    }
+    return dict(pair for key, value in parts.items() for pair in _flatten(key, value))
+
+
+def _flatten(key: str, value: Any) -> Iterator[tuple[str, str]]:
+    """Yield the classes and plain values in a value and its fields, by their dotted keys."""
+    if value is None or isinstance(value, int | float | str):
+        yield key, str(value)
+    elif is_dataclass(value):
+        yield key, f"{type(value).__module__}.{type(value).__qualname__}"
+        for field in (field for field in fields(value) if field.repr):
+            yield from _flatten(f"{key}.{field.name}", getattr(value, field.name))
+    elif isinstance(value, list | tuple):
+        for place, item in enumerate(value):
+            yield from _flatten(f"{key}[{place}]", item)

@@ -1,0 +1,33 @@
+"""Describe the random draws that change when a run of an earlier release is resumed."""
+
+from fedlocal.data.clients import LARGE_POOL
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.slots.sampling import PowerOfChoice
+from fedlocal.utils.formats import parse_release
+
+
+def changed_draws(saved: Identity, sim: Simulation) -> str:
+    """Return the clauses to append to the resume warning; "" if all draws stay the same.
+
+    Before 0.3, clients shuffled all of their examples, however few a round used. Before 0.4, the
+    two mini-batches of a step could share examples, and power-of-choice preferred small clients
+    among those with equal losses.
+    """
+    sizes, affected = sim.clients.sizes, list[str]()
+    began = parse_release(saved.version)
+    if began < (0, 3) and sizes.max() >= LARGE_POOL:
+        affected.append(
+            f"that hold {LARGE_POOL:,} examples or more, and use few of them in a round,"
+        )
+    if began < (0, 4) and sim.strategy.draws_pairs:
+        batches = sizes // sim.clients.widths(sim.batch_size)
+        if (batches % 2 == 1).any():
+            affected.append("whose two mini-batches of a step had common examples")
+    clauses = ""
+    if affected:
+        clauses = f"; clients {' and those '.join(affected)} draw other mini-batches from here on"
+    ranks_by_loss = isinstance(sim.strategy.sampling, PowerOfChoice)
+    if began < (0, 4) and ranks_by_loss and not sim.hooks.polls_losses:
+        clauses += "; clients that have no loss yet are sampled in a different order from here on"
+    return clauses

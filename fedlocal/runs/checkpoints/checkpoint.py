@@ -1,0 +1,230 @@
+"""Checkpoints: the state of a run between two rounds, in a file.
+
+States are stored as plain values, so loading a checkpoint never runs code. Tensors, numbers,
+strings, None, lists and dicts with string keys are stored unchanged. A named tuple is stored as its
+class name and fields, and is restored only if the program has already imported the module of that
+class.
+"""
+
+import json
+import sys
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, NamedTuple
+from zipfile import ZipFile
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal._compat.checkpoint_v1 import is_pickled, read_pickled
+from fedlocal._compat.import_hooks import present_name
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.goal import Mode, check_mode
+from fedlocal.rounds.ledger import pack_records, unpack_records
+from fedlocal.rounds.run_loop import Progress
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format, writing_version
+from fedlocal.utils.reading import parsing
+from fedlocal.vectors.shared_rows import SharedRows
+from fedlocal.vectors.trees import tree_map
+
+FILE = "state.pt"
+PLAIN = (bool, int, float, str, Tensor)
+
+
+@dataclass(frozen=True)
+class Checkpointing:
+    """When to save checkpoints, and which checkpoints to keep.
+
+    Attributes:
+        every: Rounds between two checkpoints; 0 saves a checkpoint only when the run is
+            interrupted.
+        keep: Whether to keep the last checkpoint of a finished run, so that the run can be extended
+            by more rounds. None keeps a small checkpoint, unless the run is private or diverged.
+        strict: Whether to refuse to resume with changed code or package versions. False only warns.
+        best: The metric column that selects the best round to keep. None keeps no best round,
+            unless early stopping (`goal.patience`) is on, which uses the goal's metric.
+        mode: "max" if larger values of `best` are better, "min" if smaller values are better;
+            "auto" infers the direction from the metric.
+    """
+
+    every: int = 0
+    keep: bool | None = False
+    strict: bool = True
+    best: str | None = None
+    mode: Mode = "auto"
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for a negative number of rounds, or an unknown mode."""
+        check_mode("checkpoint.mode", self.mode)
+        if self.every < 0:
+            raise ValueError(f"checkpoint.every must be >= 0 rounds, got {self.every}")
+
+    def due(self, round_index: int) -> bool:
+        """Return whether to save after `round_index` rounds."""
+        return self.every > 0 and round_index % self.every == 0
+
+
+class Checkpoint(NamedTuple):
+    """Saved run.
+
+    Attributes:
+        identity: What the run computes, on which data.
+        progress: State (`rounds.run_state.RunState`), history and records after the rounds so far.
+    """
+
+    identity: Identity
+    progress: Progress
+
+
+def has_checkpoint(folder: Path) -> bool:
+    """Return whether the folder holds a checkpoint."""
+    return (folder / FILE).is_file()
+
+
+def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
+    """Replace the folder's checkpoint atomically: a crash leaves the old one or the new one.
+
+    The file is a zip archive with a checksum of every member, and holds plain values only.
+    """
+    # Not its parents: a run whose folder was removed must end, not continue in a partial one.
+    folder.mkdir(exist_ok=True)
+    identity, progress = checkpoint
+    plain = {
+        "format": FORMAT,
+        "checkpoint": to_plain((identity, progress._replace(history=[], records=[]))),
+        # Pickling takes microseconds for each value, and these grow with every round.
+        "history": json.dumps(progress.history, default=np.generic.item),
+        "records": {
+            key: torch.from_numpy(column) for key, column in pack_records(progress.records).items()
+        },
+    }
+    write_atomically(folder / FILE, lambda path: torch.save(plain, path))
+
+
+def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
+    """Load the folder's checkpoint, None if there is none. No code of the file is run.
+
+    Client states that were offloaded to disk stay memory-mapped while they are in use.
+
+    Raises:
+        ValueError: The file is damaged, or a later version of the package has written it.
+    """
+    if not has_checkpoint(folder):
+        return None
+    path = folder / FILE
+    with parsing(path, "a checkpoint", "run again in another folder"):
+        with ZipFile(path) as archive:
+            if (member := archive.testzip()) is not None:
+                raise ValueError(f"the checksum of {member} is wrong")
+        saved = _read_pickled(path) if is_pickled(path) else _read(path)
+    return saved._replace(progress=copied_to(saved.progress, device))
+
+
+def copied_to(progress: Progress, device: torch.device) -> Progress:
+    """Return the progress with copies of its states on a device."""
+
+    def placed(leaf: Any) -> Any:
+        if isinstance(leaf, ClientTable):
+            return leaf.to(device)
+        if isinstance(leaf, SharedRows):
+            return SharedRows(placed(leaf.distinct), placed(leaf.index))
+        # A copy, so that the tensor is not mapped from the file.
+        return leaf.to(device, copy=True) if isinstance(leaf, Tensor) else leaf
+
+    state, best = tree_map(placed, (progress.state, progress.best or ()))
+    return progress._replace(state=state, best=best or None)
+
+
+def _read(path: Path) -> Checkpoint:
+    plain = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+    check_format(path, plain.get("format", 0))
+    identity, progress = from_plain(plain["checkpoint"])
+    identity = identity._replace(version=writing_version(identity.version, plain.get("format", 2)))
+    # Copies, so that they are not mapped from the file.
+    columns = {key: column.numpy().copy() for key, column in plain["records"].items()}
+    history, records = json.loads(plain["history"]), unpack_records(columns)
+    return Checkpoint(identity, progress._replace(history=history, records=records))
+
+
+def _read_pickled(path: Path) -> Checkpoint:
+    _, progress = from_plain(read_pickled(path))
+    return Checkpoint(Identity(run="", data="", threads=torch.get_num_threads()), progress)
+
+
+def to_plain(value: Any) -> Any:
+    """Convert a value to plain containers and tensors, without custom classes.
+
+    Raises:
+        TypeError: A part of the value has an unsupported type.
+
+    >>> to_plain((np.array([1]), ()))
+    ['tuple', [['array', tensor([1])], ['tuple', []]]]
+    """
+    if type(value) is Tensor and value.untyped_storage().nbytes() > 2 * value.nbytes:
+        # torch would save all that it is a view of: in a stacked sweep the states of all jobs.
+        return value.clone()
+    if value is None or type(value) in PLAIN:
+        return value
+    if isinstance(value, np.generic):
+        return value.item()
+    if isinstance(value, np.ndarray):
+        return ["array", torch.from_numpy(value.copy())]
+    if isinstance(value, ClientTable):
+        return ["clients", [to_plain(getattr(value, field.name)) for field in fields(value)]]
+    if isinstance(value, SharedRows):
+        return ["rows", [to_plain(value.distinct), value.index]]
+    if isinstance(value, list):
+        return ["list", [to_plain(one) for one in value]]
+    if isinstance(value, dict):
+        return ["dict", {key: to_plain(one) for key, one in value.items()}]
+    if isinstance(value, tuple):
+        named = hasattr(value, "_fields")
+        kind = f"{type(value).__module__}:{type(value).__qualname__}" if named else "tuple"
+        return [kind, [to_plain(one) for one in value]]
+    raise TypeError(f"a state cannot hold a {type(value).__name__}; use tensors, numbers or tuples")
+
+
+def from_plain(value: Any) -> Any:
+    """Return the value that `to_plain` was given.
+
+    Raises:
+        ValueError: It names a class that is not loaded, or that is not a tuple with these fields.
+
+    >>> from_plain(to_plain((1.5, [None, (2,)])))
+    (1.5, [None, (2,)])
+    """
+    if not isinstance(value, list):
+        return value
+    kind, content = value
+    if kind == "array":
+        return content.numpy()
+    if kind == "dict":
+        return {key: from_plain(one) for key, one in content.items()}
+    parts = [from_plain(one) for one in content]
+    if kind == "list":
+        return parts
+    if kind == "tuple":
+        return tuple(parts)
+    if kind == "rows":
+        return SharedRows(*parts)
+    return ClientTable(*parts) if kind == "clients" else _named_tuple(kind, parts)
+
+
+def _named_tuple(kind: str, parts: list[Any]) -> Any:
+    module, _, name = kind.partition(":")
+    if renamed := present_name(f"{module}.{name}"):
+        module, _, name = renamed.rpartition(".")
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    names = getattr(found, "_fields", None)
+    # Fields that a class has got since the file was written have defaults.
+    least = len(names or ()) - len(getattr(found, "_field_defaults", ()))
+    if names is None or not least <= len(parts) <= len(names):
+        raise ValueError(
+            f"it holds a {kind} with {len(parts)} fields, and this program defines no such class"
+        )
+    return found(*parts)

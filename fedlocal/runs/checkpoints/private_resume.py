@@ -1,0 +1,109 @@
+"""Record in the checkpoint that a private run was restarted with new noise.
+
+`fedlocal.rounds.privacy.restarts` has the new draws and the account that follow from the record.
+"""
+
+import logging
+from pathlib import Path
+
+from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
+from fedlocal.rounds.privacy.restarts import Restart, restarted
+from fedlocal.rounds.run_loop import Progress
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.checkpoints.legacy_behavior import (
+    restore_legacy_behavior,
+)
+from fedlocal.utils.plurals import count_of
+from fedlocal.utils.version import __version__
+
+log = logging.getLogger(__name__)
+
+# Key in `RunState.extensions`; no class of an extension can have this name.
+KEY = "privacy restarts"
+# Relative difference of epsilon that another version of dp-accounting may cause.
+TOLERANCE = 1e-4
+ADVICE = (
+    "resume it with the version that started it, or run again in another folder with another seed"
+)
+
+
+def restarts_of(progress: Progress) -> list[Restart]:
+    """Return the restarts that a run has had."""
+    return [Restart(*each) for each in dict(progress.state.extensions).get(KEY, ())]
+
+
+def as_resumed(sim: Simulation, progress: Progress) -> Simulation:
+    """Return the run with the random draws, accounting and length that follow from its restarts."""
+    sim = restore_legacy_behavior(sim, progress.state)
+    resumed = restarted(sim, restarts_of(progress))
+    # Callbacks and the final report hold the runner of the run as it was built.
+    return sim if resumed is sim else resumed.with_runner_of(sim)
+
+
+def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
+    """Charge the rounds that may have been computed, and save the charge before any new round.
+
+    Args:
+        sim: The private run as it was built, without restarts.
+        progress: Progress of its checkpoint.
+        until: Last round that the interrupted process may have computed.
+        folder: Folder of the checkpoint.
+
+    Raises:
+        ValueError: The stored epsilon is larger than that of these settings, or the run has
+            completed no round and the budget allows none.
+    """
+    state, done, earlier = progress.state, len(progress.history), restarts_of(progress)
+    _check_stored_epsilon(restarted(sim, earlier), progress.history)
+    restarts = [*earlier, Restart(done, until, __version__)]
+    resumed = restarted(sim, restarts)
+    if resumed.rounds == 0:
+        raise ValueError(
+            f"the run has no checkpoint, and the {count_of(until, 'round')} that it may have"
+            f" computed spend its privacy budget; {ADVICE}"
+        )
+    # Plain tuples: a checkpoint opens without this module.
+    extensions = {**dict(state.extensions), KEY: tuple(map(tuple, restarts))}
+    last = [_charged_row(resumed, progress)] if done else []
+    progress = progress._replace(
+        state=state._replace(extensions=extensions), history=progress.history[:-1] + last
+    )
+    save_checkpoint(folder, Checkpoint(identity_of(sim), progress))
+    log.warning("%s: %s", folder.parent, _notice(resumed, restarts[-1], sim.rounds))
+    return progress
+
+
+def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
+    """Raise ValueError if the earlier version stored a larger epsilon than is computed now."""
+    assert sim.account is not None
+    stored = [row for row in history if row.get(EPSILON) is not None]
+    for row in stored[-1:]:
+        now = sim.account.epsilon(row["round"])
+        if now is not None and row[EPSILON] > now * (1 + TOLERANCE):
+            raise ValueError(
+                f"the run stored epsilon {row[EPSILON]:.5g} after round {row['round']}, and these"
+                f" settings give {now:.5g}, so its rounds cannot be accounted for; {ADVICE}"
+            )
+
+
+def _charged_row(sim: Simulation, progress: Progress) -> Row:
+    """Return the checkpoint's row with the new epsilon; evaluated if the run ends there."""
+    assert sim.account is not None
+    done, row = len(progress.history), progress.history[-1]
+    if done == sim.rounds:
+        measured = model_metrics(sim, progress.state)
+        row = row | {key: value for key, value in measured.items() if row.get(key) is None}
+    return row | {EPSILON: sim.account.epsilon(done)}
+
+
+def _notice(sim: Simulation, restart: Restart, planned: int) -> str:
+    done, until, _ = restart
+    ending = f"; to stay within its privacy budget the run ends after round {sim.rounds}"
+    return (
+        "the private run resumes with new noise, cohorts and mini-batches; epsilon counts"
+        f" {count_of(until - done, 'round')} after round {done} as computed twice, and assumes that"
+        f" no earlier attempt that left no trace in the folder computed rounds after round {until}"
+        f"{ending if sim.rounds < planned else ''}"
+    )

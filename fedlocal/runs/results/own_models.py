@@ -1,0 +1,140 @@
+"""Personalized and fine-tuned client models, which a result computes on demand."""
+
+from collections.abc import Iterator
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from fedlocal.data.examples import examples, placed
+from fedlocal.objective import Layout, Start, check_test
+from fedlocal.objective.class_means import NAME as CLASS_MEANS
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.network.evaluation_state import training_mode
+from fedlocal.rounds.evaluations.client_scores import fine_tuned
+from fedlocal.rounds.evaluations.evaluated_model import companion_models
+from fedlocal.rounds.evaluations.scoring import Examples
+from fedlocal.rounds.run_state import ClientState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Companion
+from fedlocal.slots.inner.around import Resized
+from fedlocal.slots.period import ConstantPeriod
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.vectors.trees import ParamSpec, Tree, assign, take
+
+# Number of finished rounds, and of local steps.
+When = tuple[int, int]
+# Owner of examples in messages.
+NEW = "the new client"
+
+
+def kept_with_result(sim: Simulation) -> Simulation:
+    """Return a run that trains in this process.
+
+    The run has no examples, unless clients fine-tune personalized models on their examples.
+    """
+    # A runtime of several processes would wait for the others.
+    sim = replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
+    if sim.adaptation is not None:
+        return sim
+    first = Examples(*(t[:1].clone() for t in (sim.objective.x, sim.objective.y)))
+    alone = sim.alone_on(first, ConstantPeriod(1))
+    sets = dict.fromkeys(("train", "test", "validation", "client_test"))
+    return replace(alone, **sets)
+
+
+def own_models(
+    companion: Companion,
+    sim: Simulation | None,
+    ids: IntArray,
+    states: ClientState,
+    received: Tensor,
+    parts: LocalParts,
+    when: When,
+) -> tuple[Tensor, LocalParts]:
+    """Return the clients' personalized models, [S, P], as an evaluation uses them.
+
+    Args:
+        companion: The strategy's personalization component.
+        sim: The run; None where it is in another process.
+        ids: The clients, [S].
+        states: Their states, every tensor [S, ...].
+        received: Shared model that each would receive, [S, P].
+        parts: Other parts of the shared model, every tensor [S, ...].
+        when: End of the run.
+
+    Raises:
+        ValueError: The models need fine-tuning on examples that are in another process.
+    """
+    found = companion_models(companion, states, received, parts)
+    assert found is not None
+    if companion.tuning_steps == 0:
+        return found
+    if sim is None or sim.adaptation is None:
+        raise ValueError(
+            f"{type(companion).__name__} adapts a client's model by steps on its examples, which a"
+            " pickled or copied result does not keep; extract the models before pickling or"
+            " copying"
+        )
+    return fine_tuned(sim.adaptation, ids, *found, *when)
+
+
+def adapted(
+    model: nn.Module, sim: Simulation, given: Any, steps: int, lr: float | None, when: When
+) -> nn.Module:
+    """Return a copy of a model after plain local steps on other examples, in eval mode.
+
+    Raises:
+        ValueError: The examples do not fit the model.
+    """
+    check_whole("steps", steps, 1)
+    objective, pixels = replace(sim.objective, in_context=None), sim.clients.pixels
+    x, y = placed(*examples(given, NEW, pixels), objective.x, objective.y, NEW)
+    check_test(Start(objective, sim.start, sim.own), x, y, NEW)
+    tuning = replace(sim, objective=objective).alone_on(Examples(x, y), ConstantPeriod(steps))
+    if lr is not None:
+        check_number("lr", lr, above=0)
+        resized = Resized(tuning.strategy.inner, lr)
+        tuning = replace(tuning, strategy=replace(tuning.strategy, inner=resized))
+    # Class means are no part of the user's model, and the steps do not read them.
+    tensors = dict(objective.evaluated.named_parameters())
+    tensors |= dict(model.named_parameters()) | dict(model.named_buffers())
+    rows = [layout.flat(tensors, sim.start)[None] for layout in objective.layout]
+    own = LocalParts(*(row if row.numel() else () for row in rows[1:]))
+    models, own = fine_tuned(tuning, np.zeros(1, dtype=np.int64), rows[0], own, *when)
+    return filled(model, objective.layout, models[0], take(own, 0))
+
+
+def filled(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
+    """Return a copy of a model with these shared parameters [P], and the other parts if given."""
+    return fill(deepcopy(model), layout, x, parts)
+
+
+def fill(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
+    """See `filled`; the model itself is changed and returned."""
+    # The model may have cached values of its earlier parameters.
+    with training_mode(model):
+        for spec, values in given_parts(layout, x, parts):
+            assign(model, values, spec)
+    return model
+
+
+def given_parts(layout: Layout, x: Tree, parts: LocalParts) -> Iterator[tuple[ParamSpec, Tensor]]:
+    """Yield the parts of a user's model that are given, with their layouts."""
+    for spec, values in zip(layout, (x, *parts), strict=True):
+        if values != () and spec.names != (CLASS_MEANS,):
+            yield spec, values
+
+
+def with_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
+    """Return values by name, also under the other names that their tensors have in the model.
+
+    `load_state_dict` copies into a tied tensor once for each name, and the last value stays.
+    """
+    tensors = dict(model.named_parameters(remove_duplicate=False))
+    tensors |= dict(model.named_buffers(remove_duplicate=False))
+    values = {id(tensor): named[name] for name, tensor in tensors.items() if name in named}
+    return named | {name: values[id(one)] for name, one in tensors.items() if id(one) in values}

@@ -1,0 +1,108 @@
+"""Compute the final models' predictions for the test examples; see `predictions_file.py`."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.metrics import Evaluated
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.evaluations.client_scores import client_examples, client_outputs
+from fedlocal.rounds.evaluations.scoring import Examples, evaluated_on
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.predictions_file import MOST_CLIENTS, NO_CLASS, Predictions
+from fedlocal.runs.results.result import Result, averaged_buffers
+from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.trees import expand, take
+
+# Beyond this logit a probability is 0 or 1.
+CERTAIN = 1e4
+# Parameters [S, P] and other parts [S, ...] of a model for each of S sets of examples.
+Models = tuple[Tensor, LocalParts] | LazyRows
+
+
+def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
+    """Return the predictions for the clients' own test examples, or else for the test set.
+
+    None without classes, for a private or diverged run, where examples or models are on other
+    machines, and for more than two classes on an ordinary test set.
+
+    Args:
+        sim: The run.
+        result: Its result.
+        site: Name of a client whose examples are the test set, which then comes first.
+    """
+    y, by_clients = sim.objective.y, sim.client_test is not None and not site
+    away = result.has_personal and not isinstance(result.clients, ClientTable)
+    away = away or sim.clients.here is not None
+    if y.is_floating_point() or y.ndim != 1 or away or sim.account is not None or result.divergence:
+        return None
+    names = sim.clients.names or [f"client {k}" for k in range(len(sim.clients))]
+    if by_clients:
+        sets, places = client_examples(sim, sim.client_ids), [names[k] for k in sim.client_ids]
+        used = LazyRows(sim.client_ids, result.evaluated_models)
+        used = used if result.own_models else used[:]
+    elif sim.test is not None and (site or int(y.max()) < 2):
+        sets, places = [sim.test], [site or "test set"]
+        shared = result.params[None], LocalParts((), expand(averaged_buffers(result), 1))
+        used = shared if result.own_models in ("", "beside") else None
+    else:
+        return None
+    models = {"": used}
+    alone = result.separate == "instead" and not sim.hooks.clients_choose
+    for client in range(len(names)) if alone and len(names) <= MOST_CLIENTS else ():
+        one = take(result.evaluated_models(np.array([client])), 0)
+        models[names[client]] = expand(one, len(sets))
+    return _predicted(sim, sets, places, models)
+
+
+@torch.no_grad()
+def _predicted(
+    sim: Simulation, sets: list[Examples], places: Sequence[str], models: dict[str, Models | None]
+) -> Predictions | None:
+    targets = torch.cat([examples.y for examples in sets])
+    evaluated = {
+        owner: evaluated_on(sim.objective, _outputs(sim, sets, some), targets)
+        for owner, some in models.items()
+        if some is not None
+    }
+    if not evaluated or any(one.rule is None or not one.is_defined for one in evaluated.values()):
+        return None
+    answers = {owner: _answers(one) for owner, one in evaluated.items()}
+    classes, logits = next(iter(answers.values()))
+    if len(classes) < len(targets):
+        # The loss leaves some targets out.
+        return None
+    none = np.full_like(classes, NO_CLASS), np.zeros_like(logits)
+    predicted, logit = map(np.stack, zip(*(answers.get(one, none) for one in models), strict=True))
+    return Predictions(
+        names=np.array(places),
+        client=np.repeat(np.arange(len(sets)), [len(examples.y) for examples in sets]),
+        target=targets.numpy(force=True),
+        owners=np.array([*models]),
+        predicted=predicted,
+        logit=logit.reshape(-1, len(targets)),
+    )
+
+
+def _outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
+    """Return the outputs on all sets; models that are `LazyRows` are made a few at a time."""
+    if not isinstance(models, LazyRows):
+        return torch.cat(client_outputs(sim, sets, *models))
+    blocks = consecutive_blocks(len(sets), len(sim.start))
+    return torch.cat([_outputs(sim, [sets[row] for row in rows], models[rows]) for rows in blocks])
+
+
+def _answers(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:
+    """Return the predicted classes [n], and the logits of class 1: [n], or [0] for more classes."""
+    assert evaluated.rule is not None
+    scores = evaluated.scores()[0].cpu().double()
+    if scores.ndim == 2:
+        scores = scores[:, 1] - scores[:, 0] if scores.shape[1] == 2 else scores[:0, 0]
+    elif evaluated.rule.threshold:
+        scores = torch.logit(scores.clamp(0, 1))
+    return evaluated.classes()[1].astype(np.int64), scores.clamp(-CERTAIN, CERTAIN).numpy()

@@ -1,0 +1,142 @@
+"""Save a trained model in the formats of peft and Transformers."""
+
+import logging
+import re
+import shutil
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.models.causal import CausalLM
+from fedlocal.objective.network.model import share_tensors
+from fedlocal.utils.atomic import DRAFT, apply_umask
+from fedlocal.vectors.trees import ParamSpec
+
+log = logging.getLogger(__name__)
+
+ADAPTER = "adapter"
+# Folder within that of the adapters, with a subfolder for each client's personalized model.
+CLIENTS = "clients"
+
+
+def has_stored_base(model: nn.Module) -> bool:
+    """Return whether a run folder needs no more of a model than its adapters."""
+    return isinstance(model, CausalLM) and model.has_stored_base
+
+
+def has_adapters(model: nn.Module) -> bool:
+    """Return whether a model is or contains a peft model."""
+    return any(hasattr(module, "peft_config") for module in model.modules())
+
+
+def merged_changes(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Tensor]:
+    """Return what was merged into each layer between two vectors [P], as [outputs, inputs]."""
+    changes = spec.named(end - start) if spec.held else {}
+    merged = (adapter for adapter in spec.adapters if adapter.merged)
+    return {a.layer: changes[a.base].T if a.transposed else changes[a.base] for a in merged}
+
+
+def save_pretrained(
+    model: nn.Module, trained: Collection[str], changes: Mapping[str, Tensor], folder: Path
+) -> None:
+    """Save a model's adapters or, if it has no adapters, the Transformers model in it.
+
+    Args:
+        model: Is or holds a model of peft or Transformers.
+        trained: Names of the tensors that the run has changed.
+        changes: See `merged_changes`.
+        folder: Created if there is none.
+
+    Raises:
+        ValueError: The model contains no such model, or several.
+    """
+    model = _with_changes(model, changes) if changes else model
+    inner = _pretrained(model)
+    is_peft = hasattr(inner, "peft_config")
+    # "auto" asks the hub whether the vocabulary has grown.
+    options = {"save_embedding_layers": False} if is_peft and has_stored_base(model) else {}
+    folder.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=folder, prefix=DRAFT) as draft:
+        inner.save_pretrained(draft, **options)
+        apply_umask(Path(draft))
+        for path in Path(draft).iterdir():
+            if path.is_dir():
+                shutil.rmtree(folder / path.name, ignore_errors=True)
+            path.replace(folder / path.name)
+    _check_whole(model, _of_adapters(inner) if is_peft else inner.state_dict(), trained, folder)
+    if changes:
+        size = sum(path.stat().st_size for path in folder.rglob("adapter_model.safetensors"))
+        log.warning(
+            "%s holds the change of the base model in %d layers, as adapters of full rank: %.3g MB",
+            *(folder, len(changes), size / 1e6),
+        )
+
+
+def _pretrained(model: nn.Module) -> Any:
+    """Return the outermost peft or Transformers module, which has `save_pretrained`."""
+    found = [name for name, module in model.named_modules() if hasattr(module, "save_pretrained")]
+    outer = [name for name in found[1:] if found[0] and not name.startswith(f"{found[0]}.")]
+    if not found or outer:
+        has = f"several ({found[0]}, {outer[0]})" if found else "none"
+        raise ValueError(
+            f"save_pretrained writes one model of peft or Transformers, and this model holds {has};"
+            " result.save(FOLDER) writes all of its tensors"
+        )
+    return model.get_submodule(found[0])
+
+
+def _with_changes(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
+    """Return a model whose adapters are the changes, each as its product with an identity."""
+    model = share_tensors(model)
+    peft = _pretrained(model)
+    names = {module: name for name, module in peft.get_base_model().named_modules()}
+    for name, change in changes.items():
+        layer: Any = model.get_submodule(name)
+        (key,), rank = layer.lora_A, min(change.shape)
+        config, one = peft.peft_config[key], torch.eye(rank).to(change)
+        a, b = (one, change) if change.shape[1] == rank else (change, one)
+        layer.lora_A[key].weight, layer.lora_B[key].weight = (
+            nn.Parameter(factor.contiguous()) for factor in (a, b)
+        )
+        # The scale is 1.
+        layer.r[key], layer.lora_alpha[key] = rank, rank**0.5 if config.use_rslora else rank
+    for key, config in peft.peft_config.items():
+        layers = {name: one for one, name in names.items() if key in getattr(one, "lora_alpha", ())}
+        _describe(config, {n: (one.r[key], one.lora_alpha[key]) for n, one in layers.items()})
+    return model
+
+
+def _describe(config: Any, layers: Mapping[str, tuple[int, float]]) -> None:
+    """Write the rank and alpha of each layer into peft's configuration.
+
+    vLLM ignores the patterns: it needs the largest rank as `r`, and scales all by `lora_alpha / r`.
+    """
+    config.r, config.lora_alpha = usual = max(layers.values())
+    others = {f"(?:^{re.escape(name)})": own for name, own in layers.items() if own != usual}
+    config.rank_pattern = {pattern: rank for pattern, (rank, _) in others.items()}
+    config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in others.items()}
+
+
+def _of_adapters(model: Any) -> dict[str, Tensor]:
+    from peft import get_peft_model_state_dict
+
+    each = (get_peft_model_state_dict(model, None, key, False, False) for key in model.peft_config)
+    return {f"{at}.{name}": t for at, named in enumerate(each) for name, t in named.items()}
+
+
+def _check_whole(
+    model: nn.Module, saved: Mapping[str, Tensor], trained: Collection[str], folder: Path
+) -> None:
+    """Warn if the run has changed a tensor that is not among those saved."""
+    places, tensors = {tensor.data_ptr() for tensor in saved.values()}, model.state_dict()
+    if lost := [n for n in trained if n in tensors and tensors[n].data_ptr() not in places]:
+        log.warning(
+            "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
+            " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"
+            " in modules_to_save",
+            *(folder, len(lost), lost[0]),
+        )

@@ -1,0 +1,444 @@
+"""The result of a run."""
+
+import logging
+import shutil
+from collections.abc import Iterator
+from copy import deepcopy
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective import Layout
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.directions import DECLARED, beyond_names
+from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
+from fedlocal.rounds.population import local_parts
+from fedlocal.rounds.reset_buffers import all_with_buffers
+from fedlocal.rounds.run_state import ServerState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.runs.results.own_models import (
+    adapted,
+    fill,
+    filled,
+    given_parts,
+    own_models,
+    with_tied_names,
+)
+from fedlocal.runs.results.pretrained import (
+    ADAPTER,
+    CLIENTS,
+    has_adapters,
+    has_stored_base,
+    save_pretrained,
+)
+from fedlocal.runs.results.result_files import last_defined, save_tensors
+from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
+from fedlocal.runs.results.row_files import save_rows
+from fedlocal.runs.results.save_warnings import (
+    warn_of_earlier_scores,
+    warn_of_lost_buffers,
+    warn_of_other_broadcast,
+    warn_of_replaced_parts,
+)
+from fedlocal.slots import Companion
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.device import product_name
+from fedlocal.vectors.lazy_rows import LazyRows, MadeWhenRead, all_rows
+from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.shared_rows import unshared
+from fedlocal.vectors.trees import Tree, expand, take
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+log = logging.getLogger(__name__)
+
+# Metrics of the last row that a result prints.
+SHOWN = (
+    "local_loss", "train_loss", "test_loss", "test_accuracy", "test_r2", CLIENT_ACCURACY,
+    "uplink_bytes", "downlink_bytes", "sim_seconds",
+)  # fmt: skip
+
+
+Separate = Literal["", "beside", "instead"]
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Result:
+    """The trained models, metrics and final states of a run.
+
+    In the shapes, K is the number of clients and P the number of shared parameters.
+
+    Attributes:
+        history: One dict of metrics per round. Bytes, steps and seconds are cumulative. A value is
+            None where it is not defined.
+        model: The trained global model in eval mode, or the mean model if the clients' models
+            differ. Its personal parameters and personal buffers have their initial values;
+            `client_model` returns the trained values.
+        params: The shared parameters as a flat vector, [P].
+        client_params: Each client's parameters after the last synchronization, [K, P]. In an
+            asynchronous run, the model that each client would receive next.
+        server_state: The server's state.
+        clients: The clients' states; see `client_states`.
+        ledger: The bytes sent and the local steps taken in every round.
+        layout: Names and shapes of the model's shared parameters, personal parameters and buffers.
+        seed: Random seed of the run.
+        executor: How the clients of a round were executed, including the reason if they ran one at
+            a time.
+        to_target: Rounds, bytes and simulated seconds needed to reach the goal's target. The values
+            are None if the target was not reached; the dict is empty without a target.
+        is_finished: Whether the run completed; False after an interruption.
+        divergence: The reason why the guard ended the run; "" if it did not.
+        best: The result after the best round, if the run keeps it (`checkpoint.best`).
+        client_scores: Each evaluated client's metrics on its own test set after the last round:
+            `client`, `train_examples`, `test_examples`, `loss`, `accuracy` and the run's custom
+            metrics. Empty if clients are not evaluated.
+        seconds: Wall-clock seconds of all rounds, split into `training`, `evaluation` and `other`.
+            Their sum is the last `wall_seconds`.
+        privacy: Report of the differential privacy guarantee and its assumptions; {} for a run
+            without privacy.
+        companion: The component that trained personalized models in addition to the global model;
+            None if there is none.
+        sim: The simulation that `adapted_model` trains with, in most runs without the examples;
+            None after pickling.
+        separate: "" if the clients share parameters. Otherwise each client has a separate model:
+            "beside" if the run also has a global model, as with gossip, or "instead" if it has
+            none, as with `local_only`.
+        merged: What `flora` has merged into the weight of each layer of `model`, [outputs, inputs].
+    """
+
+    history: list[Row]
+    model: nn.Module
+    params: Tensor
+    client_params: Tensor
+    server_state: ServerState
+    clients: Tree
+    ledger: Ledger
+    layout: Layout
+    executor: str
+    seed: int = 0
+    to_target: dict[str, float | None] = field(default_factory=dict)
+    is_finished: bool = True
+    divergence: str = ""
+    best: "Result | None" = None
+    client_scores: tuple[dict[str, Any], ...] = ()
+    seconds: dict[str, float] = field(default_factory=dict)
+    privacy: dict[str, Any] = field(default_factory=dict)
+    companion: Companion | None = None
+    sim: Simulation | None = None
+    separate: Separate = ""
+    merged: dict[str, Tensor] = field(default_factory=dict)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the simulation when pickling: its functions and examples may not transfer."""
+        whole = {"client_params": self.client_params, "server_state": self.server_state}
+        return self.__dict__ | whole | {"sim": None}
+
+    @property
+    def _rows(self) -> Tensor | LazyRows:
+        """`client_params`, without gathering them."""
+        return vars(self)["client_params"]
+
+    @property
+    def has_personal(self) -> bool:
+        """Whether each client has a personalized model, with parts that stay on the client."""
+        return self.companion is not None or self._keeps_parts
+
+    @property
+    def own_models(self) -> Literal["", "parts", "beside", "instead"]:
+        """The kind of per-client models: "", "parts", "beside" or "instead".
+
+        "" means that all clients use the global model, and "parts" that clients keep personal
+        parameters or buffers. See `separate` for the other two values. `model` is a complete global
+        model only with "" and "beside".
+        """
+        if self._keeps_parts:
+            return "parts"
+        return self.separate or ("" if self.companion is None else "beside")
+
+    @property
+    def _keeps_parts(self) -> bool:
+        averaged = averaged_buffers(self) != () or not self.layout.buffers.names
+        return bool(self.layout.personal.names) or not averaged
+
+    def client_model(self, client: int) -> nn.Module:
+        """Return one client's model in eval mode, including its personal parameters and buffers.
+
+        If clients have personalized models in addition to the global model, this method returns the
+        personalized model.
+
+        Args:
+            client: Client id, from 0 to K - 1.
+
+        Raises:
+            IndexError: There is no such client.
+            ValueError: The client's personal parts are on another machine.
+        """
+        count = len(self._rows)
+        if not isinstance(client, int | np.integer) or not 0 <= client < count:
+            raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
+        return filled(self.model, self.layout, *self._parts_of(int(client)))
+
+    def _parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
+        """Return the shared parameters [P] and the other parts of one client's model."""
+        models, kept = self._kept(np.array([client]))
+        return self._rows[client] if models == () else models[0], take(kept, 0)
+
+    def adapted_model(
+        self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
+    ) -> nn.Module:
+        """Fine-tune a copy of the model on the examples of a new client that did not train.
+
+        Args:
+            x: Inputs, [n, ...], shaped like the clients' inputs.
+            y: Targets, [n, ...].
+            steps: Number of plain local steps, with the run's loss and batch size.
+            lr: Learning rate of these steps; None continues with the run's learning rate. Momentum
+                and weight decay are those of the run.
+            client: The client whose model to start from, 0 to K - 1; None starts from the global
+                model.
+
+        Returns:
+            The fine-tuned model in eval mode. All trainable parameters are updated.
+
+        Raises:
+            ValueError: The examples do not fit the model, or the result was pickled.
+        """
+        if self.sim is None:
+            raise ValueError(
+                "a pickled or copied result cannot train models; call adapted_model before"
+                " pickling or copying, or call fedlocal.simulate(result.model, [(x, y)],"
+                " strategies.local_sgd(lr, steps), 1)"
+            )
+        model = self.model if client is None else self.client_model(client)
+        return adapted(model, self.sim, (x, y), steps, lr, self._end)
+
+    def personal_tensors(self) -> dict[str, Tensor]:
+        """Return the clients' personal parameters and buffers by name, each [K, ...].
+
+        If clients have complete personalized models, all parameters are included.
+
+        Raises:
+            ValueError: The personal tensors are on other machines.
+        """
+        return self._personal_tensors(np.arange(len(self._rows)))
+
+    def _personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
+        models, kept = self._kept(clients)
+        named = {}
+        for spec, rows in given_parts(self.layout, models, kept):
+            named |= spec.named(rows)
+        return named
+
+    def evaluated_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
+        """Return the shared parameters [S, P] and the local parts of these clients' models."""
+        averaged = expand(averaged_buffers(self), len(clients))
+        if not self.own_models:
+            return expand(self.params, len(clients)), LocalParts((), averaged)
+        models, kept = self._kept(clients)
+        parts = kept._replace(buffers=averaged) if kept.buffers == () else kept
+        return self._rows[clients] if models == () else models, parts
+
+    def _kept(self, clients: IntArray) -> tuple[Tree, LocalParts]:
+        """Return what these clients' models do not share, every tensor [S, ...].
+
+        The first item is the parameters of complete personalized models, [S, P]; () where there are
+        none.
+        """
+        received = self._rows[torch.from_numpy(clients).to(self.params.device)]
+        separate = received if self.separate else ()
+        if not isinstance(self.clients, ClientTable):
+            if self.has_personal:
+                raise ValueError("personal parts of a model never leave the clients' machines")
+            return separate, LocalParts()
+        states = self.clients.take(clients)
+        if self.companion is None:
+            return separate, states.own.parts
+        own = local_parts(states.own, averaged_buffers(self), len(clients))
+        return own_models(self.companion, self.sim, clients, states, received, own, self._end)
+
+    @property
+    def _end(self) -> tuple[int, int]:
+        """Number of rounds, and of local steps."""
+        return len(self.history), self.history[-1]["local_steps"] if self.history else 0
+
+    def summary(self) -> dict[str, Any]:
+        """Return the last defined value of each metric, and metadata of the run."""
+        return {
+            **{key: last_defined(self.history, key) for key in self.history[-1]},
+            **self.to_target,
+            **self._best(),
+            **{f"{part}_seconds": seconds for part, seconds in self.seconds.items()},
+            "seed": self.seed,
+            "num_parameters": len(self.params),
+            "params_sha256": params_sha256(self.params),
+            "device": str(self.params.device),
+            **({"device_name": name} if (name := product_name(self.params.device)) else {}),
+            "executor": self.executor,
+            "divergence": self.divergence,
+            **({DECLARED: declared} if (declared := self._declared_directions()) else {}),
+            **({"privacy": self.privacy} if self.privacy else {}),
+            **({} if self.companion is None else {"companion": type(self.companion).__name__}),
+            **({"own_models": self.own_models} if self.own_models else {}),
+        }
+
+    def _declared_directions(self) -> dict[str, bool]:
+        """Return the directions of the columns of the user's metrics that their names lack."""
+        if self.sim is None:
+            return {}
+        # A count or a deviation over clients is no result of the metric.
+        columns = columns_of(self.sim).items()
+        return beyond_names({c: up for c, up in columns if not c.endswith(("_n", "_std"))})
+
+    def _best(self) -> dict[str, Any]:
+        """Return the best round and its evaluation."""
+        if self.best is None:
+            return {}
+        found = self.best.history[-1]
+        columns = [
+            key
+            for key in found
+            if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY
+        ]
+        return {"best_round": found["round"]} | {f"best_{key}": found[key] for key in columns}
+
+    def save_files(self, folder: Path) -> None:
+        """Write models, `ledger.npz`, and `clients.csv` where clients were evaluated."""
+        for result, kind in ((self, ""), (self.best, ".best")):
+            if result is not None:
+                result._save_models(folder, kind)
+        save_tables(self.ledger, self.client_scores, folder)
+        warn_of_earlier_scores(self.history)
+        if self.companion is not None and self._keeps_parts:
+            warn_of_replaced_parts()
+        elif self.client_scores and not self.own_models:
+            warn_of_other_broadcast(self._rows[0], self.params)
+
+    def _save_models(self, folder: Path, kind: str) -> None:
+        """Write the shared model or its adapters, and the clients' personal tensors.
+
+        `kind` is the suffix of the names: "" or ".best".
+        """
+        if has_stored_base(self.model):
+            self.save_pretrained(folder / f"{ADAPTER}{kind}")
+            (folder / f"model{kind}.safetensors").unlink(missing_ok=True)
+        else:
+            path, tensors = folder / f"model{kind}.safetensors", self.model.state_dict()
+            save_tensors(tensors, path)
+            warn_of_lost_buffers(self.layout.buffers.names, tensors, path)
+        # Personal tensors of remote clients stay on their machines.
+        if self.own_models and isinstance(self.clients, ClientTable):
+            count = len(self.clients)
+            blocks = map(self._personal_tensors, consecutive_blocks(count, len(self.params)))
+            named = (with_tied_names(block, self.model) for block in blocks)
+            save_rows(named, count, folder / f"personal{kind}.safetensors")
+
+    def save_pretrained(self, folder: str | Path) -> Path:
+        """Save the adapters of `model` for `peft.PeftModel.from_pretrained(base, folder)`.
+
+        The weight changes in `merged` are saved as full-rank adapters, which apply to the unchanged
+        base model. A Transformers model without adapters is saved completely. If clients have
+        personal parameters or personalized models, the subdirectories `clients/0`, `clients/1`, ...
+        hold each client's adapters.
+
+        Args:
+            folder: The output directory.
+
+        Raises:
+            ValueError: The model is not a peft or Transformers model, and does not contain exactly
+                one such model.
+        """
+        trained = {name for spec in self.layout for name in spec.names} - self.layout.shared.held
+        folder = Path(folder)
+        save_pretrained(self.model, sorted(trained), self.merged, folder)
+        if has_adapters(self.model):
+            shutil.rmtree(folder / CLIENTS, ignore_errors=True)
+            for client, model in enumerate(self._client_models()):
+                save_pretrained(model, (), self.merged, folder / CLIENTS / str(client))
+        if self.own_models in ("parts", "instead"):
+            where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
+            log.warning(
+                "%s has no client's trained model; the personalized models %s", folder, where
+            )
+        return folder
+
+    def _client_models(self) -> Iterator[nn.Module]:
+        """Yield one module loaded with each client's model in turn; nothing if none is here."""
+        if not self.own_models or not isinstance(self.clients, ClientTable):
+            return
+        model = deepcopy(self.model)
+        for client in range(len(self.clients)):
+            yield fill(model, self.layout, *self._parts_of(client))
+
+    def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
+        """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.
+
+        Args:
+            folder: The output directory, which is created if it does not exist.
+            settings: Values that identify the run in tables and plots, for example
+                strategy="vrl_sgd", H=10.
+
+        Raises:
+            ValueError: The folder holds a run of the `fedlocal` command.
+        """
+        folder = Path(folder)
+        clear_run_folder(folder, self.model)
+        self.save_files(folder)
+        save_metrics(self.history, self.summary(), settings, folder)
+        return folder
+
+    def to_pandas(self) -> "pd.DataFrame":
+        """Return the history as a DataFrame indexed by round, with NaN for undefined values."""
+        import pandas as pd
+
+        return pd.DataFrame(self.history).set_index("round")
+
+    @property
+    def client_states(self) -> Tree:
+        """The clients' states, with every tensor [K, ...]. Each access gathers them again.
+
+        Optimizer buffers that are reset in every round have their values after each client's last
+        round. They are not stored if the K models have more than 2^22 trained parameters in total,
+        or if version 0.5 began the run. They are then zeros, with a warning, and () in a pickled
+        result.
+        """
+        table = self.clients
+        if not isinstance(table, ClientTable):
+            return table
+        if self.sim is None:
+            return table.everyone()
+        stored = table.everyone()
+        states = all_with_buffers(stored, self.sim.strategy, self.sim.start, len(table))
+        if states.inner != () and stored.inner == ():
+            log.warning(
+                "client_states.inner is zero: buffers that rounds reset are not stored if the"
+                " clients have more than 2^22 parameters in total, or if version 0.5 began the run"
+            )
+        return states
+
+    def __repr__(self) -> str:
+        row = self.history[-1] if self.history else {}
+        values = {key: row[key] for key in SHOWN if row.get(key) is not None}
+        shown = "".join(
+            f", {key}={value:.6g}" if isinstance(value, float) else f", {key}={value}"
+            for key, value in values.items()
+        )
+        ended = "" if self.is_finished else ", interrupted"
+        return f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{shown}{ended})"
+
+
+def averaged_buffers(result: Result) -> Tree:
+    """Return `result.server_state.buffers`, without making the whole stacks of that state."""
+    return vars(result)["server_state"].buffers
+
+
+# Set after the class is made: a dataclass would take it for the default of the field.
+Result.client_params = MadeWhenRead("client_params", all_rows)  # type: ignore[assignment]
+Result.server_state = MadeWhenRead("server_state", unshared)  # type: ignore[assignment]

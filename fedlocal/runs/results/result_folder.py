@@ -1,0 +1,57 @@
+"""Write a result to a run folder; `result_files.py` has the file formats."""
+
+import shutil
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from fedlocal.rounds.ledger import Ledger, save_ledger
+from fedlocal.rounds.metrics import Row
+from fedlocal.runs.results.pretrained import ADAPTER, has_stored_base
+from fedlocal.runs.results.result_files import (
+    OPTIONAL,
+    as_csv,
+    check_python_folder,
+    finite,
+    write_summary,
+)
+from fedlocal.utils.atomic import write_atomically
+
+
+def clear_run_folder(folder: Path, model: nn.Module) -> None:
+    """Make the folder for a run from Python, without the optional files of an earlier result.
+
+    Raises:
+        ValueError: The folder holds a run of the command.
+    """
+    check_python_folder(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    for name in OPTIONAL:
+        (folder / name).unlink(missing_ok=True)
+    if has_stored_base(model):
+        shutil.rmtree(folder / f"{ADAPTER}.best", ignore_errors=True)
+
+
+def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> None:
+    """Write `ledger.npz`, and `clients.csv` where clients were evaluated."""
+    write_atomically(folder / "ledger.npz", partial(save_ledger, ledger))
+    if client_scores:
+        write_atomically(folder / "clients.csv", as_csv(client_scores))
+
+
+def save_metrics(
+    history: Sequence[Row], summary: dict[str, Any], settings: Mapping[str, Any], folder: Path
+) -> None:
+    """Write `metrics.csv` of a run from Python, and then the summary that marks it as finished."""
+    write_atomically(folder / "metrics.csv", as_csv(history))
+    overrides = [f"{key}={value}" for key, value in settings.items()]
+    about = {
+        "name": ",".join(overrides) or folder.name,
+        "overrides": overrides,
+        "config": settings,
+        "clock_decided": "it was saved from Python, without the settings of its clock",
+    }
+    write_summary(folder, finite(summary) | about)

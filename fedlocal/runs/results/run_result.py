@@ -1,0 +1,126 @@
+"""Construction of a run's result from its state."""
+
+from copy import deepcopy
+from typing import Any
+
+from torch import Tensor, nn
+
+from fedlocal.objective.class_means import without_class_means
+from fedlocal.objective.network.evaluation_state import training_mode
+from fedlocal.rounds.evaluations.choice import row_of
+from fedlocal.rounds.evaluations.client_scores import GLOBAL
+from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
+from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.run_loop import Progress, is_finished
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.own_models import kept_with_result
+from fedlocal.runs.results.pretrained import merged_changes
+from fedlocal.runs.results.result import Result, Separate
+from fedlocal.runs.results.sites import client_sites
+from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.trees import assign
+
+
+def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Result:
+    """Return the result of a run that ends with this progress.
+
+    Args:
+        sim: The run.
+        progress: Its progress.
+        evaluate: Whether to evaluate the clients where the run does so and the last round did not.
+    """
+    state, history, _, best, executor = progress
+    models, params = lazy_client_models(sim, state), consensus(sim, state)
+    return Result(
+        history=history,
+        model=consensus_model(sim, state),
+        params=params,
+        client_params=models,  # type: ignore[arg-type]
+        server_state=state.server,
+        clients=state.clients,
+        ledger=_ledger(sim, progress),
+        layout=sim.objective.layout,
+        executor=executor,
+        seed=sim.seed,
+        to_target=sim.goal.summary(history),
+        is_finished=is_finished(sim, progress),
+        divergence=state.divergence,
+        best=None if best is None else _at(sim, progress, best.state),
+        client_scores=_client_scores(sim, state, models, evaluate),
+        seconds=state.seconds,
+        privacy={} if sim.account is None else sim.account.report(state.round_index),
+        companion=sim.strategy.companion,
+        sim=kept_with_result(sim),
+        separate=_separate(sim, state),
+        merged=merged_changes(sim.objective.spec, sim.start, params),
+    )
+
+
+def _ledger(sim: Simulation, progress: Progress) -> Ledger:
+    """Return the ledger; it has no example counts if the run uses an earlier version's clock."""
+    records = tuple(progress.records)
+    if not progress.state.present_clock:
+        return Ledger(records)
+    return Ledger(records, sim.widths, sim.batch_size or 0)
+
+
+def unfilled_model(sim: Simulation) -> nn.Module:
+    """Return a copy of the user's model in eval mode, with its initial values."""
+    model = deepcopy(sim.objective.evaluated)
+    if sim.hooks.exchanges is not None:
+        model = without_class_means(model)
+    for name in sim.objective.spec.held:
+        model.get_parameter(name).requires_grad_(False)
+    return model
+
+
+def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
+    """Return the evaluated model as a module in eval mode."""
+    model = unfilled_model(sim)
+    with training_mode(model):
+        if sim.hooks.exchanges is None:
+            assign(model, consensus(sim, state), sim.objective.spec)
+        if sim.averaged_buffers != ():
+            assign(model, state.server.buffers, sim.objective.layout.buffers)
+    return model
+
+
+def _separate(sim: Simulation, state: RunState) -> Separate:
+    """See `Result.separate`."""
+    if not have_own_rows(sim, state):
+        return ""
+    return "instead" if sim.hooks.suits_clients else "beside"
+
+
+def _at(sim: Simulation, progress: Progress, state: RunState) -> Result:
+    """Return the result after an earlier round."""
+    done = state.round_index
+    before = progress._replace(
+        state=state, history=progress.history[:done], records=progress.records[:done], best=None
+    )
+    # Machines of a deployment have no earlier state.
+    return result_of(sim, before, evaluate=False)
+
+
+def _client_scores(
+    sim: Simulation, state: RunState, models: Tensor | LazyRows, evaluate: bool
+) -> tuple[dict[str, Any], ...]:
+    scores = state.client_scores
+    if sim.client_test is None or (scores is None and not evaluate):
+        return ()
+    if scores is None:
+        scores = sim.population.scores(sim, state, sim.client_ids)
+    names, sites, chosen = sim.clients.names, client_sites(sim), sim.hooks.clients_choose
+    return tuple(
+        {
+            "client": client,
+            **({} if names is None else {"name": names[client]}),
+            **({} if sites is None else {"site": sites[client]}),
+            "train_examples": len(sim.clients.examples(client)),
+            "test_examples": len(sim.client_test.rows[client]),
+            **({"cluster": row_of(state.server.anchor, models[client])} if chosen else {}),
+            **{name.replace(GLOBAL, "global_"): value for name, value in one.values.items()},
+        }
+        for client, one in sorted(scores.items())
+    )

@@ -1,0 +1,89 @@
+"""The folder `models/RUN` in which a site of a deployment keeps its trained model."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from fedlocal.data.tables.preparation import PREPARATION, Preparation
+from fedlocal.objective import Layout
+from fedlocal.runs.results.pretrained import ADAPTER, has_stored_base, save_pretrained
+from fedlocal.runs.results.result_files import save_tensors
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.checksums import write_checksums
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+
+SITE_MODEL = "site.json"
+
+
+@dataclass(frozen=True)
+class SiteModel:
+    """Description of the model in a site's folder.
+
+    Attributes:
+        run: Token of the run.
+        site: Name of the site.
+        clients: Ids of the clients that use this model.
+        round: Number of rounds that it was trained for.
+        is_finished: False if the run was stopped.
+        is_personalized: Whether it is the client's own model, and not the global model.
+        config: The settings that `fedlocal.predict` needs.
+    """
+
+    run: str
+    site: str
+    clients: list[int]
+    round: int
+    is_finished: bool
+    is_personalized: bool
+    config: dict[str, Any]
+
+
+def write_site_model(
+    folder: Path,
+    model: nn.Module,
+    layout: Layout,
+    merged: Mapping[str, Tensor],
+    preparation: Preparation | None,
+    about: SiteModel,
+) -> None:
+    """Write a complete model or its adapters, with the preprocessing of its inputs.
+
+    Args:
+        folder: The folder, which is created if needed.
+        model: The model.
+        layout: Names of its trained tensors.
+        merged: See `Result.merged`.
+        preparation: Preprocessing of the site's table; None for other data.
+        about: Description of the model.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    if has_stored_base(model):
+        trained = {name for spec in layout for name in spec.names} - layout.shared.held
+        save_pretrained(model, sorted(trained), merged, folder / ADAPTER)
+    else:
+        save_tensors(model.state_dict(), folder / "model.safetensors")
+    if preparation is not None:
+        write_atomically(folder / PREPARATION, preparation.to_json())
+    text = json.dumps({"format": FORMAT} | asdict(about), indent=1) + "\n"
+    write_checksums(folder, {SITE_MODEL: text.encode()})
+    write_atomically(folder / SITE_MODEL, text)
+
+
+def read_site_model(folder: Path) -> SiteModel | None:
+    """Return the description of the model in a site's folder; None for any other folder.
+
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
+    """
+    path = folder / SITE_MODEL
+    if not path.is_file():
+        return None
+    with parsing(path, "the description of a site's model"):
+        content = read_json(path)
+        check_format(path, content.pop("format"))
+        return SiteModel(**content)

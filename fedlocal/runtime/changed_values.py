@@ -1,0 +1,151 @@
+"""Detect Python values in user code that change during a run, by their effect on gradients.
+
+A change invalidates traces and the permission to pad batches. User code can change values only in
+`on_round`, so nothing is compared without it.
+"""
+
+import warnings
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective import Loss, Objective
+from fedlocal.objective.checks.rowwise_check import agree
+from fedlocal.objective.criteria import Criterion, place_loss
+from fedlocal.objective.gradients import Batch
+from fedlocal.objective.precision import comparable
+from fedlocal.rounds.runtime_interface import Runner
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import View
+from fedlocal.vectors.trees import Tree, leaves
+
+# Number of examples of the probe, standard deviation of its perturbation, and its key.
+PROBED = 8
+MOVED = 0.1
+KEY = 20_261_130
+
+
+class Changes:
+    """Compares a local step at one fixed point after each call of a user's code."""
+
+    def __init__(self, sim: Simulation, model: nn.Module, loss: Loss) -> None:
+        """Compute the reference gradient, with which later gradients are compared.
+
+        Args:
+            sim: The run.
+            model: The user's model; the run works on a copy.
+            loss: The user's loss.
+        """
+        self._sim, self._model, self._loss = sim, model, loss
+        self._settings = settings_of(model)
+        self._followed = False
+        generator = torch.Generator().manual_seed(KEY)
+        self._moved = MOVED * torch.randn(sim.start.shape, generator=generator).to(sim.start)
+        self._batch = Batch(
+            torch.arange(min(len(sim.objective.x), PROBED), device=sim.start.device),
+            key=torch.tensor(KEY, device=sim.start.device) if any(sim.objective.random) else (),
+        )
+        self._probed = self._probe(self._present())
+
+    def check(self, runner: Runner) -> None:
+        """Compare the gradient: a change stops tracing and padding in the runner.
+
+        A changed setting of the model warns, since the run trains a copy.
+
+        Raises:
+            RuntimeError: The loss is a module and has changed; the run computes with a copy of it.
+        """
+        self._check_settings()
+        if self._followed or self._is_called(runner) or self._is_unchanged(self._present()):
+            return
+        if isinstance(self._loss, nn.Module) and self._is_unchanged(
+            replace(self._sim.objective, precision="full")
+        ):
+            raise RuntimeError(
+                "the loss has changed during the run, but the run uses a copy of the loss module;"
+                " to change a loss between rounds, pass a function or an object that is not a"
+                " module"
+            )
+        self._followed = True
+        runner.stop_tracing("the loss or the strategy has changed")
+
+    def _is_called(self, runner: Runner) -> bool:
+        """Return whether each step calls the user's objects, and so sees any change to them."""
+        return getattr(runner, "calls_user_code", False) and not isinstance(self._loss, nn.Module)
+
+    def _check_settings(self) -> None:
+        before, self._settings = self._settings, settings_of(self._model)
+        changed = sorted(name for name, _ in before.items() - self._settings.items())
+        if changed:
+            warnings.warn(
+                f"{changed[0]} of the model has changed during the run, but the run trains a copy"
+                " that does not see the change; let forward read a value stored outside the model,"
+                " such as a global variable",
+                stacklevel=4,
+            )
+
+    def _present(self) -> Objective:
+        """Return the objective with the loss that a run would begin with now."""
+        # A run copies modules alone.
+        return self._begun() if isinstance(self._loss, nn.Module) else self._same
+
+    @cached_property
+    def _same(self) -> Objective:
+        return self._begun()
+
+    def _begun(self) -> Objective:
+        objective = replace(self._sim.objective, precision="full")
+        loss = place_loss(self._loss, self._sim.start)
+        if isinstance(loss, Criterion):
+            x, y = objective.x[:PROBED], objective.y
+            if objective.trimming is not None:
+                # Such a loss has no class weights, which would need all targets.
+                x, y = objective.examples(self._batch)
+            loss.fit(objective.output(self._sim.start, self._sim.own, x), y)
+        return objective.with_loss(loss)
+
+    def _is_unchanged(self, objective: Objective) -> bool:
+        return all(map(agree, self._probe(objective), self._probed))
+
+    @comparable()
+    @torch.no_grad()
+    def _probe(self, objective: Objective) -> list[Tensor]:
+        sim, point = self._sim, self._sim.start + self._moved
+        known = objective.known_in_trials(sim.start, sim.start - self._moved, sim.own)
+        batch = self._batch._replace(known=known)
+        found = objective.gradient(point, sim.own, batch)
+        with sim.watch.trial(reports=False):
+            step = self._step(
+                point, found.shared, lambda at: objective.gradient(at, sim.own, batch).shared
+            )
+        return [*leaves((tuple(found), step))]
+
+    def _step(self, point: Tensor, grad: Tensor, gradient: Callable[[Tensor], Tensor]) -> Tree:
+        """Return the first local step of a client's first round, taken at `point`."""
+        start, strategy = self._sim.start, self._sim.strategy
+        correction, inner = strategy.correction, strategy.inner
+        control = correction.control(start)
+        state = correction.begin(correction.init(start), start, control, grad)
+        direction = correction.correct(grad, point, state, View(start, control, gradient))
+        if isinstance(direction, tuple):
+            direction, _ = direction
+        buffers = inner.begin(inner.init(start), inner.control(start))
+        return inner.step(point, direction, buffers, start.new_tensor(MOVED))
+
+
+def settings_of(model: nn.Module) -> dict[str, Any]:
+    """Return the numbers and texts that a model's modules keep as attributes, by name.
+
+    >>> settings_of(nn.Sequential(nn.Dropout(0.1)))
+    {'0.p': 0.1, '0.inplace': False}
+    """
+    return {
+        f"{place}.{name}".removeprefix("."): value
+        for place, module in model.named_modules()
+        for name, value in vars(module).items()
+        if name != "training" and isinstance(value, int | float | str)
+    }
