@@ -23,7 +23,7 @@ from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.run_start import meet_sites, new_roll_call
+from fedlocal.flower.server.run_start import create_registry, meet_sites
 from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
 
@@ -38,9 +38,9 @@ def rounds(width: int, masked: bool, keys: str) -> Iterator[tuple[float, int, in
     )
     job, grid = build(compose(line).cfg), InProcessGrid(app, SITES, {"keys": keys})
     with grid.running():
-        meet_sites(job, roll_call := new_roll_call(job, line, grid, 600), None)
-    sim = replace(job.simulation, population=FlowerNodes(roll_call))
-    sim = with_masks(sim, roll_call) if masked else sim
+        meet_sites(job, registry := create_registry(job, line, grid, 600), None)
+    sim = replace(job.simulation, population=FlowerNodes(registry))
+    sim = with_masks(sim, registry) if masked else sim
     state = initial_state(sim)
     while True:
         began = process_time()

@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from fedlocal.slots import Guarantee, Period, Rate, Round
 from fedlocal.slots.adapters import Adapters, Optimiser, local_optimiser
 from fedlocal.slots.adapters.products import MeanOfProducts
-from fedlocal.slots.adapters.stacks import BesideMerged, OwnFactors, Stacks
+from fedlocal.slots.adapters.stacks import AdapterOnlyOptimizer, OwnFactors, Stacks
 from fedlocal.slots.correction import NoCorrection
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of
@@ -101,7 +101,7 @@ class NewAdapters(Adapters):
         stacks = Stacks(spec, ranks)
         return replace(
             strategy,
-            inner=BesideMerged(strategy.inner).bind(spec),
+            inner=AdapterOnlyOptimizer(strategy.inner).bind(spec),
             uplink=OwnFactors(spec, ranks),
             downlink=stacks if stacks.is_short else strategy.downlink,
         )

@@ -31,7 +31,7 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Cooperative, Graph, as_graph
 from fedlocal.slots.mixing.cooperative import Auxiliary
 from fedlocal.slots.mixing.graph import GraphLike, pull
-from fedlocal.slots.mixing.own_controls import Own
+from fedlocal.slots.mixing.own_controls import PerClient
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -55,8 +55,8 @@ class GradientTracking(Correction):
         steps = {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS, Guarantee.EQUAL_STEPS}
         return frozenset(rounds | steps)
 
-    def control(self, x: Tensor) -> Own:
-        return Own(torch.zeros_like(x))
+    def control(self, x: Tensor) -> PerClient:
+        return PerClient(torch.zeros_like(x))
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
         return grad + view.control.value
@@ -67,8 +67,10 @@ class GradientTracking(Correction):
         # Steps at learning rate 0 reveal no gradient.
         return state, torch.where(step_sum > 0, (start - public_copy) / step_sum, 0.0)
 
-    def combine(self, control: Own, reports: Tensor, received: Tensor, info: Round) -> Own:
-        return Own(control.value + pull(self.graph, info.round_index, reports))
+    def combine(
+        self, control: PerClient, reports: Tensor, received: Tensor, info: Round
+    ) -> PerClient:
+        return PerClient(control.value + pull(self.graph, info.round_index, reports))
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.faults import DropOut
-from fedlocal.rounds.extensions.order import extended
+from fedlocal.rounds.extensions.order import attach_extensions
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Loop
 from fedlocal.slots.strategy import Strategy
@@ -95,4 +95,4 @@ def with_options(sim: Simulation, clock=None, diagnostics=(), **options) -> Simu
     kept = {type(each.options): each.options for each in sim.extensions if hasattr(each, "options")}
     names = {kind.__name__.lower().replace("dropout", "faults"): one for kind, one in kept.items()}
     given = [*Environment(**names | options).extended, Diagnostics(diagnostics)]
-    return extended(replace(sim, clock=clock or sim.clock), given)
+    return attach_extensions(replace(sim, clock=clock or sim.clock), given)

@@ -25,7 +25,7 @@ from fedlocal.slots.correction import Chain, NoCorrection, Proximal
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.inner.desynced import Desynced
 from fedlocal.slots.mixing import Median, Screening, WeightedMean
-from fedlocal.slots.mixing.own_controls import Own
+from fedlocal.slots.mixing.own_controls import PerClient
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.utils.snapshot import Snapshot
 from strategies import d_pasgd, dynamic_averaging, fedavg, local_only, local_sgd
@@ -327,7 +327,7 @@ class Exchanges(Correction):
 
 class ExchangesOwn(Exchanges):
     def control(self, x):
-        return Own(x.new_zeros(7))
+        return PerClient(x.new_zeros(7))
 
 
 @pytest.mark.parametrize(

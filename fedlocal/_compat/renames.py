@@ -307,9 +307,13 @@ NAMES = {
     "fedlocal.inner.MomentumState": "fedlocal.slots.inner.sgd.MomentumState",
     "fedlocal.inner.check_momentum": "fedlocal.slots.inner.sgd.check_momentum",
     "fedlocal.inner.check_weight_decay": "fedlocal.slots.inner.base.check_weight_decay",
+    "fedlocal.jobs.provenance.given": "fedlocal.jobs.provenance.select_bound_overrides",
     "fedlocal.mixing.gossip.Beliefs": "fedlocal.slots.mixing.gossip.PublicCopies",
     "fedlocal.mixing.gossip.OwnAndBelief": "fedlocal.slots.mixing.gossip.OwnAndPublicCopy",
+    "fedlocal.objective.Start": "fedlocal.objective.BuiltObjective",
     "fedlocal.objective.clipped": "fedlocal.objective.clip_to_norm",
+    "fedlocal.objective.construction.Start": "fedlocal.objective.construction.BuiltObjective",
+    "fedlocal.objective.loss_context.Known": "fedlocal.objective.loss_context.ClientContext",
     "fedlocal.objective.loss_context.name_of": "fedlocal.objective.context_argument.name_of",
     "fedlocal.objective.loss_context.takes_context": (
         "fedlocal.objective.context_argument.takes_context"
@@ -326,14 +330,33 @@ NAMES = {
     "fedlocal.progress.Progress": "fedlocal.runs.callbacks.progress_bar.ProgressBar",
     "fedlocal.rates.ConstantRate": "fedlocal.slots.inner.ConstantRate",
     "fedlocal.rates.as_rate": "fedlocal.slots.inner.base.as_rate",
+    "fedlocal.rates.check_lr": "fedlocal.slots.inner.base.check_lr",
+    "fedlocal.report.analysis.comparison_keys.Contest": (
+        "fedlocal.report.analysis.comparison_keys.ComparisonKeys"
+    ),
     "fedlocal.rounds.client.broadcast_rows": "fedlocal.rounds.run_state.broadcast_rows",
     "fedlocal.rounds.client.init_client": "fedlocal.rounds.client_init.init_client",
-    "fedlocal.rounds.population.Block": "fedlocal.rounds.client_table.Block",
-    "fedlocal.rounds.population.MAX_BLOCKS": "fedlocal.rounds.client_table.MAX_BLOCKS",
-    "fedlocal.rates.check_lr": "fedlocal.slots.inner.base.check_lr",
+    "fedlocal.rounds.extensions.attack.Dishonest": (
+        "fedlocal.rounds.extensions.attack.ByzantineAttack"
+    ),
+    "fedlocal.rounds.extensions.availability.ComeAndGo": (
+        "fedlocal.rounds.extensions.availability.AvailabilityFilter"
+    ),
+    "fedlocal.rounds.extensions.base.Points": "fedlocal.rounds.extensions.base.RoundHooks",
+    "fedlocal.rounds.extensions.guard.EndsDiverged": (
+        "fedlocal.rounds.extensions.guard.StopOnDivergence"
+    ),
+    "fedlocal.rounds.extensions.guard.LeavesOut": "fedlocal.rounds.extensions.guard.SkipBadUpdates",
+    "fedlocal.rounds.extensions.implicit.Observes": (
+        "fedlocal.rounds.extensions.implicit.SamplerFeedback"
+    ),
     "fedlocal.rounds.flight.Flight": "fedlocal.rounds.in_flight.InFlight",
     "fedlocal.rounds.late.Late": "fedlocal.rounds.server.LateUpdates",
     "fedlocal.rounds.late.Pile": "fedlocal.rounds.server.ReceivedUpdates",
+    "fedlocal.rounds.population.Block": "fedlocal.rounds.client_table.Block",
+    "fedlocal.rounds.population.MAX_BLOCKS": "fedlocal.rounds.client_table.MAX_BLOCKS",
+    "fedlocal.rounds.privacy.accounting.Learnt": "fedlocal.rounds.privacy.accounting.PrivacyCost",
+    "fedlocal.rounds.synchronous.Invitation": "fedlocal.rounds.synchronous.CohortSelection",
     "fedlocal.runtime.Ahead": "fedlocal.rounds.runtime_interface.RunSize",
     "fedlocal.runtime.Plan": "fedlocal.rounds.runtime_interface.CohortWork",
     "fedlocal.runtime.Runner": "fedlocal.rounds.runtime_interface.Runner",
@@ -344,7 +367,14 @@ NAMES = {
     "fedlocal.slots.Legs": "fedlocal.slots.MessageCounts",
     "fedlocal.slots.Optional": "fedlocal.slots.OptionalField",
     "fedlocal.slots.Piece": "fedlocal.slots.Component",
+    "fedlocal.slots.adapters.stacks.BesideMerged": (
+        "fedlocal.slots.adapters.stacks.AdapterOnlyOptimizer"
+    ),
     "fedlocal.slots.compress.Optional": "fedlocal.slots.compress.OptionalField",
+    "fedlocal.slots.compress.wrappers.Around": "fedlocal.slots.compress.wrappers.CompressorWrapper",
+    "fedlocal.slots.inner.around.Around": "fedlocal.slots.inner.around.OptimizerWrapper",
+    "fedlocal.slots.mixing.own_controls.Own": "fedlocal.slots.mixing.own_controls.PerClient",
+    "fedlocal.slots.period.around.Around": "fedlocal.slots.period.around.PeriodWrapper",
     "fedlocal.tracking.CsvTracker": "fedlocal.runs.callbacks.MetricsFile",
     "fedlocal.tracking.Guarded": "fedlocal.tracking.TrackerGroup",
     "fedlocal.tracking.csv.CsvTracker": "fedlocal.runs.callbacks.MetricsFile",

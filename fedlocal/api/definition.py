@@ -16,7 +16,7 @@ from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.extensions.availability import Availability, ComeAndGo
+from fedlocal.rounds.extensions.availability import Availability, AvailabilityFilter
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.deadline import Deadline, WithinDeadline
 from fedlocal.rounds.extensions.faults import DropOut, Failures, check_participation
@@ -24,7 +24,7 @@ from fedlocal.rounds.extensions.guard import Guard, guarded
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.rounds.privacy import Privacy
-from fedlocal.rounds.privacy.accounting import Learnt
+from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots import Companion, Mixing, Sampling
@@ -48,7 +48,7 @@ class Problem:
     options: ModelOptions = ModelOptions()
     validation: Any = None
     client_test: Any = None
-    learnt: Sequence[Learnt] = ()
+    learnt: Sequence[PrivacyCost] = ()
     set_aside: Sequence[str] | None = None
 
 
@@ -158,7 +158,7 @@ class Environment:
             Failures(self.faults or DropOut()),
             WithinDeadline(self.deadline or Deadline()),
             guarded(self.guard or Guard()),
-            ComeAndGo(self.availability or Availability()),
+            AvailabilityFilter(self.availability or Availability()),
             *self.extensions,
         ]
 

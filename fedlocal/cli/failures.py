@@ -95,7 +95,7 @@ def drop_job(sweep: str, number: int, overrides: Sequence[str], code: int, reaso
         file.write(f"{code} in {line}\n")
 
 
-def is_news(record: logging.LogRecord) -> bool:
+def is_unreported_failure(record: logging.LogRecord) -> bool:
     """Return False for a search's log record about a failed trial, which is already reported."""
     return "Got 'None'" not in record.getMessage()
 

@@ -26,7 +26,7 @@ from fedlocal.cli.failures import (
     Diverged,
     end_job,
     exit_codes,
-    is_news,
+    is_unreported_failure,
     refuse,
     remove_unused,
     tell,
@@ -42,7 +42,7 @@ from fedlocal.config.arguments import (
     with_limit,
     with_sweep,
 )
-from fedlocal.config.compose import Composed, about, filled_in, group_choices
+from fedlocal.config.compose import Composed, describe_run, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.named_clients import assume_count, refers_to_partition
@@ -79,7 +79,7 @@ def main() -> None:
     extend_hydra()
     codes, typed = [0], sys.argv[1:]
     SweepReport.folder = None
-    logging.getLogger(SEARCH).addFilter(is_news)
+    logging.getLogger(SEARCH).addFilter(is_unreported_failure)
 
     @hydra.main(version_base="1.3", config_path="pkg://fedlocal.conf", config_name="config")
     def app(cfg: DictConfig) -> float | None:
@@ -150,14 +150,14 @@ def prepare_job(
     job = build(cfg, stored_reading(cfg, _fill_overrides(cfg), folder))
     if job.simulation.train is None:
         raise ConfigError(
-            f"dataset={_composed(cfg).choices['dataset']} needs SuperNodes that hold the data;"
-            " start it with fedlocal-deploy run, as docs/deployment.md says"
+            f"dataset={_read_composition(cfg).choices['dataset']} needs SuperNodes that hold the"
+            " data; start it with fedlocal-deploy run, as docs/deployment.md says"
         )
     if _rank():
         return partial(run_without_files, job)
     # A refusal is one line.
-    tell_unread(*_composed(cfg))
-    description = about(_composed(cfg))
+    tell_unread(*_read_composition(cfg))
+    description = describe_run(_read_composition(cfg))
     if cfg.name and _sweep() is not None:
         # Several jobs may have the name.
         description["name"] += f" {folder.name}"
@@ -198,7 +198,7 @@ def _run(
     mixing = job.simulation.strategy.mixing.describe(len(job.simulation.clients))
     if mixing and sweep is None:
         print(visible(mixing))
-    finished = _written(folder / SUMMARY)
+    finished = _read_modification_time(folder / SUMMARY)
     if job.engine is not None:
         if sweep is None:
             # Output of the job's own process is not shown.
@@ -214,7 +214,7 @@ def _run(
         if PUBLISHED in description:
             show_published_run(folder)
     name, before = description["name"], ""
-    if finished == _written(folder / SUMMARY):
+    if finished == _read_modification_time(folder / SUMMARY):
         # It may have been asked for another length.
         name, before = (stored := read_json(folder / SUMMARY))["name"], " (finished before)"
         if (old := stored["config"].get("name")) != description["config"].get("name"):
@@ -240,7 +240,7 @@ def _run(
     return last(history, job.simulation.goal.column)
 
 
-def _written(path: Path) -> int:
+def _read_modification_time(path: Path) -> int:
     """Return when a file was written, in nanoseconds; 0 if there is none."""
     return path.stat().st_mtime_ns if path.exists() else 0
 
@@ -280,7 +280,7 @@ def attempt(
     return partial(result_of, run) if run else lambda: None
 
 
-def _composed(cfg: DictConfig) -> Composed:
+def _read_composition(cfg: DictConfig) -> Composed:
     conf = HydraConfig.get()
     given: Any = OmegaConf.to_container(conf.overrides.task)
     return Composed(cfg, filled_in(given, cfg), group_choices(conf.runtime.choices))
@@ -289,7 +289,7 @@ def _composed(cfg: DictConfig) -> Composed:
 def _fill_overrides(cfg: DictConfig) -> list[str]:
     """Return the overrides of a job whose data may not have decided `K` yet."""
     with assume_count(cfg):
-        return _composed(cfg).overrides
+        return _read_composition(cfg).overrides
 
 
 def _partition(cfg: DictConfig) -> list[str]:
@@ -297,7 +297,7 @@ def _partition(cfg: DictConfig) -> list[str]:
 
     The overrides that other processes get have values in place of references.
     """
-    composed, task = _composed(cfg), HydraConfig.get().overrides.task
+    composed, task = _read_composition(cfg), HydraConfig.get().overrides.task
     chosen = f"partition={composed.choices.get('partition')}"
     is_needed = refers_to_partition(OmegaConf.create(task)) and chosen not in composed.overrides
     return [chosen] if is_needed else []

@@ -9,7 +9,7 @@ from omegaconf import OmegaConf
 from fedlocal.config.arguments import quoted, users_folders
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.users_names import led_apart, users_groups
+from fedlocal.config.users_names import namespace_user_keys, users_groups
 from fedlocal.jobs.kept_settings import LENGTH, SWEEP
 from fedlocal.jobs.provenance import FILE as ORIGIN
 from fedlocal.jobs.provenance import FREE, load_origin
@@ -75,7 +75,7 @@ def _run(folder: Path) -> list[str]:
         began = load_origin(folder)
         # The configuration has the values of references, and so no group of the user's.
         users = users_groups(began.config)
-        overrides = [led_apart(one, users) for one in began.overrides]
+        overrides = [namespace_user_keys(one, users) for one in began.overrides]
     return [*overrides, *own, f"hydra.run.dir={quoted(folder)}"]
 
 

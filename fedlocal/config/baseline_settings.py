@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
-from fedlocal.config.errors import made
+from fedlocal.config.errors import instantiate_group
 from fedlocal.config.named_clients import assume_count
 from fedlocal.config.unused_settings import unread
 from fedlocal.slots.correction import decay_of
@@ -40,7 +40,7 @@ class Training(NamedTuple):
 def describe_training(cfg: DictConfig) -> Training:
     """Build the strategy of a job, and return how its clients train."""
     with assume_count(cfg):
-        make = made("strategy", cfg.strategy, _convert_="all", _partial_=True)
+        make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make()
         if cfg.get("inner") is None or is_standard(cfg):
             inner = unwrapped(with_inner(cfg, strategy, make).inner)
@@ -51,7 +51,7 @@ def describe_training(cfg: DictConfig) -> Training:
             own = _describe_optimizer(inner, 0.0) | {"inner": cfg.hydra.runtime.choices.inner}
             own.pop("inner._target_", None)
             optimizer = own | {f"inner.{key}": value for key, value in cfg.inner.items()}
-        period = made("period", cfg.get("period"), _convert_="all") or strategy.period
+        period = instantiate_group("period", cfg.get("period"), _convert_="all") or strategy.period
         rounds = strategy.rounds or cfg.rounds
         lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
         return Training(cfg, optimizer, lr, rounds, period.steps_in(rounds))

@@ -13,7 +13,7 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from fedlocal.config.errors import made
+from fedlocal.config.errors import instantiate_group
 from fedlocal.slots import Companion, Guarantee, InnerOptimiser
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIterate
@@ -90,7 +90,7 @@ def with_inner(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy
         return _equip_baseline(cfg, strategy, make)
     if not is_standard(cfg):
         return _with_optimizer(strategy, _in_place_of_adamw(cfg, strategy.inner))
-    choice: Choice = made("inner", cfg.inner, _convert_="all")
+    choice: Choice = instantiate_group("inner", cfg.inner, _convert_="all")
     own = unwrapped(strategy.inner)
     if isinstance(own, SGD):
         return _in_place_of_sgd(cfg, strategy, choice, make)
@@ -107,7 +107,9 @@ def _is_baseline(cfg: DictConfig) -> bool:
 def _equip_baseline(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]) -> Strategy:
     """Return a baseline with any optimizer that a method may have; `pooled` steps on the server."""
     own: Any = strategy.inner
-    choice: Choice | None = made("inner", cfg.inner, _convert_="all") if is_standard(cfg) else None
+    choice: Choice | None = (
+        instantiate_group("inner", cfg.inner, _convert_="all") if is_standard(cfg) else None
+    )
     if choice is not None and choice.func is plain_or_momentum:
         return make(**choice.keywords)
     _check_without_momentum(cfg, own)
@@ -143,7 +145,7 @@ def _in_place_of_adamw(cfg: DictConfig, own: InnerOptimiser) -> InnerOptimiser:
             f" {cfg.strategy._target_} is {type(own).__name__}; use inner=sgd, adam or adamw, or"
             " strategy=diloco or adamw"
         )
-    make = made("inner", cfg.inner, _convert_="all", _partial_=True)
+    make = instantiate_group("inner", cfg.inner, _convert_="all", _partial_=True)
     return make(**{key: value for key, value in _settings(own).items() if key not in cfg.inner})
 
 

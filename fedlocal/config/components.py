@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal._compat.member_clashes import ours
 from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
-from fedlocal.config.errors import OURS, made
+from fedlocal.config.errors import OURS, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.target_lookup import function_of, locate
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 def strategy_of(cfg: DictConfig) -> Strategy:
     """Return the strategy with the chosen schedules and links, unless it fixes them itself."""
-    make = made("strategy", cfg.strategy, _convert_="all", _partial_=True)
+    make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
     schedules = _schedules(cfg)
     strategy = make(**schedules)
     if not isinstance(strategy, Strategy):
@@ -55,7 +55,7 @@ def strategy_of(cfg: DictConfig) -> Strategy:
     # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
     free = [slot for slot in ("uplink", "downlink") if slot not in cfg.strategy]
     chosen = [slot for slot in free if getattr(strategy, slot) == Identity()]
-    links = {slot: made(slot, cfg[slot]) for slot in chosen}
+    links = {slot: instantiate_group(slot, cfg[slot]) for slot in chosen}
     for slot in set(free) - set(chosen):
         _check_read(cfg, slot)
     strategy = with_inner(cfg, strategy, partial(make, **schedules))
@@ -67,7 +67,10 @@ def strategy_of(cfg: DictConfig) -> Strategy:
 
 def _correction(cfg: DictConfig, strategy: Strategy) -> Correction:
     """Return the strategy's gradient correction, chained with the separately chosen one."""
-    own, chosen = strategy.correction, made("correction", cfg.get("correction"), _convert_="all")
+    own, chosen = (
+        strategy.correction,
+        instantiate_group("correction", cfg.get("correction"), _convert_="all"),
+    )
     if chosen is None:
         return own
     # Gradients over all data are those of the loss, so the part that reads them comes first.
@@ -94,7 +97,7 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     is_ours = str(group._target_).startswith(OURS)
     steps = _steps(inner, decay_of(strategy.correction)) if is_ours else {}
     left_open = {key: steps[key] for key in steps if key in group and group[key] is None}
-    found = made("companion", group, _convert_="all", **left_open)
+    found = instantiate_group("companion", group, _convert_="all", **left_open)
     part = found.companion if isinstance(found, Strategy) else found
     if found is not None and not isinstance(part, Companion):
         raise ValueError(
@@ -121,7 +124,7 @@ def _steps(inner: InnerOptimiser, decay: float) -> dict[str, float]:
 
 def clock_of(cfg: DictConfig) -> Clock:
     """Return the clock."""
-    return made("clock", cfg.clock)
+    return instantiate_group("clock", cfg.clock)
 
 
 def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss:
@@ -186,7 +189,7 @@ def _check_loss(loss: Any, dataset: Dataset) -> None:
 def _check_read(cfg: DictConfig, slot: str) -> None:
     """Raise ValueError for a compressor that the strategy does not use."""
     given = f"${{{slot}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
-    if not given and made(slot, cfg[slot]) != Identity():
+    if not given and instantiate_group(slot, cfg[slot]) != Identity():
         raise ValueError(
             f"{cfg.strategy._target_} has its own {slot}, so {slot}= would do nothing; leave"
             f" {slot}=identity, or give the compressor to the strategy"
@@ -220,14 +223,14 @@ def _schedules(cfg: DictConfig) -> dict[str, Component]:
                 f"strategy.period={cfg.strategy.period} would do nothing, because period= takes"
                 " precedence; leave one of the two out"
             )
-        given[setting] = made(group, cfg[group], _convert_="all")
+        given[setting] = instantiate_group(group, cfg[group], _convert_="all")
     if cfg.get("outer_rate") is not None:
         if Rate not in get_args(hints.get("outer_lr")):
             raise ValueError(
                 f"outer_rate= is a schedule of strategy.outer_lr, which {cfg.strategy._target_}"
                 " does not take; leave outer_rate= out, or use strategy=diloco"
             )
-        given["outer_lr"] = made("outer_rate", cfg.outer_rate, _convert_="all")
+        given["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
     return given
 
 

@@ -103,7 +103,7 @@ def group_choices(choices: Mapping[str, str]) -> dict[str, str]:
     return {key.removeprefix(f"{OWN}."): option for key, option in chosen.items()}
 
 
-def about(composed: Composed) -> dict[str, Any]:
+def describe_run(composed: Composed) -> dict[str, Any]:
     """Return the description of a run that its folder stores.
 
     The description has the name, overrides, choices and configuration. Its entry `used` has the

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.components import client_test_of
-from fedlocal.config.errors import made
+from fedlocal.config.errors import instantiate_group
 from fedlocal.config.named_clients import assume_count, fill_open_settings
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import takes
@@ -161,7 +161,7 @@ def _warn_of_overlap(dataset: Dataset, key: str) -> None:
 
 
 def _made(group: DictConfig) -> Dataset:
-    return as_dataset(made("dataset", group), group._target_)
+    return as_dataset(instantiate_group("dataset", group), group._target_)
 
 
 def _is_public(dataset: Dataset) -> bool:

@@ -39,7 +39,7 @@ class ConfigError(Exception):
     """Invalid configuration; the message is one line for the user."""
 
 
-def made(name: str, group: Any, **options: Any) -> Any:
+def instantiate_group(name: str, group: Any, **options: Any) -> Any:
     """Instantiate a group of the configuration; an error in it gets the group's name as a note."""
     if isinstance(group, DictConfig) and any(map(users_own, ("strategies", "partitions"))):
         group = with_full_names(OmegaConf.to_container(group, resolve=True))

@@ -30,7 +30,7 @@ from fedlocal.config.replaced_options import (
     drop_overridden_method_settings,
     drop_unexpected_settings,
 )
-from fedlocal.config.users_names import CONF, OWN, UsersFirst, led_apart, users_variables
+from fedlocal.config.users_names import CONF, OWN, UsersFirst, namespace_user_keys, users_variables
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 from fedlocal.utils.published import PUBLISHED
@@ -166,7 +166,7 @@ class Loader(ConfigLoaderImpl):
         repo.delegate.has_legacy_recipes = LEGACY in overrides
         if variables := known | {*users_variables(given, repo)}:
             repo.delegate.variables = variables
-        led = [led_apart(one, variables) for one in given]
+        led = [namespace_user_keys(one, variables) for one in given]
         if (lines := [*map(_with_optional_plus, led)]) != given:
             parsed = OverridesParser.create().parse_overrides(lines)
             for one, line in zip(parsed, led, strict=True):

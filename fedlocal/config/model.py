@@ -14,7 +14,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from fedlocal.config.errors import made, own_failure
+from fedlocal.config.errors import instantiate_group, own_failure
 from fedlocal.config.image_format import image_format_of
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.config.initial_weights import check_source_run
@@ -195,7 +195,7 @@ def model_maker(cfg: DictConfig) -> Callable[..., nn.Module]:
     with open_dict(own):
         for key in {*own} & {*RUN_KEYS}:
             del own[key]
-    return made("model", own, _convert_="all")
+    return instantiate_group("model", own, _convert_="all")
 
 
 def model_options(cfg: DictConfig) -> ModelOptions:

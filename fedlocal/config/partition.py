@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.config.errors import made
+from fedlocal.config.errors import instantiate_group
 from fedlocal.config.named_clients import warn_of_other_clients
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset, are_masks
@@ -109,7 +109,7 @@ def _with_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., A
         return Partition.of(scheme(column, num_clients, seed=seed), num_clients, len(column))
 
     wrapper = OmegaConf.create({"_target_": REDUNDANT, "mu": cfg.strategy.mu})
-    return partial(made("partition", wrapper, _partial_=True), base=base)
+    return partial(instantiate_group("partition", wrapper, _partial_=True), base=base)
 
 
 def _of_examples(groups: Partition, ties: Ties) -> Partition:
@@ -140,7 +140,7 @@ def _scheme(cfg: DictConfig) -> tuple[Any, int]:
                 f" partition that wraps it; set partition.seed={seed}"
             )
         group, place = group.get("base"), f"{place}.base"
-    return made("partition", scheme), cfg.seed if given is None else given
+    return instantiate_group("partition", scheme), cfg.seed if given is None else given
 
 
 def _by_client_id(scheme: "partial[Any] | Callable[..., Any]") -> bool:

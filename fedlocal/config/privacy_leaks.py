@@ -10,8 +10,8 @@ from omegaconf import DictConfig
 from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.data import VALIDATION
 from fedlocal.data.dataset import Dataset
-from fedlocal.rounds.privacy.accounting import Learnt
-from fedlocal.rounds.privacy.leakage import taken_exactly
+from fedlocal.rounds.privacy.accounting import PrivacyCost
+from fedlocal.rounds.privacy.leakage import non_private_cost
 from fedlocal.runs.results.result_files import SUMMARY
 from fedlocal.utils.reading import read_json
 
@@ -30,13 +30,13 @@ def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:
     return dataset.set_aside if target.startswith(OURS) or dataset.set_aside else None
 
 
-def learnt_by_data(dataset: Dataset) -> Iterator[Learnt]:
+def learnt_by_data(dataset: Dataset) -> Iterator[PrivacyCost]:
     """Yield the privacy cost of the preprocessing statistics of the clients' examples."""
     if dataset.learnt:
-        yield taken_exactly(dataset.learnt)
+        yield non_private_cost(dataset.learnt)
 
 
-def learnt_by_weights(cfg: DictConfig) -> Iterator[Learnt]:
+def learnt_by_weights(cfg: DictConfig) -> Iterator[PrivacyCost]:
     """Yield the privacy cost of the run behind the initial weights, if it had the same examples."""
     if cfg.model.initial_weights is None:
         return
@@ -49,7 +49,7 @@ def learnt_by_weights(cfg: DictConfig) -> Iterator[Learnt]:
         return
     report = summary.get("privacy") or {}
     epsilon = report.get("epsilon")
-    yield Learnt(
+    yield PrivacyCost(
         f"the initial weights, by the run on the same data in {folder}",
         inf if epsilon is None else float(epsilon),
         "weights trained on other data have no privacy cost",

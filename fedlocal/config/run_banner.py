@@ -15,7 +15,7 @@ from fedlocal.runs.results.devices import describe_devices
 from fedlocal.slots import Period
 from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
-from fedlocal.slots.period.around import Around, Grace
+from fedlocal.slots.period.around import Grace, PeriodWrapper
 from fedlocal.slots.period.divided import Divided
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.opt_in import opted_in
@@ -33,17 +33,21 @@ PERSONAL = (
 def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
     """Print the preprocessing of tabular data, and what the run trains; see `headline`.
 
-    `about` is the run's description, from `fedlocal.config.compose.about`.
+    `about` is the run's description, from `fedlocal.config.compose.describe_run`.
     """
     choices = about["choices"] | {"model": _network(about["choices"], about["config"]["model"])}
     notes = *_advise_on_split(job), *_evaluations(job, choices), *_memory(job, choices)
-    for line in (*_prepared(job), headline(job, choices), *notes):
+    for line in (*_describe_table(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
 
 
 def print_sweep_lines(job: Job) -> None:
     """Print the preprocessing of tabular data and the device, once per sweep."""
-    lines = *_prepared(job, alone=False), *_advise_on_split(job), describe_devices(job.simulation)
+    lines = (
+        *_describe_table(job, alone=False),
+        *_advise_on_split(job),
+        describe_devices(job.simulation),
+    )
     for line in filter(NOTICES.is_new, lines):
         print(visible(line), flush=True)
 
@@ -60,7 +64,7 @@ def _network(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
     return f"pretrained {name}" if model.get("pretrained") is True else name
 
 
-def _prepared(job: Job, alone: bool = True) -> tuple[str, ...]:
+def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
     """Return the lines that describe tabular data; a sweep's jobs may have different clients."""
     table = job.overview
     overview = () if table is None else table.lines(each=alone or table.natural)
@@ -127,7 +131,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     held_out = [] if sim.client_test is None else sim.client_test.rows
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
     note = PERSONAL if sim.has_personal and not held_out else ""
-    note += "" if (attack := attack_of(sim)) is None else f"; {_described(attack, choices)}"
+    note += "" if (attack := attack_of(sim)) is None else f"; {_describe_attack(attack, choices)}"
     examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")
     parameters = count_of(len(sim.start), "parameter", ",")
     return (
@@ -138,7 +142,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     )
 
 
-def _described(attack: Attack, choices: Mapping[str, str]) -> str:
+def _describe_attack(attack: Attack, choices: Mapping[str, str]) -> str:
     if isinstance(attack, NoAttack):
         return f"all clients are honest, and metrics over clients leave out {attack.names}"
     option = choices.get("attack", "own")
@@ -153,7 +157,7 @@ def _steps(period: Period) -> str:
         is_drawn = period.max_epochs is not None and opted_in(period, "steps", DrawsEpochs)
         most = f" to {period.max_epochs}" if is_drawn else ""
         return f"{period.epochs:g}{most} local epoch{'s' * (period.epochs != 1 or bool(most))}"
-    if isinstance(period, Around):
+    if isinstance(period, PeriodWrapper):
         return f"{'' if isinstance(period, Grace) else 'up to '}{_steps(period.within)}"
     if isinstance(period, Divided):
         return f"H={period.period} over {count_of(period.parts, 'round')}"

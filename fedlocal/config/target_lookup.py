@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any
 
 from fedlocal._compat.package_shadowing import full_name
-from fedlocal.config.errors import made, own_failure
+from fedlocal.config.errors import instantiate_group, own_failure
 from fedlocal.utils.checks import did_you_mean
 
 # Largest number of names that a refusal lists.
@@ -73,7 +73,7 @@ def function_of(place: str, part: Any) -> Any:
     Raises:
         ValueError: The class cannot be made from its keywords.
     """
-    make = made(place, part, _convert_="all", _partial_=True)
+    make = instantiate_group(place, part, _convert_="all", _partial_=True)
     if not isinstance(locate(place, part._target_), type):
         return make
     try:

@@ -283,9 +283,10 @@ def draw_batches(
     example twice; the rest of a permutation is skipped.
     """
     if len(chunks) == 1 and batch_size is not None and batch_size < len(chunks[0]):
-        return chunks[0][_shuffled(rng, len(chunks[0]), batch_size, steps)]
+        return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
     columns = [
-        pool[_cut(rng, len(pool), quota, steps)] for pool, quota in _pools(chunks, batch_size)
+        pool[_draw_batches(rng, len(pool), quota, steps)]
+        for pool, quota in _pools(chunks, batch_size)
     ]
     return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
@@ -307,7 +308,7 @@ def draw_pairs(
     if batch_size is not None and 2 * batch_size <= len(chunks[0]):
         pools = [(pool, min(quota, len(pool) // 2)) for pool, quota in _pools(chunks, batch_size)]
     columns = [
-        pool[_shuffled(rng, len(pool), 2 * quota, steps)].reshape(2 * steps, quota)
+        pool[_draw_shuffled_batches(rng, len(pool), 2 * quota, steps)].reshape(2 * steps, quota)
         for pool, quota in pools
     ]
     both = np.concatenate(columns, axis=1).reshape(steps, 2, -1)
@@ -370,13 +371,13 @@ def _pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]
     return [(pool, min(len(pool), int(share * len(pool) + 0.5))) for pool in joined]
 
 
-def _cut(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
+def _draw_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
     if quota == size:
         return np.broadcast_to(np.arange(size), (steps, size))
-    return _shuffled(rng, size, quota, steps)
+    return _draw_shuffled_batches(rng, size, quota, steps)
 
 
-def _shuffled(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
+def _draw_shuffled_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
     """Return whole batches, [steps, quota], out of fresh permutations of 0..size-1."""
     if size >= LARGE_POOL and RARE * steps * quota <= size:
         return _first_of_order(rng, size, steps * quota).reshape(steps, quota)

@@ -8,12 +8,12 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor, nn
 
-from fedlocal.config.compose import about, compose
+from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
 from fedlocal.rounds.messages.payload import pack_model, unpack_model
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.own_models import filled, own_models
+from fedlocal.runs.results.own_models import fill_model, own_models
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.run_result import unfilled_model
 from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
@@ -60,7 +60,7 @@ def keep_models(
     sim, plan, closing = node.sim, request.delivery.plan, content.config_records[CLOSING]
     params = _global_model(sim, content, plan.round_index)
     folder = _folder(home / MODELS, str(closing["name"]), request.run)
-    config = _for_predictions(about(compose(request.run_spec.overrides))["config"])
+    config = _for_predictions(describe_run(compose(request.run_spec.overrides))["config"])
     members = plan.members.tolist()
     is_shared = params is not None or len(members) == 1
     for client, (model, shared) in zip(members, _models(node, state, request, params), strict=True):
@@ -108,7 +108,7 @@ def _models(
         rows, parts = own_models(companion, sim, plan.members, members.states, rows, parts, end)
     model = unfilled_model(sim)
     for index, row in enumerate(rows):
-        yield filled(model, sim.objective.layout, row, take(parts, index)), row
+        yield fill_model(model, sim.objective.layout, row, take(parts, index)), row
 
 
 def _folder(models: Path, name: str, run: str) -> Path:

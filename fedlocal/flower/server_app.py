@@ -13,7 +13,7 @@ from flwr.serverapp import Grid, ServerApp
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
 from fedlocal.flower.message_memory import keep_freeing_messages
-from fedlocal.flower.server.server_run import Place, serve
+from fedlocal.flower.server.server_run import RunLocation, serve
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import record_first_version
@@ -58,7 +58,9 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
         with suppress(ValueError):  # composing the line reports unbalanced quotes
             if (given := with_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
                 line = shlex.join(given)
-        if not serve(grid, line, Place(own, name, sweep, sites, is_simulated="nodes" in config)):
+        if not serve(
+            grid, line, RunLocation(own, name, sweep, sites, is_simulated="nodes" in config)
+        ):
             break
 
 

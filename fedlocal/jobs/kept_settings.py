@@ -124,7 +124,11 @@ def _keep_data(
     version = began or first.versions["fedlocal"]
     is_former = _is_former(version) or _is_former(first.versions["fedlocal"])
     kept = [*(_keep_clients(cfg, {}) if is_former else ()), *_keep_added_keys(cfg, first)]
-    reading = None if READING in map(override_key, overrides) else _reading(cfg, first, version)
+    reading = (
+        None
+        if READING in map(override_key, overrides)
+        else _find_default_reading(cfg, first, version)
+    )
     if reading in (None, OmegaConf.select(cfg, READING)):
         return kept
     OmegaConf.update(cfg, READING, reading)
@@ -207,7 +211,7 @@ def _first_job(sweep: Path) -> Origin | None:
     return None
 
 
-def _reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
+def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
     """Return the default `dataset.reading` of the `version` that began the run `first`."""
     now, target = OmegaConf.select(cfg, READING), OmegaConf.select(cfg, f"dataset.{TARGET}")
     if now is None:

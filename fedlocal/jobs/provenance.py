@@ -142,8 +142,8 @@ def check_same(
     settings, code = other_settings(before, now, unread), other_code(before, now)
     if settings:
         raise ConfigError(
-            f"{folder} holds another run: {_listed(settings)}; give the same settings, or another"
-            " folder"
+            f"{folder} holds another run: {_join_differences(settings)}; give the same settings, or"
+            " another folder"
         )
     if before.files != now.files:
         raise ConfigError(
@@ -152,11 +152,13 @@ def check_same(
         )
     if code and strict:
         raise ConfigError(
-            f"{folder} holds a run of other code: {_listed(code)}; set checkpoint.strict=false to"
-            " resume it anyway"
+            f"{folder} holds a run of other code: {_join_differences(code)}; set"
+            " checkpoint.strict=false to resume it anyway"
         )
     if code:
-        warnings.warn(f"{folder} is resumed with changed code: {_listed(code)}", stacklevel=2)
+        warnings.warn(
+            f"{folder} is resumed with changed code: {_join_differences(code)}", stacklevel=2
+        )
 
 
 def is_upgrade(before: Origin, now: Origin) -> bool:
@@ -205,12 +207,12 @@ def is_bound(key: str) -> bool:
     return key in BOUND or not (key.partition(".")[0] in FREE or key in WAITING)
 
 
-def given(origin: Origin) -> list[str]:
+def select_bound_overrides(origin: Origin) -> list[str]:
     """Return the overrides that a resumed run must keep."""
     return [one for one in origin.overrides if is_bound(override_key(one))]
 
 
-def _listed(lines: list[str]) -> str:
+def _join_differences(lines: list[str]) -> str:
     more = [f"and {len(lines) - SHOWN} more"] if len(lines) > SHOWN else []
     return "; ".join(lines[:SHOWN] + more)
 
@@ -222,7 +224,7 @@ def code_sha256(origin: Origin) -> str:
 
 def other_settings(before: Origin, now: Origin, unread: Collection[str] = ()) -> list[str]:
     """Return the settings that differ between two runs and are not `unread`, a short line each."""
-    changes = _changes(_bound(before.config), _bound(now.config))
+    changes = _changes(_select_bound_settings(before.config), _select_bound_settings(now.config))
     return [f"{key}: {old} -> {new}" for key, old, new in changes if key not in unread]
 
 
@@ -236,7 +238,7 @@ def other_code(before: Origin, now: Origin) -> list[str]:
     ]
 
 
-def _bound(config: Mapping[str, Any]) -> dict[str, Any]:
+def _select_bound_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by their dotted keys."""
     settings = flatten(config)
     reported = OF_SITES if "dataset.own_client" in settings else ()

@@ -27,7 +27,7 @@ from fedlocal.report.listing import ERROR
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.run_loop import Progress, continued, has_all_rounds, run
+from fedlocal.rounds.run_loop import Progress, add_new_columns, has_all_rounds, run
 from fedlocal.runs.callbacks import Callbacks, Checkpoints, MetricsFile, StopAtSignal
 from fedlocal.runs.callbacks.progress_bar import progress_display
 from fedlocal.runs.callbacks.progress_checks import (
@@ -37,7 +37,7 @@ from fedlocal.runs.callbacks.progress_checks import (
     snapshot_keepers,
 )
 from fedlocal.runs.checkpoints.changed_draws import changed_draws
-from fedlocal.runs.checkpoints.checkpoint import copied_to, has_checkpoint, load_checkpoint
+from fedlocal.runs.checkpoints.checkpoint import copy_progress, has_checkpoint, load_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import has_same_settings, identity_of
 from fedlocal.runs.checkpoints.legacy_behavior import (
     record_legacy_behavior,
@@ -205,8 +205,8 @@ def _of_first_rank(
     """Return the progress of rank 0 on this process's device, which may be another GPU."""
     if device.type == "cpu":
         return from_first(runtime, progress)
-    received = from_first(runtime, progress and copied_to(progress, torch.device("cpu")))
-    return received and copied_to(received, device)
+    received = from_first(runtime, progress and copy_progress(progress, torch.device("cpu")))
+    return received and copy_progress(received, device)
 
 
 def resumable_progress(
@@ -251,7 +251,7 @@ def resumable_progress(
             f"{folder} holds another run: settings and code are the same, and {difference} differ;"
             f" an input file has changed{reader}. Restore that file, or run in another folder"
         )
-    progress = continued(job.simulation, saved.progress)
+    progress = add_new_columns(job.simulation, saved.progress)
     progress = charged_progress(folder, job, before, origin, progress, saved.identity.version)
     if saved.identity.version != now.version:
         unknown = ""

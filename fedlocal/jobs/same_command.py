@@ -9,7 +9,7 @@ from fedlocal._compat.recipes_v4 import LEGACY
 from fedlocal.config.baselines import override_key
 from fedlocal.config.named_clients import OPEN
 from fedlocal.config.unused_settings import unread
-from fedlocal.jobs.provenance import TARGET, Origin, given, same_part
+from fedlocal.jobs.provenance import TARGET, Origin, same_part, select_bound_overrides
 from fedlocal.utils.flat_config import flatten
 
 
@@ -42,7 +42,11 @@ def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
 
 def _by_key(origin: Origin) -> dict[str, str]:
     """Return the last override of each key that must stay, which is the one that counts."""
-    return {override_key(one): one.lstrip("+") for one in given(origin) if one != LEGACY}
+    return {
+        override_key(one): one.lstrip("+")
+        for one in select_bound_overrides(origin)
+        if one != LEGACY
+    }
 
 
 def _is_as_stored(cfg: DictConfig, key: str, stored: Mapping[str, Any]) -> bool:

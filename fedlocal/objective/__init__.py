@@ -1,17 +1,17 @@
 """The objective: a user's model and loss as pure functions of flat vectors."""
 
 from fedlocal.objective.checks.padding_check import padding_is_exact
-from fedlocal.objective.construction import Start, check_test, objective_of
+from fedlocal.objective.construction import BuiltObjective, check_test, objective_of
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import StepOptions
 from fedlocal.objective.steps.differentiation import clip_to_norm
 
 __all__ = [
+    "BuiltObjective",
     "Layout",
     "Loss",
     "Objective",
-    "Start",
     "StepOptions",
     "check_test",
     "clip_to_norm",

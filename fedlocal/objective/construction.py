@@ -29,7 +29,7 @@ from fedlocal.objective.checks.trial_examples import (
     probe_inputs,
     spread_examples,
     trial_size,
-    trimmed,
+    trim_examples,
 )
 from fedlocal.objective.checks.trimming_check import trimming_of
 from fedlocal.objective.class_means import with_class_means
@@ -53,7 +53,7 @@ from fedlocal.objective.network.model import (
     freeze,
     in_train_mode,
     share_tensors,
-    split,
+    split_parameters,
 )
 from fedlocal.objective.network.model import (
     place_model as placed_model,
@@ -70,7 +70,7 @@ from fedlocal.vectors.trees import BufferSpec
 FEWEST_COPIES = 6
 
 
-class Start(NamedTuple):
+class BuiltObjective(NamedTuple):
     """The objective of a run, and the model's initial values.
 
     Attributes:
@@ -95,7 +95,7 @@ def objective_of(
     dtype: torch.dtype | str | None,
     exchanged: ClassMeans | None = None,
     adapters: Adapters | None = None,
-) -> Start:
+) -> BuiltObjective:
     """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
 
     If `loss` is None, it is chosen from the targets: see `default_loss`. If clients exchange class
@@ -110,7 +110,7 @@ def objective_of(
     freeze(model, options.frozen)
     check_parameters(model)
     adapted = () if adapters is None else adapters.prepare(model)
-    shared, personal = split(model, options.personal)
+    shared, personal = split_parameters(model, options.personal)
     shared = replace(shared, adapters=adapted)
     named = dict(model.named_parameters())
     like = named[shared.names[0]]
@@ -125,7 +125,7 @@ def objective_of(
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
         ids = torch.from_numpy(rows).to(x.device)
-        return trimmed(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
+        return trim_examples(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
 
     def tried(rows: IntArray) -> tuple[Tensor, Tensor]:
         return examples(rows[: trial_size(steps.accumulate)])
@@ -152,7 +152,7 @@ def objective_of(
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:
         in_context = with_class_means(model, placed, exchanged, *examples(few))
-        shared, personal = split(model, shared.names + personal.names)
+        shared, personal = split_parameters(model, shared.names + personal.names)
         named = dict(model.named_parameters())
     layout = Layout(shared, personal, BufferSpec.from_names(traits.changed, model))
     objective = Objective(
@@ -187,9 +187,9 @@ def objective_of(
     )
     initial = shared.flat(named, like)
     rows = torch.from_numpy(few).to(x.device)
-    inputs, _ = trimmed(objective.trimming, x[rows], y[rows])
+    inputs, _ = trim_examples(objective.trimming, x[rows], y[rows])
     objective = isolate_evaluations(objective, initial, own, inputs)
-    start = Start(objective, initial, own)
+    start = BuiltObjective(objective, initial, own)
     check_gradient(*start, rows)
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
@@ -199,7 +199,7 @@ def objective_of(
     return start if objective.in_context is None else _tried_in_context(start, *examples(few))
 
 
-def _tried_in_context(start: Start, inputs: Tensor, targets: Tensor) -> Start:
+def _tried_in_context(start: BuiltObjective, inputs: Tensor, targets: Tensor) -> BuiltObjective:
     """Call the loss with a `LossContext`, and record whether it draws random numbers.
 
     Raises:
@@ -243,7 +243,7 @@ def _check_real(changed: tuple[str, ...], model: nn.Module) -> None:
             )
 
 
-def check_test(start: Start, x: Tensor, y: Tensor, name: str = "test") -> None:
+def check_test(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "test") -> None:
     """Check all test targets against the model's output, and try the loss on the first examples.
 
     Args:
@@ -257,7 +257,7 @@ def check_test(start: Start, x: Tensor, y: Tensor, name: str = "test") -> None:
     """
     objective, loss = start.objective, start.objective.loss
     model, count = deep_copy(objective.evaluated), trial_size(objective.accumulate)
-    first = trimmed(objective.trimming, objective.normalise(x[:count]), y[:count])
+    first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])
     dry_run = DryRun(model, loss, *first)
     try:
         with torch.no_grad():

@@ -21,7 +21,7 @@ from fedlocal.vectors.trees import Tree
 ContextLoss = Callable[[Tensor, Tensor, "LossContext | None"], Tensor]
 
 
-class Known(NamedTuple):
+class ClientContext(NamedTuple):
     """The client's tensors from which a `LossContext` is built.
 
     Attributes:
@@ -129,7 +129,7 @@ class LossContext:
         own: ForwardPass,
         parameters: dict[str, Tensor],
         target: Tensor,
-        known: Known,
+        known: ClientContext,
         other: Callable[[Tensor], OtherModel],
     ) -> None:
         """Build the context of one local step.
@@ -229,7 +229,7 @@ def _names(layers: dict[str, Layer]) -> str:
 
 
 def loss_in_trials(
-    loss: ContextLoss, known: Known, layers: dict[str, Layer], parameters: dict[str, Tensor]
+    loss: ContextLoss, known: ClientContext, layers: dict[str, Layer], parameters: dict[str, Tensor]
 ) -> Callable[[Tensor, Tensor], Tensor]:
     """Return (output, target) -> loss for dry runs; every model in its context is the same model.
 

@@ -28,9 +28,9 @@ from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import (
     choice_notes,
     data_notes,
-    finished,
     groups_of,
     repeat_notes,
+    select_finished,
     training_notes,
     with_contents,
 )
@@ -138,7 +138,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
         if options.heat is not None:
             raise ValueError(reason)
         heat, notes = None, [*notes, reason]
-    target, reason = _target(finished(groups) or groups, options.target)
+    target, reason = _target(select_finished(groups) or groups, options.target)
     priced = options.clock is not None and "seconds_per_example" in options.clock
     remarks = data_notes(runs) + training_notes(runs) + notes + _code_notes(groups)
     remarks += _step_notes(runs) + ([] if priced else _batch_notes(runs))

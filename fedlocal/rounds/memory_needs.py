@@ -1,13 +1,13 @@
 """Find the parts of a run that need every update, or every old client state, in memory."""
 
-from fedlocal.rounds.extensions.attack import Dishonest
-from fedlocal.rounds.extensions.availability import ComeAndGo
+from fedlocal.rounds.extensions.attack import ByzantineAttack
+from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.base import Extension, has_cohorts
 from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
-from fedlocal.rounds.extensions.guard import EndsDiverged, Guarded, LeavesOut
-from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Observes, Polls
+from fedlocal.rounds.extensions.guard import Guarded, SkipBadUpdates, StopOnDivergence
+from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Polls, SamplerFeedback
 from fedlocal.rounds.extensions.known_minimum import KnownMinimum
 from fedlocal.rounds.extensions.quorum import AtQuorum
 from fedlocal.rounds.extensions.regions import RegionLinks
@@ -24,11 +24,20 @@ from fedlocal.utils.opt_in import opted_in
 # Extensions that read no more of an update than its norm and its loss, and no old client state.
 # Classes are compared exactly: a subclass, like any extension of a user, may read everything.
 READ_NEITHER = (
-    *(AtQuorum, ComeAndGo, EndsDiverged, Epsilon, Failures, Guarded, KnownMinimum, Observes),
+    *(
+        AtQuorum,
+        AvailabilityFilter,
+        StopOnDivergence,
+        Epsilon,
+        Failures,
+        Guarded,
+        KnownMinimum,
+        SamplerFeedback,
+    ),
     *(Polls, RegionLinks, SentStacks, ServerTrains, StillBusy, TrainedTokens),
 )
 # Extensions that may read single updates, but no old client state.
-READ_UPDATES = (Diagnostics, Dishonest, WithinDeadline)
+READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
 
 
 def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
@@ -67,11 +76,11 @@ def _reads_updates(extension: Extension) -> bool:
 
 def _name(sim: Simulation, extension: Extension) -> str:
     """Return the setting that enables a built-in extension; else the extension's class name."""
-    if type(extension) is LeavesOut:
+    if type(extension) is SkipBadUpdates:
         return f"guard={extension.options.mode}"
     settings = {
         Diagnostics: "diagnostics",
-        Dishonest: "attack",
+        ByzantineAttack: "attack",
         EnoughUpdates: f"mixing={type(sim.strategy.mixing).__name__}",
         WithinDeadline: "deadline.late=next_round",
     }

@@ -66,7 +66,7 @@ def initial_progress(sim: Simulation) -> Progress:
     return Progress(initial_state(sim), [], [])
 
 
-def continued(sim: Simulation, progress: Progress) -> Progress:
+def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
     """Return the progress of a checkpoint, with empty cells for new columns."""
     columns = columns_of(sim)
     return progress._replace(

@@ -11,7 +11,7 @@ from typing import Any
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.privacy.checks import why_not_resumed
 from fedlocal.rounds.privacy.restarts import can_restart
-from fedlocal.rounds.run_loop import Progress, continued, initial_progress, run
+from fedlocal.rounds.run_loop import Progress, add_new_columns, initial_progress, run
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.runs.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
@@ -126,7 +126,7 @@ def resumed(sim: Simulation, folder: Path, every: int = 0) -> Progress:
             f"resume={folder} holds {done} rounds of this run, more than rounds={sim.rounds}; give"
             " at least as many, or another folder"
         )
-    progress = continued(sim, saved.progress)
+    progress = add_new_columns(sim, saved.progress)
     if saved.identity.version == now.version:
         return progress
     compared = "and so are its method and settings"

@@ -48,7 +48,7 @@ def all_rows(rows: Tree) -> Tree:
 
 
 @dataclass(frozen=True)
-class MadeWhenRead:
+class LazyAttribute:
     """An attribute that may be set to a stand-in, which `make` replaces when it is first read."""
 
     name: str

@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import about, compose
+from fedlocal.config.compose import compose, describe_run
 from fedlocal.jobs.kept_settings import keep_settings
 
 SIZES = [90, 60, 30, 20]
@@ -34,7 +34,7 @@ def sites(here):
 def split_of(line: str) -> tuple[str, list[int]]:
     composed = compose(line)
     job = build(composed.cfg)
-    return about(composed)["choices"]["partition"], [len(held) for held in job.partition]
+    return describe_run(composed)["choices"]["partition"], [len(held) for held in job.partition]
 
 
 def experiment(text: str) -> str:

@@ -7,7 +7,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.build import build
 from fedlocal.config.components import strategy_of
-from fedlocal.config.compose import about, compose, name_choices
+from fedlocal.config.compose import compose, describe_run, name_choices
 from fedlocal.config.unused_settings import ONLY_WITH, TOP, unread, with_lengths
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import groups_of
@@ -129,7 +129,7 @@ def test_a_setting_that_counts_with_another_one_does_nothing_without(key, caplog
 
 def test_names_and_trackers_have_what_was_used():
     run = compose("strategy=sign_sgd lr=0.3 H=5 steps=20")
-    told = about(run)
+    told = describe_run(run)
     assert told["name"] == "strategy=sign_sgd,lr=0.01,steps=20"
     assert (told["config"]["lr"], told["overrides"][1]) == (0.3, "lr=0.3")
     told["used"] = with_lengths(told["used"], build(run.cfg).simulation)

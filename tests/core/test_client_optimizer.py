@@ -12,7 +12,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 import fedlocal
 from fedlocal.config.client_optimizer import DEFINED_BY_SGD, unwrapped
 from fedlocal.config.components import companion_of
-from fedlocal.config.compose import about, compose
+from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.slots.inner import SGD, Adam, AdamW
 from tests.strategies_in_conf import CONF, NAMES, composed, strategy_of
@@ -183,7 +183,9 @@ def test_betas_have_no_effect_with_sgd(caplog):
 def test_a_run_stores_the_learning_rate_that_it_uses(line, lr, tmp_path):
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment/mine.yaml").write_text("# @package _global_\nlr: 0.1\n")
-    config = about(compose(f"{line.format(folder=tmp_path)} inner=adam rate=cosine"))["config"]
+    config = describe_run(compose(f"{line.format(folder=tmp_path)} inner=adam rate=cosine"))[
+        "config"
+    ]
     assert config["lr"] == config["strategy"]["lr"] == config["rate"]["lr"] == lr
 
 

@@ -18,7 +18,7 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.extensions.availability import Markov
-from fedlocal.rounds.extensions.base import Points
+from fedlocal.rounds.extensions.base import RoundHooks
 from fedlocal.rounds.extensions.contract import points_of
 from fedlocal.rounds.extensions.guard import leave_out
 from fedlocal.rounds.privacy import ClientPrivacy
@@ -47,7 +47,7 @@ def names(sim):
 
 
 def test_a_plain_run_has_the_guard_alone():
-    assert names(build(compose("rounds=1").cfg).simulation) == ["EndsDiverged"]
+    assert names(build(compose("rounds=1").cfg).simulation) == ["StopOnDivergence"]
     assert not any(points_of(build(compose("rounds=1 guard=off").cfg).simulation))
 
 
@@ -55,12 +55,28 @@ def test_one_order_whatever_is_given():
     line = "rounds=1 availability=markov deadline=late faults=dropout attack=sign_flip guard=skip"
     sim = build(compose(f"{line} diagnostics=true sampling=oort participation=0.5").cfg).simulation
     assert names(sim) == [
-        *("StillBusy", "Failures", "Dishonest", "LeavesOut", "WithinDeadline", "ComeAndGo"),
-        *("Observes", "Diagnostics"),
-    ]
+        "StillBusy", "Failures", "ByzantineAttack", "SkipBadUpdates", "WithinDeadline",
+        "AvailabilityFilter", "SamplerFeedback", "Diagnostics",
+    ]  # fmt: skip
+    # The digests of stored runs contain these names.
+    assert [repr(each).partition("(")[0] for each in sim.extensions] == [
+        "StillBusy", "Failures", "Dishonest", "LeavesOut", "WithinDeadline", "ComeAndGo",
+        "Observes", "Diagnostics",
+    ]  # fmt: skip
     assert (
         replace(sim, evaluate=replace(sim.evaluate, fine_tune_steps=1)).fine_tuning.extensions == ()
     )
+
+
+def test_a_users_extension_may_have_the_new_name_of_a_builtin_one():
+    class StopOnDivergence(Extension):
+        def columns(self, sim):
+            return {"mine": None}
+
+        def measure(self, sim, now, due):
+            return {"mine": 7.0}
+
+    assert simulate(extensions=[StopOnDivergence()]).history[-1]["mine"] == 7
 
 
 def watcher(calls, points):
@@ -77,8 +93,8 @@ def watcher(calls, points):
 def test_points_are_called_in_their_order_and_change_nothing():
     calls = []
     given = {"faults": DropOut(0.3), "deadline": Deadline(0.9), "guard": Guard("skip")}
-    watched = simulate(extensions=[watcher(calls, Points._fields)], **given)
-    assert calls == [*Points._fields] * 2
+    watched = simulate(extensions=[watcher(calls, RoundHooks._fields)], **given)
+    assert calls == [*RoundHooks._fields] * 2
     assert watched.params.equal(simulate(**given).params)
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from fedlocal import Clock
-from fedlocal.rounds.clock.overlap import timed
+from fedlocal.rounds.clock.overlap import resolve_timing
 from fedlocal.slots import Timing
 from fedlocal.slots.mixing import Median, WeightedMean
 from strategies import choco_sgd, d_psgd, diloco, local_sgd
@@ -49,7 +49,7 @@ def test_a_mixing_of_a_user_keeps_its_clock(caplog):
 @pytest.mark.parametrize("name", NAMES)
 def test_every_method_says_whether_it_waits(name):
     hidden = overlapped(strategy_of(name))
-    assert timed(hidden).timing is (Timing.OVERLAPPED if name in LATE else Timing.BARRIER)
+    assert resolve_timing(hidden).timing is (Timing.OVERLAPPED if name in LATE else Timing.BARRIER)
 
 
 def test_an_order_or_a_rule_may_decide_it():
@@ -60,4 +60,4 @@ def test_an_order_or_a_rule_may_decide_it():
         (choco_sgd(order="compress_first"), True),
         (replace(local_sgd(), mixing=Median()), True),
     ]:
-        assert (timed(overlapped(strategy)).timing is Timing.BARRIER) == waits
+        assert (resolve_timing(overlapped(strategy)).timing is Timing.BARRIER) == waits

@@ -12,7 +12,7 @@ import pytest
 
 import fedlocal
 from fedlocal.config.build import build
-from fedlocal.config.compose import about, compose
+from fedlocal.config.compose import compose, describe_run
 from fedlocal.jobs.run import run_job
 from fedlocal.utils.version import __version__
 from tests.deploy.hosts import LINK, deployed_hosts
@@ -32,7 +32,7 @@ def assert_bits_of_simulation(folder, overrides):
     """Each node trains one client, as `runtime=loop` does."""
     composed, here = compose(f"{overrides} runtime=loop"), folder.with_name("simulated")
     here.mkdir()
-    run_job(build(composed.cfg), here, about(composed), None)
+    run_job(build(composed.cfg), here, describe_run(composed), None)
     assert summary(folder)["params_sha256"] == summary(here)["params_sha256"]
 
 

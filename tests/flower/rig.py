@@ -12,7 +12,7 @@ from fedlocal.flower.inprocess import InProcessGrid, faultless
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.run_loop import advance
@@ -68,11 +68,11 @@ class Rig:
 
     def over_nodes(self) -> Simulation:
         run_spec = RunSpec("", run_digest(self.sim))
-        roll_call = RollCall(
+        registry = SiteRegistry(
             self.grid, run_spec, self.timeout_seconds, self.patience_seconds, "run"
         )
-        roll_call.meet(lambda count: count)
-        return replace(self.sim, population=FlowerNodes(roll_call))
+        registry.meet(lambda count: count)
+        return replace(self.sim, population=FlowerNodes(registry))
 
     def run(self) -> tuple[Simulation, RunState, Ledger]:
         with self.grid.running():

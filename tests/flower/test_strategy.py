@@ -11,7 +11,7 @@ from flwr.serverapp import ServerApp
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import about, compose
+from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.fedlocal_strategy import FedLocal
@@ -132,7 +132,7 @@ def test_the_server_app_leaves_the_same_folder(tmp_path):
     here, there = tmp_path / "here", tmp_path / "there"
     here.mkdir()
     composed = compose(overrides)
-    run_job(build(composed.cfg), here, about(composed), None)
+    run_job(build(composed.cfg), here, describe_run(composed), None)
     config = {"overrides": overrides, "folder": str(there), "sweep": ""}
     run_in_process(server_app, client_app, 3, config)
 
@@ -164,7 +164,7 @@ def dies_and_goes_on(tmp_path, monkeypatch, overrides, empty):
     here, there = tmp_path / "here", tmp_path / "there"
     here.mkdir()
     composed = compose(overrides)
-    run_job(build(composed.cfg), here, about(composed), None)
+    run_job(build(composed.cfg), here, describe_run(composed), None)
     # The nodes' folders outlive the run that is broken off.
     nodes = [{"state": str(tmp_path / f"node{i}")} for i in range(3)]
     config = {"overrides": overrides, "folder": str(there), "sweep": ""}

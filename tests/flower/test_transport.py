@@ -12,7 +12,7 @@ from fedlocal.flower.flower_internals import server_identity
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import BROKEN, DIFFERENT, with_sender, write_refusal
 from fedlocal.flower.server import site_registry
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.transport import NodesMissing, exchange
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
 
@@ -46,7 +46,7 @@ def test_numbers_are_those_of_flower():
 
 def test_a_run_says_once_for_whom_it_waits(capsys):
     empty = SimpleNamespace(get_node_ids=list, push_messages=list)
-    call = RollCall(empty, RunSpec("", ""), patience_seconds=9, names=["north", "south"])
+    call = SiteRegistry(empty, RunSpec("", ""), patience_seconds=9, names=["north", "south"])
     with pytest.raises(TimeoutError, match="no usable answer from sites north, south for 9 s"):
         call.meet(lambda count: count)
     assert capsys.readouterr().out == "waiting for sites north, south\n"
@@ -54,7 +54,7 @@ def test_a_run_says_once_for_whom_it_waits(capsys):
 
 def met(monkeypatch, replies, expected):
     monkeypatch.setattr(site_registry, "exchange", lambda *_: replies)
-    call = RollCall(SimpleNamespace(get_node_ids=replies.keys), RunSpec("", ""), 1, 0)
+    call = SiteRegistry(SimpleNamespace(get_node_ids=replies.keys), RunSpec("", ""), 1, 0)
     call.meet(lambda count: count, expected)
     return call
 

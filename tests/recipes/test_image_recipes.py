@@ -11,7 +11,7 @@ import torch
 import yaml
 from hydra.utils import instantiate
 
-from fedlocal.config.compose import about, compose
+from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.model import model_maker
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 
@@ -40,7 +40,7 @@ def swept(recipe):
 
 
 def values_of(run):
-    record = about(run)["published"]
+    record = describe_run(run)["published"]
     assert record["changed"] == []
     return [result["value"] for result in record["results"]]
 
@@ -75,7 +75,7 @@ def test_a_single_run_has_published_results_also_from_an_npz_file(recipe, values
 
 
 def test_the_alpha_of_fl_simulators_table_is_named_as_a_change():
-    record = about(composed(SIMULATOR, "strategy=fedavg partition.alpha=0.3"))["published"]
+    record = describe_run(composed(SIMULATOR, "strategy=fedavg partition.alpha=0.3"))["published"]
     assert record["changed"] == ["partition.alpha=0.3"]
     assert "partition.alpha=6, 3 and 1" in record["deviations"][0]
 

@@ -10,9 +10,9 @@ from scipy import stats
 from fedlocal.report.analysis.comparison_keys import contest_of
 from fedlocal.report.analysis.uncertainty import (
     Sample,
+    compare_paired,
     differences,
     may_be_equal,
-    paired,
     sign_flips,
 )
 from fedlocal.report.command import main as report
@@ -125,7 +125,7 @@ def test_one_method_does_not_differ_from_itself():
     results = np.round(360 * (0.9 + 0.01 * rng.standard_normal(12))) / 360
     halves = [[*map(sample, rng.permutation(results).reshape(2, 6))] for _ in range(100)]
     assert sum(sign_flips(differences(*two)) < 0.05 for two in halves) <= 10
-    assert sum(one.low <= 0 <= one.high for one in (paired(*two) for two in halves)) >= 90
+    assert sum(one.low <= 0 <= one.high for one in (compare_paired(*two) for two in halves)) >= 90
 
 
 def test_without_common_seeds_the_interval_is_welchs():

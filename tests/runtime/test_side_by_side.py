@@ -10,7 +10,7 @@ from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped, execution_plan, group_size, vmapped
 from fedlocal.runtime.round_parts import stretches
 from fedlocal.slots.period import Epochs
-from fedlocal.utils.threads import AHEAD, Stopped, go_on, in_order, side_by_side
+from fedlocal.utils.threads import AHEAD, Stopped, in_order, raise_if_cancelled, side_by_side
 from strategies import fedavg, scaffold
 from tests.large_cohorts import as_if_large
 
@@ -144,7 +144,7 @@ def test_an_error_ends_the_other_tasks(two_threads):
     def waits():
         try:
             while True:
-                go_on()
+                raise_if_cancelled()
         except Stopped:
             ended.append("second")
             raise
@@ -153,4 +153,4 @@ def test_an_error_ends_the_other_tasks(two_threads):
         side_by_side([fails, waits, waits])
     assert ended
     assert torch.get_num_threads() == 2
-    go_on()
+    raise_if_cancelled()

@@ -15,7 +15,7 @@ from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.extensions.order import extended
+from fedlocal.rounds.extensions.order import attach_extensions
 from fedlocal.rounds.memory_needs import single_update_readers
 from fedlocal.rounds.reset_buffers import are_reset, without_buffers
 from fedlocal.runtime import Loop, Vmapped
@@ -52,7 +52,9 @@ class Reads(Extension):
 
 
 def with_stack(sim):
-    return extended(sim, [each for each in sim.extensions if hasattr(each, "options")] + [Reads()])
+    return attach_extensions(
+        sim, [each for each in sim.extensions if hasattr(each, "options")] + [Reads()]
+    )
 
 
 def assert_same_bits(one, other):

@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
-from fedlocal.config.errors import made
+from fedlocal.config.errors import instantiate_group
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.runtime import Vmapped
 from tests.ragged import model_for, ragged_clients
@@ -30,7 +30,7 @@ def simulation(name, group, path, participation):
     options = OmegaConf.load(path)
     if path.stem == "trace":
         options.path = str(Path(__file__).with_name("trace.csv"))
-    part = {group: made(group, options, _convert_="all") or None}
+    part = {group: instantiate_group(group, options, _convert_="all") or None}
     method = part if group == "sampling" else {}
     around = part if group == "availability" else {}
     return prepare(

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from fedlocal.runtime.tracing.backends import as_it_is
+from fedlocal.runtime.tracing.backends import eager_backend
 from fedlocal.runtime.tracing.fast_functions import FUNCTIONS
 from fedlocal.runtime.tracing.trace import record
 
@@ -56,7 +56,7 @@ def test_a_loss_with_another_default_keeps_its_operation():
     loss = torch.nn.functional.binary_cross_entropy_with_logits
     logits, targets = torch.randn(5), torch.rand(5)
     graph, _ = record(loss, (logits, targets))
-    assert torch.equal(as_it_is(graph, [])(logits, targets)[0], loss(logits, targets))
+    assert torch.equal(eager_backend(graph, [])(logits, targets)[0], loss(logits, targets))
 
 
 @pytest.mark.parametrize(
@@ -68,6 +68,6 @@ def test_rows_are_copied_and_normalised_as_the_operations_do(rows):
         return picked, aten.index.Tensor(x, [None, rows]), picked.log_softmax(-2)
 
     graph, _ = record(function, (A, rows))
-    ours = as_it_is(graph, [])(A, rows)
+    ours = eager_backend(graph, [])(A, rows)
     assert all(map(torch.equal, ours, function(A, rows)))
     assert ours[0].untyped_storage().data_ptr() != A.untyped_storage().data_ptr()

@@ -8,7 +8,7 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.tracing.backends import as_it_is
+from fedlocal.runtime.tracing.backends import eager_backend
 from fedlocal.runtime.tracing.concatenations import in_parts
 from fedlocal.runtime.tracing.constant_folding import LARGEST, fold
 from fedlocal.runtime.tracing.graph_passes import lay_out, writes
@@ -19,7 +19,7 @@ from tests.usercode import plain
 
 
 def recorded(function):
-    return Traced(function, as_it_is)
+    return Traced(function, eager_backend)
 
 
 def test_one_tensor_in_two_places_is_two_arguments():

@@ -181,14 +181,14 @@ def test_a_single_call_changes_no_argument(overwritten):
 
 
 def test_an_interrupted_scan_changes_no_argument(monkeypatch, overwritten):
-    def go_on():
+    def raise_if_cancelled():
         if len(overwritten) == 3:
             raise Stopped
 
     given, steps = arguments(), traced(momentum)
     before = tree_map(torch.clone, given)
     with monkeypatch.context() as patch, pytest.raises(Stopped):
-        patch.setattr(trace, "go_on", go_on)
+        patch.setattr(trace, "raise_if_cancelled", raise_if_cancelled)
         steps.scan(*given)
     assert overwritten == [0, 2, 2] and equal(given, before)
     assert equal(steps.scan(*given), scan(momentum, *before))

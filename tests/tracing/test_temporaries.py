@@ -9,7 +9,7 @@ import fedlocal
 import strategies
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import large_updates
-from fedlocal.runtime.tracing.backends import as_it_is
+from fedlocal.runtime.tracing.backends import eager_backend
 from fedlocal.runtime.tracing.trace import Traced
 from tests.large_cohorts import PeakBytes
 
@@ -42,7 +42,7 @@ def widened(x, y):
 )
 def test_the_same_bits_in_fewer_vectors(function, vectors):
     given = torch.randn(2, large_updates.LARGE, generator=torch.Generator().manual_seed(0))
-    before, traced = given.clone(), Traced(function, as_it_is)
+    before, traced = given.clone(), Traced(function, eager_backend)
     traced(*given)
     with PeakBytes() as counted:
         found = traced(*given)

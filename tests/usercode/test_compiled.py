@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from fedlocal import simulate
-from fedlocal.objective.network.uncompiled import uncompiled
+from fedlocal.objective.network.uncompiled import unwrap_compiled
 from strategies import local_sgd
 
 
@@ -40,7 +40,7 @@ def test_the_numbers_are_those_of_the_model_inside(make):
 
 def test_attributes_are_those_of_the_model_inside():
     inside = nn.Dropout(0.1)
-    model = uncompiled(compiled(inside))
+    model = unwrap_compiled(compiled(inside))
     model.p = 0.5
     assert model.p == inside.p == 0.5 and not model.eval().training and not inside.training
 

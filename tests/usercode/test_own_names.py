@@ -21,7 +21,7 @@ import strategies
 from fedlocal._compat.member_clashes import later_members, meant, ours
 from fedlocal._compat.renames import FIRST_MEMBERS
 from fedlocal.rounds.clock import Clock, Law
-from fedlocal.rounds.clock.overlap import timed
+from fedlocal.rounds.clock.overlap import resolve_timing
 from fedlocal.slots import Component, Sampling, Switches, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import Proximal
@@ -270,7 +270,7 @@ def test_a_mixing_may_say_that_a_round_waits():
 
     for mixing, timing in ((Waiting(), Timing.BARRIER), (Numbered(), Timing.OVERLAPPED)):
         method = replace(METHOD, mixing=mixing, timing=Timing.OVERLAPPED)
-        assert timed(method).timing is timing
+        assert resolve_timing(method).timing is timing
 
 
 @pytest.mark.parametrize("name", FIRST_MEMBERS)

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedlocal import Deadline, simulate
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Period, Rate
-from fedlocal.slots.inner.around import Around
+from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.slots.period import Epochs
 from strategies import local_sgd, scaffold, vrl_sgd
 from tests.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
@@ -178,7 +178,7 @@ class Longer(Period):
 
 
 def with_rate(inner, rate):
-    if isinstance(inner, Around):
+    if isinstance(inner, OptimizerWrapper):
         return replace(inner, inner=with_rate(inner.inner, rate))
     return replace(inner, lr=rate)
 

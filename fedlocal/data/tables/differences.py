@@ -76,10 +76,10 @@ def between(
                 many.add(name)
     for name in [name for name in columns[:COLUMNS] if name not in many]:
         lone |= _lone(frame[name], owners, names)
-    return said(ranges, lone)
+    return mismatch_warnings(ranges, lone)
 
 
-def said(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list[str]:
+def mismatch_warnings(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list[str]:
     """Return warnings about disjoint ranges, and about categories that only some clients have."""
     found = {
         "ranges that do not overlap; are the units the same?": [

@@ -20,9 +20,9 @@ from fedlocal.data.tables.notation import Notation, with_names
 from fedlocal.data.tables.sheets import (
     check_columns,
     common_units,
+    duplicate_file_warnings,
     joined,
     owners_of_files,
-    say_twins,
 )
 from fedlocal.data.tables.target import find_target
 from fedlocal.data.tables.units import say_mixed
@@ -131,7 +131,7 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     free = [name for name in present if name not in left_out]
     inputs = [name for name in free if name not in (named.target, named.client)]
     used = [*inputs, *(str(name) for name in (named.target, named.split_by) if name is not None)]
-    for line in (*named.notation.unused(sheets, present), *say_twins(sheets)):
+    for line in (*named.notation.unused(sheets, present), *duplicate_file_warnings(sheets)):
         log.warning("%s: %s", path, line)
     naming = named.client, named.group
     sheets = [named.notation.applied(sheet, used, roles.texts, naming) for sheet in sheets]

@@ -5,7 +5,7 @@ import logging
 import numpy as np
 
 from fedlocal.data.tables.columns import listed, numbers_of
-from fedlocal.data.tables.differences import COLUMNS, apart, said, span_of
+from fedlocal.data.tables.differences import COLUMNS, apart, mismatch_warnings, span_of
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
 from fedlocal.data.tables.missing import CODES, say_codes
@@ -41,7 +41,7 @@ def losses(sheet: Sheet, made: Preparation) -> list[str]:
             if column.usual and name in sheet.units and name not in made.notation.units:
                 lines.append(f"{name} is in {sheet.units[name]}, and has no unit in {TRAINED}")
             ranges[name] = _apart(sheet, column, made.notation.units.get(name, ""))
-    return [*lines, *said(ranges, {})]
+    return [*lines, *mismatch_warnings(ranges, {})]
 
 
 def _apart(sheet: Sheet, column: Number, unit: str) -> str:

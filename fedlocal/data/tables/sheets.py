@@ -116,7 +116,7 @@ def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str,
     return {name: unit for name, unit in units.items() if unit}
 
 
-def say_twins(sheets: Sequence[Sheet]) -> list[str]:
+def duplicate_file_warnings(sheets: Sequence[Sheet]) -> list[str]:
     """Return a warning for each file that has the same table as an earlier file."""
     seen, lines = dict[str, Sheet](), []
     for sheet in sheets if len(sheets) > 1 else ():

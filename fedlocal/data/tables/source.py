@@ -16,10 +16,10 @@ from fedlocal.data.tables.rows import Roles, Rows, checked, read_rows
 from fedlocal.data.tables.sheets import (
     check_columns,
     common_units,
+    duplicate_file_warnings,
     files_of,
     joined,
     located,
-    say_twins,
     with_owner,
     with_shared_owners,
 )
@@ -141,7 +141,9 @@ class Source:
         bare = replace(known, columns=())
         sheets = [bare.adopted(sheet, *needed) for sheet in sheets]
         common_units(sheets, needed)
-        for line in say_twins([*rows.sheets, *sheets])[len(say_twins(rows.sheets)) :]:
+        for line in duplicate_file_warnings([*rows.sheets, *sheets])[
+            len(duplicate_file_warnings(rows.sheets)) :
+        ]:
             log.warning("%s", line)
         tests = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
         tests = tests.only(tests.frame[rows.target].notna().to_numpy(), f"no {rows.target}")

@@ -9,7 +9,7 @@ from fedlocal.flower.roster import FEWEST_SITES
 from fedlocal.flower.secure.only_sums import OnlySum, as_answers, refusal, round_weights
 from fedlocal.flower.secure.summands import OF_ROUND, of_uploads
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
-from fedlocal.rounds.extensions.availability import ComeAndGo
+from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.deadline import deadline_of
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import guard_of
@@ -70,7 +70,7 @@ def _obstacles(sim: Simulation) -> Iterator[str]:
         f"participation={sim.participation:g}": sim.participation < 1,
         "sampling": type(strategy.sampling) is not UniformSampling,
         "faults": sim.find(Failures),
-        "availability": sim.find(ComeAndGo),
+        "availability": sim.find(AvailabilityFilter),
         "deadline": deadline_of(sim).seconds,
         "a quorum": sim.find(AtQuorum),
     }

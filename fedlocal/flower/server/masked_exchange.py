@@ -19,7 +19,7 @@ from fedlocal.flower.secure.messages import (
 )
 from fedlocal.flower.server.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask
 from fedlocal.flower.server.round_requests import Request
-from fedlocal.flower.server.site_registry import LONGEST_PAUSE, RollCall
+from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.utils.arrays import FloatArray
 
 log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ class OutOfRange(Exception):
 class MaskedExchange:
     """The masked sums of a run. Each reply brings its site's offer for the next sum."""
 
-    roll_call: RollCall
+    registry: SiteRegistry
     _offers: dict[int, bytes] = field(default_factory=dict, init=False)
 
     def sum(
@@ -56,15 +56,15 @@ class MaskedExchange:
             NodesMissing, Stopped: See `fedlocal.flower.server.quorum.gather`.
             ConfigError: A site has lost the state of its clients.
         """
-        roll_call = self.roll_call
-        wait, attempts = Wait(roll_call, len(requests)), count(1)
+        registry = self.registry
+        wait, attempts = Wait(registry, len(requests)), count(1)
         while True:
-            missing = requests.keys() - roll_call.present() or self._collect_offers(requests)
+            missing = requests.keys() - registry.present() or self._collect_offers(requests)
             longest = LONGEST_PAUSE
             if not missing:
                 sums = self._attempt(requests, write, weights, shapes)
                 if not (missing := requests.keys() - self._offers.keys()):
-                    roll_call.mark_awaited(())
+                    registry.mark_awaited(())
                     return sums
                 # Some sites have already applied the change of the global model.
                 requests = {p: one._replace(whole=True) for p, one in requests.items()}
@@ -74,8 +74,8 @@ class MaskedExchange:
     def _collect_offers(self, requests: dict[int, Request]) -> set[int]:
         """Ask the sites that have no unused offer; return those that still have none."""
         asked = {p: one for p, one in requests.items() if p not in self._offers}
-        content = write_offer_request(self.roll_call.run_spec, self.roll_call.token)
-        replies = ask(self.roll_call, "train", asked, dict.fromkeys(asked, content))
+        content = write_offer_request(self.registry.run_spec, self.registry.token)
+        replies = ask(self.registry, "train", asked, dict.fromkeys(asked, content))
         for partition, reply in replies.items():
             self._read(partition, reply)
         return requests.keys() - self._offers.keys()
@@ -86,7 +86,7 @@ class MaskedExchange:
         """Use up the offers; the sum is valid if every site has a new offer afterwards."""
         terms = Terms([self._offers.pop(p) for p in sorted(requests)], weights)
         contents = {p: with_terms(content, terms) for p, content in write(requests).items()}
-        replies = ask(self.roll_call, "train", requests, contents)
+        replies = ask(self.registry, "train", requests, contents)
         sums = [np.zeros(shape, np.uint64) for shape in shapes]
         for partition, reply in replies.items():
             if (parts := self._read(partition, reply, shapes, terms.to_bytes())) is not None:
@@ -104,7 +104,7 @@ class MaskedExchange:
         self, partition: int, reply: RecordDict, shapes: Shapes = (), terms: bytes = b""
     ) -> list[Words] | None:
         """Return the numbers of a usable reply, and keep its offer."""
-        site = self.roll_call.sites[partition]
+        site = self.registry.sites[partition]
         if (refused := read_refusal(reply)) is not None:
             cause, text = refused
             if cause == LOST:

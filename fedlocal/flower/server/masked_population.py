@@ -17,7 +17,7 @@ from fedlocal.flower.server.masked_exchange import MaskedExchange, OutOfRange
 from fedlocal.flower.server.masked_rounds import MaskedRounds
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.round_requests import RemoteClients, round_requests
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.rounds.extensions.guard import Guarded, guard_of
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
@@ -26,11 +26,11 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import Tree
 
 
-def with_masks(sim: Simulation, roll_call: RollCall) -> Simulation:
+def with_masks(sim: Simulation, registry: SiteRegistry) -> Simulation:
     """Return a run that has passed `check_maskable`, with secure aggregation over these sites."""
     others = [each for each in sim.extensions if not isinstance(each, Guarded)]
-    extensions = MaskedRounds(guard_of(sim), roll_call.sites), *others
-    return replace(sim, population=MaskedNodes(roll_call), extensions=extensions)
+    extensions = MaskedRounds(guard_of(sim), registry.sites), *others
+    return replace(sim, population=MaskedNodes(registry), extensions=extensions)
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,7 +43,7 @@ class MaskedNodes(FlowerNodes):
         weights = round_weights(sim, state, plan)
         means, failed = self._means(sim, state, plan, of_uploads(sim), weights)
         counted = np.full(len(sim.clients), plan.round_index)
-        remote = state.clients._replace(machines=self.roll_call.machines(), counted=counted)
+        remote = state.clients._replace(machines=self.registry.machines(), counted=counted)
         return remote, as_answers(sim, means, weights, failed)
 
     def gradients(
@@ -62,13 +62,13 @@ class MaskedNodes(FlowerNodes):
 
     @cached_property
     def _exchange(self) -> MaskedExchange:
-        return MaskedExchange(self.roll_call)
+        return MaskedExchange(self.registry)
 
     def _means(
         self, sim: Simulation, state: RunState, plan: RoundPlan, summands: Summands, weights: Tensor
     ) -> tuple[Tree, NDArray[np.bool_]]:
         """Return the means, and which clients are at a site that has made them NaN, [K]."""
-        self.roll_call.check_stop()
+        self.registry.check_stop()
         requests = round_requests(sim, state.clients, plan)
         write, shares = partial(self.write_requests, sim, state), weights.cpu().double().numpy()
         shares = shares / shares.sum(1, keepdims=True)
@@ -77,5 +77,5 @@ class MaskedNodes(FlowerNodes):
             means, failed = summands.means(sums, sim.start), []
         except OutOfRange as error:
             means, failed = summands.filled(nan, sim.start), error.partitions
-        self.roll_call.save()
+        self.registry.save()
         return means, np.isin(partitions_of(len(sim.clients), len(requests)), failed)

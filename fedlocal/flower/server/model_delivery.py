@@ -12,7 +12,7 @@ from fedlocal.flower.node import FRESH, clients_of
 from fedlocal.flower.node_models import closing_records
 from fedlocal.flower.server.quorum import gather
 from fedlocal.flower.server.round_requests import Request, request_contents, round_requests
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import named
 from fedlocal.rounds.evaluations.evaluated_model import (
     consensus,
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 def deliver_models(
     sim: Simulation,
-    roll_call: RollCall,
+    registry: SiteRegistry,
     state: RunState,
     folder: Path,
     name: str,
@@ -38,13 +38,13 @@ def deliver_models(
 
     Args:
         sim: The run.
-        roll_call: Its sites.
+        registry: Its sites.
         state: Its state after the last round.
         folder: Its folder, with the model of that round.
         name: Name of the model's folder at the sites.
         is_finished: False if the run was stopped.
     """
-    sites, done = roll_call.sites, state.round_index
+    sites, done = registry.sites, state.round_index
     clients = {
         partition: clients_of(len(sim.clients), partition, len(sites))
         for partition, site in enumerate(sites)
@@ -57,18 +57,18 @@ def deliver_models(
     closing = closing_records(sim, name, done, is_finished, params)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
-        contents = request_contents(sim, state, roll_call.run_spec, requests, sites)
+        contents = request_contents(sim, state, registry.run_spec, requests, sites)
         return {p: RecordDict({**content, **closing}) for p, content in contents.items()}
 
     plan = evaluation_plan(state, np.concatenate([*clients.values()]))
     requests = round_requests(sim, state.clients, plan)
     written, _ = gather(
-        sim, roll_call, "evaluate", requests, write, lambda *_: True, least=0, may_reset=False
+        sim, registry, "evaluate", requests, write, lambda *_: True, least=0, may_reset=False
     )
     served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
     for partition in served:
         sites[partition].model_round = done
-    roll_call.save()
+    registry.save()
     if served:
         print(f"the model is in the node's folder models/ at {named(sites[p] for p in served)}")
     untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == FRESH).any()]

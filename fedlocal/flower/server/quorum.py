@@ -10,7 +10,7 @@ from flwr.app import RecordDict
 
 from fedlocal.flower.refusals import CHANGES, cause_of
 from fedlocal.flower.server.round_requests import Read, Request, settle
-from fedlocal.flower.server.site_registry import LONGEST_PAUSE, RollCall
+from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.flower.sites import named
 from fedlocal.flower.transport import exchange
 from fedlocal.rounds.simulation import Simulation
@@ -28,7 +28,7 @@ Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
 
 def gather(
     sim: Simulation,
-    roll_call: RollCall,
+    registry: SiteRegistry,
     kind: str,
     requests: dict[int, Request],
     write: Write,
@@ -40,7 +40,7 @@ def gather(
 
     Args:
         sim: The run.
-        roll_call: The sites.
+        registry: The sites.
         kind: Type of Flower's messages.
         requests: The request to each site, by partition.
         write: Writes the messages.
@@ -59,17 +59,17 @@ def gather(
     counted = {p for p, one in requests.items() if least is None or len(one.plan.members)}
     needed = len(counted) if least is None else min(least, len(counted))
     values, reached = dict[int, Any](), np.array([], dtype=np.int64)
-    pending, answered, wait = requests, set[int](), Wait(roll_call, needed)
+    pending, answered, wait = requests, set[int](), Wait(registry, needed)
     while pending:
-        present = roll_call.present()
+        present = registry.present()
         asked = {p: request for p, request in pending.items() if p in present}
-        replies = ask(roll_call, kind, asked, write(asked))
-        settled = settle(sim, asked, replies, read, roll_call.sites, may_reset)
+        replies = ask(registry, kind, asked, write(asked))
+        settled = settle(sim, asked, replies, read, registry.sites, may_reset)
         values |= settled.values
         reached = np.union1d(reached, settled.reached)
         for partition in asked.keys() - settled.again.keys():
             answered.add(partition)
-            roll_call.sites[partition].note_answer()
+            registry.sites[partition].note_answer()
         # These have said what they need, so they are asked again even if enough others answered.
         mended = {
             p for p, again in settled.again.items() if _is_mended(asked[p], again, replies.get(p))
@@ -80,51 +80,51 @@ def gather(
         elif not mended:
             is_failing = any(one.attempts >= ATTEMPTS for one in pending.values())
             wait.pause(counted & {*pending}, LONGEST_RETRY if is_failing else LONGEST_PAUSE)
-    roll_call.mark_awaited(())
+    registry.mark_awaited(())
     return values, reached
 
 
 class Wait:
     """The wait of one exchange for missing sites; the patience begins with the first pause."""
 
-    def __init__(self, roll_call: RollCall, needed: int) -> None:
-        self._roll_call, self._needed = roll_call, needed
+    def __init__(self, registry: SiteRegistry, needed: int) -> None:
+        self._registry, self._needed = registry, needed
         self._since: float | None = None
         self._seconds = 1.0
         self._awaited = set[int]()
 
     def pause(self, missing: set[int], longest: float) -> None:
         """Say whom the run waits for, and pause; raise NodesMissing after the patience."""
-        roll_call = self._roll_call
-        sites = [roll_call.sites[p] for p in sorted(missing)]
+        registry = self._registry
+        sites = [registry.sites[p] for p in sorted(missing)]
         self._since = monotonic() if self._since is None else self._since
-        if monotonic() - self._since >= roll_call.patience_seconds:
-            raise roll_call.missing_error(sites, self._needed)
+        if monotonic() - self._since >= registry.patience_seconds:
+            raise registry.missing_error(sites, self._needed)
         if missing != self._awaited:
             self._awaited = missing
-            roll_call.mark_awaited(missing)
-            roll_call.save()
+            registry.mark_awaited(missing)
+            registry.save()
             needed = count_of(self._needed, "site")
             log.warning("the round needs %s, and waits for %s", needed, named(sites))
-        roll_call.wait(self._seconds)
+        registry.wait(self._seconds)
         self._seconds = min(2 * self._seconds, longest)
 
 
 def ask(
-    roll_call: RollCall, kind: str, asked: dict[int, Request], contents: dict[int, RecordDict]
+    registry: SiteRegistry, kind: str, asked: dict[int, Request], contents: dict[int, RecordDict]
 ) -> dict[int, RecordDict]:
     """Return the replies that arrived, by partition."""
     if not asked:
         return {}
-    partitions = {roll_call.node_of(p): p for p in asked}
+    partitions = {registry.node_of(p): p for p in asked}
     by_node = {node: contents[p] for node, p in partitions.items()}
-    names = {node: f"site {roll_call.sites[p].name}" for node, p in partitions.items()}
+    names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(asked.values())).plan.round_index)
-    arrived = exchange(roll_call.grid, kind, by_node, group, roll_call.timeout_seconds, names)
+    arrived = exchange(registry.grid, kind, by_node, group, registry.timeout_seconds, names)
     replies = {partitions[node]: content for node, content in arrived.items()}
     for partition, content in replies.items():
         if cause_of(content) in CHANGES:
-            roll_call.dismiss(partition)
+            registry.dismiss(partition)
     return replies
 
 

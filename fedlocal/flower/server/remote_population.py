@@ -23,7 +23,7 @@ from fedlocal.flower.server.round_requests import (
     upload_reader,
 )
 from fedlocal.flower.server.site_data import DataChanged, unadopted
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import are_numbered
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import client_metrics
@@ -44,32 +44,30 @@ class FlowerNodes(OnSites):
     """Clients spread over W sites, in blocks of nearly equal size.
 
     Attributes:
-        roll_call: The sites and their nodes.
+        registry: The sites and their nodes.
         min_nodes: A round counts only with usable answers from so many sites, or from all that it
             asks. A method that needs every client always waits for all.
     """
 
-    roll_call: RollCall
+    registry: SiteRegistry
     min_nodes: int = 1
 
     @property
     def node_devices(self) -> tuple[str, ...]:
         """The device that each site has reported, [W]."""
-        return tuple(site.device for site in self.roll_call.sites)
+        return tuple(site.device for site in self.registry.sites)
 
     def init(self, sim: Simulation) -> RemoteClients:
         """See `Population.init`."""
-        roll_call = self.roll_call
-        return RemoteClients(
-            roll_call.token, roll_call.machines(), np.full(len(sim.clients), FRESH)
-        )
+        registry = self.registry
+        return RemoteClients(registry.token, registry.machines(), np.full(len(sim.clients), FRESH))
 
     def train(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
         """See `Population.train`."""
         uploads, reached = self._train(sim, state, plan, upload_reader(sim, plan))
-        remote = state.clients._replace(machines=self.roll_call.machines())
+        remote = state.clients._replace(machines=self.registry.machines())
         return count_uploads(sim, remote, plan, uploads, reached)
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
@@ -126,7 +124,7 @@ class FlowerNodes(OnSites):
         return {int(client): scores[client] for client in ids if client in scores}
 
     def _summary(self, sim: Simulation, ledger: Ledger) -> dict[str, Any]:
-        sites = self.roll_call.sites
+        sites = self.registry.sites
         entries: dict[str, Any] = {"sites": site_entries(sites, ledger.records, len(sim.clients))}
         if sim.clients.here is not None and not all(site.examples for site in sites):
             weights = zip(sites, sim.clients.counts.tolist(), strict=True)
@@ -138,17 +136,17 @@ class FlowerNodes(OnSites):
         return entries
 
     def _site_names(self, sim: Simulation) -> tuple[str, ...] | None:
-        sites = self.roll_call.sites
+        sites = self.registry.sites
         places = partitions_of(len(sim.clients), len(sites)).tolist()
         return None if are_numbered(sites) else tuple(sites[place].name for place in places)
 
     def _train(
         self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read
     ) -> tuple[dict[int, Any], IntArray]:
-        self.roll_call.check_stop()
+        self.registry.check_stop()
         least = None if needs_all_sites(sim) else self.min_nodes
         found = self._gather("train", sim, state, plan, read, least)
-        self.roll_call.save()
+        self.registry.save()
         return found
 
     def _gather(
@@ -165,16 +163,16 @@ class FlowerNodes(OnSites):
             round_requests(sim, state.clients, plan),
             partial(self.write_requests, sim, state),
         )
-        return gather(sim, self.roll_call, kind, requests, write, read, least)
+        return gather(sim, self.registry, kind, requests, write, read, least)
 
     def write_requests(
         self, sim: Simulation, state: RunState, requests: dict[int, Request]
     ) -> dict[int, RecordDict]:
         """Write the requests; raise DataChanged if a site has joined or has other data."""
-        roll_call = self.roll_call
-        if unadopted(roll_call):
+        registry = self.registry
+        if unadopted(registry):
             raise DataChanged
-        return request_contents(sim, state, roll_call.run_spec, requests, roll_call.sites)
+        return request_contents(sim, state, registry.run_spec, requests, registry.sites)
 
 
 def needs_all_sites(sim: Simulation) -> bool:

@@ -16,7 +16,7 @@ from fedlocal.flower.server.node_overrides import with_preparation
 from fedlocal.flower.server.remote_population import needs_all_sites
 from fedlocal.flower.server.round_requests import RemoteClients
 from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, load_sites, named
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.metrics import check_measured, empty_columns
@@ -29,10 +29,10 @@ from fedlocal.runs.results.result_files import SUMMARY
 log = logging.getLogger(__name__)
 
 
-def new_roll_call(
+def create_registry(
     job: Job, overrides: str, grid: Grid, patience_seconds: float, timeout_seconds: float = 600.0
-) -> RollCall:
-    """Return the roll call of a job that was built from these overrides, before any node is asked.
+) -> SiteRegistry:
+    """Return the registry of a job that was built from these overrides, before any node is asked.
 
     Raises:
         ValueError: The run reads a column that is empty in every row, or needs messages that do not
@@ -51,38 +51,38 @@ def new_roll_call(
         )
     run_spec = RunSpec(with_preparation(overrides), shared_digest(sim))
     own = outline(job.preparation)
-    return RollCall(grid, run_spec, timeout_seconds, patience_seconds, outline=own)
+    return SiteRegistry(grid, run_spec, timeout_seconds, patience_seconds, outline=own)
 
 
-def restore_sites(roll_call: RollCall, folder: Path) -> int:
-    """Give a roll call the token and the sites of the run in a folder; return its rounds so far.
+def restore_sites(registry: SiteRegistry, folder: Path) -> int:
+    """Give a registry the token and the sites of the run in a folder; return its rounds so far.
 
     Raises:
         FileRefused: A file is damaged.
     """
     saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
     if saved is None or not isinstance(remote := saved.progress.state.clients, RemoteClients):
-        roll_call.sites = load_sites(folder) if (folder / SUMMARY).exists() else []
+        registry.sites = load_sites(folder) if (folder / SUMMARY).exists() else []
         return 0
-    roll_call.token, roll_call.sites = remote.run, load_sites(folder)
-    if len(roll_call.sites) != len(remote.machines):
+    registry.token, registry.sites = remote.run, load_sites(folder)
+    if len(registry.sites) != len(remote.machines):
         # Earlier versions and Flower's engine store the sites only in the checkpoint.
-        roll_call.sites = [Site(str(one.partition), outline=one.outline) for one in remote.machines]
-    for site, machine in zip(roll_call.sites, remote.machines, strict=True):
+        registry.sites = [Site(str(one.partition), outline=one.outline) for one in remote.machines]
+    for site, machine in zip(registry.sites, remote.machines, strict=True):
         site.examples, site.is_awaited = machine.examples, False
     return len(saved.progress.history)
 
 
 def meet_sites(
-    job: Job, roll_call: RollCall, min_nodes: int | None, is_finished: bool = False
+    job: Job, registry: SiteRegistry, min_nodes: int | None, is_finished: bool = False
 ) -> None:
-    """Wait for the sites that a run needs to start, or to resume if the roll call has its sites.
+    """Wait for the sites that a run needs to start, or to resume if the registry has its sites.
 
     Raises:
         ConfigError: `min_nodes` does not suit the number of sites or the method.
         NodesMissing: Too few sites connect in time, or can run the job.
     """
-    sim, is_new = job.simulation, not roll_call.sites
+    sim, is_new = job.simulation, not registry.sites
     needs_all = needs_all_sites(sim) or is_masked(job)
     reason = needs_all_counts(sim) if is_new else ""
     if reason and min_nodes is not None:
@@ -96,10 +96,10 @@ def meet_sites(
             return count if reason or min_nodes is None else min_nodes
         return 0 if is_finished else count if needs_all else min_nodes or 1
 
-    roll_call.meet(needed, None if sim.clients.here is None else len(sim.clients))
+    registry.meet(needed, None if sim.clients.here is None else len(sim.clients))
     if is_new:
-        adopt_data(roll_call, 0)
-    late = [site for site in roll_call.sites if not site.examples]
+        adopt_data(registry, 0)
+    late = [site for site in registry.sites if not site.examples]
     if sim.clients.here is not None and late and not is_finished:
         log.warning("%s can join later; the next line counts one example for each", named(late))
 

@@ -11,21 +11,21 @@ from flwr.serverapp import Grid
 from omegaconf import DictConfig
 
 from fedlocal.config.build import Job, build
-from fedlocal.config.compose import Composed, about, compose
+from fedlocal.config.compose import Composed, compose, describe_run
 from fedlocal.config.unused_settings import with_lengths
 from fedlocal.flower.runtime import FlowerEngine, is_masked
 from fedlocal.flower.server.attendance import attendance_lines, site_entries
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.run_start import meet_sites, new_roll_call, restore_sites
+from fedlocal.flower.server.run_start import create_registry, meet_sites, restore_sites
 from fedlocal.flower.server.site_data import (
     DataChanged,
     adopt_data,
     build_with_counts,
     check_changes,
 )
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import SITES, STOP, Stopped
 from fedlocal.jobs.kept_settings import keep_settings
 from fedlocal.jobs.provenance import FILE, check_same, load_origin, origin_of
@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Place:
+class RunLocation:
     """The folder, names and kind of nodes of a run.
 
     Attributes:
@@ -70,7 +70,7 @@ class Place:
     is_simulated: bool
 
 
-def serve(grid: Grid, line: str, place: Place) -> bool:
+def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     """Run a line of overrides on the nodes of a grid; return False if the operator stopped it.
 
     Raises:
@@ -85,9 +85,9 @@ def serve(grid: Grid, line: str, place: Place) -> bool:
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     _warn_of_limits(job)
-    roll_call = new_roll_call(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
-    roll_call.names, roll_call.folder = place.site_names, None if place.is_simulated else folder
-    run = _ServerRun(job, composed, roll_call, engine.min_nodes, place)
+    registry = create_registry(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
+    registry.names, registry.folder = place.site_names, None if place.is_simulated else folder
+    run = _ServerRun(job, composed, registry, engine.min_nodes, place)
     try:
         run.train()
     except Stopped:
@@ -105,23 +105,23 @@ class _ServerRun:
 
     job: Job
     composed: Composed
-    roll_call: RollCall
+    registry: SiteRegistry
     min_nodes: int | None
-    place: Place
+    place: RunLocation
 
     def train(self) -> None:
         """Run to the last round; raise Stopped at the operator's request."""
-        folder, roll_call = self.place.folder, self.roll_call
+        folder, registry = self.place.folder, self.registry
         self._check_folder()
-        done, is_finished = restore_sites(roll_call, folder), (folder / SUMMARY).exists()
-        meet_sites(self.job, roll_call, self.min_nodes, is_finished)
+        done, is_finished = restore_sites(registry, folder), (folder / SUMMARY).exists()
+        meet_sites(self.job, registry, self.min_nodes, is_finished)
         if not is_finished:
             # Before a private run is charged for a restart.
-            check_changes(self.job, roll_call, done)
+            check_changes(self.job, registry, done)
         job, cfg = self._with_sites()
         while True:
             # The closing message needs the last checkpoint.
-            keep = any(site.keeps_models for site in roll_call.sites) or job.checkpoint.keep
+            keep = any(site.keeps_models for site in registry.sites) or job.checkpoint.keep
             kept = replace(job, checkpoint=replace(job.checkpoint, keep=keep))
             try:
                 run_job(kept, folder, self._about(cfg), self.place.sweep)
@@ -131,7 +131,7 @@ class _ServerRun:
 
     def finish(self) -> None:
         """Print the closing message, and give the model to the sites."""
-        folder, sites = self.place.folder, self.roll_call.sites
+        folder, sites = self.place.folder, self.registry.sites
         if (folder / "ledger.npz").exists():
             self._print_attendance(load_ledger(folder / "ledger.npz").records)
         if not any(site.keeps_models for site in sites):
@@ -151,7 +151,7 @@ class _ServerRun:
         print(f"stopped after round {len(progress.history)}; repeat the command to resume")
         self._print_attendance(progress.records)
         # An operator who stops the run does not want to wait for absent sites.
-        self.roll_call.patience_seconds = 0
+        self.registry.patience_seconds = 0
         try:
             result_of(job.simulation, progress, evaluate=False).save_files(folder)
         except (TimeoutError, DataChanged):
@@ -175,20 +175,20 @@ class _ServerRun:
 
     def _about(self, cfg: DictConfig) -> dict[str, Any]:
         """Describe the run; one that began without `runtime=flower` may resume with it."""
-        described, folder = about(self.composed._replace(cfg=cfg)), self.place.folder
+        described, folder = describe_run(self.composed._replace(cfg=cfg)), self.place.folder
         inner = described["config"]["runtime"].get("inner")
         is_plain = inner is not None and not is_masked(self.job)
-        if is_plain and (folder / FILE).exists() and self.roll_call.folder is not None:
+        if is_plain and (folder / FILE).exists() and self.registry.folder is not None:
             if load_origin(folder).config["runtime"] == inner:
                 described["config"]["runtime"] = inner
         return described
 
     def _with_sites(self) -> tuple[Job, DictConfig]:
         """Return the job on the sites as they are now, and its configuration."""
-        job, cfg = build_with_counts(self.job, self.composed.cfg, self.roll_call.sites)
-        sim = replace(job.simulation, population=FlowerNodes(self.roll_call, self.min_nodes or 1))
+        job, cfg = build_with_counts(self.job, self.composed.cfg, self.registry.sites)
+        sim = replace(job.simulation, population=FlowerNodes(self.registry, self.min_nodes or 1))
         if is_masked(job):
-            sim = with_masks(sim, self.roll_call)
+            sim = with_masks(sim, self.registry)
         if has_own_models(sim):
             sim = replace(sim, keep_best=None)
         job = replace(
@@ -206,13 +206,13 @@ class _ServerRun:
         """Build the job with the sites' present data, and make the checkpoint one of that job."""
         saved = self._checkpoint()
         done = 0 if saved is None else len(saved.progress.history)
-        check_changes(self.job, self.roll_call, done)
-        adopt_data(self.roll_call, done)
-        self.roll_call.save()
+        check_changes(self.job, self.registry, done)
+        adopt_data(self.registry, done)
+        self.registry.save()
         job, cfg = self._with_sites()
         if saved is not None:
             state = saved.progress.state
-            clients = state.clients._replace(machines=self.roll_call.machines())
+            clients = state.clients._replace(machines=self.registry.machines())
             progress = saved.progress._replace(state=state._replace(clients=clients))
             checkpoint = Checkpoint(identity_of(job.simulation), progress)
             save_checkpoint(self.place.folder / CHECKPOINT, checkpoint)
@@ -224,10 +224,10 @@ class _ServerRun:
     def _deliver(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
         sim, state = as_resumed(job.simulation, saved.progress), saved.progress.state
         folder, name = self.place.folder, self.place.name
-        return deliver_models(sim, self.roll_call, state, folder, name, is_finished)
+        return deliver_models(sim, self.registry, state, folder, name, is_finished)
 
     def _print_attendance(self, records: Sequence[RoundRecord]) -> None:
-        entries = site_entries(self.roll_call.sites, records, len(self.job.simulation.clients))
+        entries = site_entries(self.registry.sites, records, len(self.job.simulation.clients))
         for line in attendance_lines(entries, len(records)):
             print(visible(line), flush=True)
 

@@ -14,7 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.runtime import is_masked
-from fedlocal.flower.server.site_registry import RollCall
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, are_numbered
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.region_rows import initial_server
@@ -28,9 +28,9 @@ class DataChanged(Exception):
     """A site has joined or has other data, so the run must be built again."""
 
 
-def unadopted(roll_call: RollCall) -> list[tuple[Site, Greeting]]:
+def unadopted(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
     """Return the connected sites whose data are not those that the run uses."""
-    pairs = ((roll_call.sites[p], greeting) for p, greeting in sorted(roll_call.greetings.items()))
+    pairs = ((registry.sites[p], greeting) for p, greeting in sorted(registry.greetings.items()))
     return [
         (site, greeting)
         for site, greeting in pairs
@@ -38,12 +38,12 @@ def unadopted(roll_call: RollCall) -> list[tuple[Site, Greeting]]:
     ]
 
 
-def check_changes(job: Job, roll_call: RollCall, done: int) -> None:
+def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
     """Raise ConfigError if a site's data have changed in a run that cannot follow.
 
     `done` is the number of completed rounds.
     """
-    changed = [_change(site, now) for site, now in unadopted(roll_call) if site.examples]
+    changed = [_change(site, now) for site, now in unadopted(registry) if site.examples]
     if not changed:
         return
     if is_masked(job):
@@ -62,9 +62,9 @@ def check_changes(job: Job, roll_call: RollCall, done: int) -> None:
     )
 
 
-def adopt_data(roll_call: RollCall, done: int) -> None:
+def adopt_data(registry: SiteRegistry, done: int) -> None:
     """Make the data that the sites have now those of the run, after `done` rounds."""
-    for site, greeting in unadopted(roll_call):
+    for site, greeting in unadopted(registry):
         rows = greeting.machine.examples
         change = {"after_round": done, "rows_before": site.examples, "rows_after": rows}
         if site.examples:

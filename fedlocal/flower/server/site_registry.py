@@ -40,7 +40,7 @@ class _LeftOut:
 
 
 @dataclass(eq=False)
-class RollCall:
+class SiteRegistry:
     """The sites of a run and their present nodes.
 
     Attributes:

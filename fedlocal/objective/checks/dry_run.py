@@ -16,7 +16,7 @@ from fedlocal.data.arrays import short
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
-from fedlocal.objective.randomness.seeded_random import DrawingFunctions, seeded
+from fedlocal.objective.randomness.seeded_random import DrawingFunctions, seed_generators
 
 # torch's error message for an image whose number of channels does not match the layer.
 CHANNELS = re.compile(r"to have (\d+) channels, but got")
@@ -58,7 +58,7 @@ class DryRun:
     def trial(self) -> Trial:
         """Call model and loss; random numbers are the same in every call."""
         key = torch.tensor(KEY, device=self.inputs.device)
-        with torch.enable_grad(), seeded(key), DrawingFunctions(key.device) as drawing:
+        with torch.enable_grad(), seed_generators(key), DrawingFunctions(key.device) as drawing:
             output = self.output()
             return Trial(output, self._loss(output), drawing.found)
 

@@ -24,7 +24,7 @@ from fedlocal.objective.checks.dry_run import (
     failing_as,
 )
 from fedlocal.objective.randomness.random_ops import is_keyed
-from fedlocal.objective.randomness.seeded_random import DrawingOperations, seeded
+from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
 from fedlocal.utils.determinism import cudnn_mode
 
 # Number of inspections in which a global random state has to change before the model is refused.
@@ -105,7 +105,10 @@ def _traits(
             " detached, rounded, or made by argmax; nothing would be trained"
         )
     _check_leaves(trained, first.loss)
-    with seeded(torch.tensor(KEY, device=inputs.device)), DrawingOperations(inputs.device) as later:
+    with (
+        seed_generators(torch.tensor(KEY, device=inputs.device)),
+        DrawingOperations(inputs.device) as later,
+    ):
         gradients = trained.gradients(first.loss)
     _check_dense(gradients)
     check_pairing(loss, first.output.detach(), targets)

@@ -17,7 +17,9 @@ NUM_TRIAL_EXAMPLES = 8
 _FEWEST_TRIAL_EXAMPLES = 3
 
 
-def trimmed(trimming: Trimming | None, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+def trim_examples(
+    trimming: Trimming | None, inputs: Tensor, targets: Tensor
+) -> tuple[Tensor, Tensor]:
     """Return the examples of a trial, without the padding that they all have."""
     if trimming is None:
         return inputs, targets

@@ -17,7 +17,7 @@ from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.checks.dry_run import KEY, deep_copy
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.keyed_random import Keyed
-from fedlocal.objective.randomness.seeded_random import seeded
+from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.target_weights import padding_target
 from fedlocal.objective.steps.trimming import Trimming
 
@@ -149,7 +149,7 @@ def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
         return True
     model.zero_grad()
     # Activation checkpointing draws random numbers in the backward pass.
-    with torch.enable_grad(), seeded(torch.tensor(KEY, device=tokens.device)):
+    with torch.enable_grad(), seed_generators(torch.tensor(KEY, device=tokens.device)):
         output = _output(model, tokens)
         output.backward(torch.zeros_like(output))
     return any(each.grad.to_dense().any() for each in model.parameters() if each.grad is not None)
@@ -158,7 +158,7 @@ def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
 def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
     """Compute the output with the random numbers of sequences of `context` tokens."""
     key = torch.tensor(KEY, device=inputs.device)
-    with seeded(key), Keyed(key, None if context is None else (inputs.shape[1], context)):
+    with seed_generators(key), Keyed(key, None if context is None else (inputs.shape[1], context)):
         return model(inputs.clone())
 
 

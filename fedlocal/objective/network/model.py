@@ -14,7 +14,7 @@ from fedlocal.data.arrays import short
 from fedlocal.objective.checks.dry_run import deep_copy
 from fedlocal.objective.layout import match_names
 from fedlocal.objective.network.hub_kernels import without_hub_kernels
-from fedlocal.objective.network.uncompiled import is_compiled, uncompiled
+from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
 from fedlocal.objective.precision import DTYPES
 from fedlocal.utils.device import has_float64
 from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
@@ -136,7 +136,7 @@ def place_model(model: nn.Module, device: torch.device, dtype: torch.dtype | Non
     Raises:
         ValueError: A tensor is in float64, and the device has none.
     """
-    copied = cast(without_hub_kernels(uncompiled(deep_copy(model))), dtype)
+    copied = cast(without_hub_kernels(unwrap_compiled(deep_copy(model))), dtype)
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(
@@ -183,7 +183,7 @@ def first_names(model: nn.Module) -> dict[str, str]:
     return {name: first[id(parameter)] for name, parameter in every}
 
 
-def split(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSpec, ParamSpec]:
+def split_parameters(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSpec, ParamSpec]:
     """Return the layouts of the shared and of the personal parameters."""
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:

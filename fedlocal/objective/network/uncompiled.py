@@ -35,11 +35,11 @@ class Uncompiled(nn.Module):
             setattr(getattr(self, INSIDE), name, value)
 
 
-def uncompiled(model: nn.Module) -> nn.Module:
+def unwrap_compiled(model: nn.Module) -> nn.Module:
     """Remove `torch.compile` from a model and its submodules, which are replaced in place."""
     # Not `named_children`, which yields a module only once if it is registered twice.
     for name, child in [*model.named_modules(remove_duplicate=False)]:
-        if name and "." not in name and (plain := uncompiled(child)) is not child:
+        if name and "." not in name and (plain := unwrap_compiled(child)) is not child:
             model.add_module(name, plain)
     return Uncompiled(getattr(model, INSIDE)) if is_compiled(model) else model
 

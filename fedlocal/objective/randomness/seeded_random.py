@@ -19,7 +19,7 @@ _LOCK = RLock()
 
 
 @contextmanager
-def seeded(key: Tensor) -> Iterator[None]:
+def seed_generators(key: Tensor) -> Iterator[None]:
     """Seed torch's generators of the CPU and of the key's device; restore them afterwards.
 
     Args:

@@ -54,7 +54,7 @@ def token_blocks(batch: Batch, rows: slice, context: int) -> Iterator[tuple[Tens
     return (take((indices, mask), slice(at, at + size)) for at in range(0, len(indices), size))
 
 
-def accumulated(
+def accumulate_gradients(
     gradient: Callable[[Tensor, Tensor, Batch], StepGradient],
     examples: Divisible,
     batch: Batch,

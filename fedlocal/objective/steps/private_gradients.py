@@ -63,7 +63,7 @@ def of_each(function: Callable[..., tuple[Tensor, ...]], *examples: Tensor) -> t
         return tuple(torch.stack(parts) for parts in zip(*outcomes, strict=True))
 
 
-def joined(parts: Tree) -> Tensor:
+def join_vectors(parts: Tree) -> Tensor:
     """Return the vectors of a tree as one; a single one is not copied."""
     vectors = [*leaves(parts)]
     return vectors[0] if len(vectors) == 1 else torch.cat(vectors)

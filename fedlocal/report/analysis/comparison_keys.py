@@ -35,7 +35,7 @@ CONDITIONS = (
 OF_SOME_METHODS = ("outer_rate", "period")
 
 
-class Contest(NamedTuple):
+class ComparisonKeys(NamedTuple):
     """Varying keys: `contenders` identify the compared methods, `conditions` are the rest."""
 
     contenders: list[str]
@@ -56,7 +56,7 @@ class Contest(NamedTuple):
         return [places[values] for values in order]
 
 
-def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contest:
+def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> ComparisonKeys:
     """Split the varying keys into those of the compared methods and those of the conditions.
 
     A compared method is identified by the compared keys, the keys inside them, and what follows
@@ -71,7 +71,7 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contes
         ValueError: A compared key does not vary.
 
     >>> contest_of([{"strategy": s, "H": h} for s in "ab" for h in "15"])
-    Contest(contenders=['strategy'], conditions=['H'])
+    ComparisonKeys(contenders=['strategy'], conditions=['H'])
     """
     unnamed = varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
     named = varied_keys([*rows])
@@ -106,9 +106,9 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Contes
     contenders = sorted(filter(contends, keys), key=lambda key: key not in (NAME, *compared))
     rates = [key for key in keys if key not in contenders and _is_learning_rate(key)]
     others = [key for key in keys if key not in (*contenders, *rates)]
-    if rates and not _is_crossed(rows, Contest(contenders, others), rates):
-        return Contest([*contenders, *rates], others)
-    return Contest(contenders, [key for key in keys if key not in contenders])
+    if rates and not _is_crossed(rows, ComparisonKeys(contenders, others), rates):
+        return ComparisonKeys([*contenders, *rates], others)
+    return ComparisonKeys(contenders, [key for key in keys if key not in contenders])
 
 
 def own_keys(rows: Sequence[Settings]) -> list[str]:
@@ -139,11 +139,11 @@ def is_schedule(rows: Sequence[Settings], key: str) -> bool:
     return _root(key) == "rate" and not _is_learning_rate(key)
 
 
-def schedule_notes(rows: Sequence[Settings], contest: Contest) -> list[str]:
+def schedule_notes(rows: Sequence[Settings], contest: ComparisonKeys) -> list[str]:
     """Say if methods are not compared because they were given different schedules."""
     for key in (key for key in contest.conditions if is_schedule(rows, key)):
         others = [one for one in contest.conditions if not is_schedule(rows, one)]
-        if not _is_crossed(rows, Contest(contest.contenders, others), [key]):
+        if not _is_crossed(rows, ComparisonKeys(contest.contenders, others), [key]):
             first = contest.contenders[0]
             return [
                 f"runs with different schedules ({key}) are not compared, since a schedule can"
@@ -162,14 +162,14 @@ def _is_learning_rate(key: str) -> bool:
     return key.rpartition(".")[2] == "lr"
 
 
-def _is_crossed(rows: Sequence[Settings], contest: Contest, keys: Sequence[str]) -> bool:
+def _is_crossed(rows: Sequence[Settings], contest: ComparisonKeys, keys: Sequence[str]) -> bool:
     """Return whether some keys form a grid with the methods, perhaps with gaps.
 
     They do if in each condition one method ran with all values that any of them has.
     """
     # An unfinished run is a part of its grid.
     conditions = [key for key in contest.conditions if key != UNFINISHED]
-    for block in Contest(contest.contenders, conditions).blocks(rows):
+    for block in ComparisonKeys(contest.contenders, conditions).blocks(rows):
         tried: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
         for row in (rows[at] for at in block):
             tried.setdefault(values_of(row, contest.contenders), set()).add(values_of(row, keys))

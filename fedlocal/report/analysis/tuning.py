@@ -12,7 +12,7 @@ from fedlocal.report.analysis.final_metrics import direction
 from fedlocal.report.analysis.series import finals_of, last_value
 from fedlocal.report.overrides import labels
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.groups import finished
+from fedlocal.report.selection.groups import select_finished
 from fedlocal.utils.escaping import is_number
 
 USUAL = ("validation_accuracy", "validation_loss")
@@ -49,8 +49,8 @@ def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.
     """
-    notes = ["--best leaves out the unfinished runs"] * (len(finished(groups)) < len(groups))
-    if not (groups := finished(groups)):
+    notes = ["--best leaves out the unfinished runs"] * (len(select_finished(groups)) < len(groups))
+    if not (groups := select_finished(groups)):
         raise ValueError("--best chooses among finished runs, and there is none")
     varied = [key for key in groups[0].settings if len({one.settings[key] for one in groups}) > 1]
     if unknown := [key for key in keys if key not in varied]:

@@ -63,7 +63,7 @@ def differences(a: Sample, b: Sample) -> FloatArray:
     return np.array([np.mean(some) for some in by_pair.values()], dtype=np.float64)
 
 
-def paired(a: Sample, b: Sample) -> Difference:
+def compare_paired(a: Sample, b: Sample) -> Difference:
     """Return the mean difference and its t interval of 95 %.
 
     Over folds, whose training examples overlap, its variance is s² (1 / n + `overlap`).
@@ -82,7 +82,7 @@ def may_be_equal(a: Sample, b: Sample) -> bool:
 
     With fewer than two common seeds, Welch's interval is used.
     """
-    if (interval := paired(a, b)).pairs > 1:
+    if (interval := compare_paired(a, b)).pairs > 1:
         return interval.low <= 0 <= interval.high
     variances = [one.deviation**2 * (1 / one.size + one.overlap) for one in (a, b)]
     if min(a.size, b.size) < 2 or not sum(variances):

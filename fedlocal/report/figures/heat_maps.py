@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from fedlocal.report.analysis.comparable import accuracy_of
 from fedlocal.report.analysis.comparison_keys import own_keys
-from fedlocal.report.figures.lines import save_picture, wrapped
+from fedlocal.report.figures.lines import save_picture, wrap_label
 from fedlocal.report.overrides import labels, short_names
 from fedlocal.report.runs import Group
 from fedlocal.report.selection.groups import varied_settings
@@ -196,10 +196,10 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
     columns = min(IN_A_ROW, len(maps))
     rows = ceil(len(maps) / columns)
     # All maps have the same rows and columns.
-    beside, row_lines = _extent([wrapped(name, ROW) for name in maps[0].rows])
-    longest, below = _extent([wrapped(name, COLUMN) for name in maps[0].columns])
+    beside, row_lines = _extent([wrap_label(name, ROW) for name in maps[0].rows])
+    longest, below = _extent([wrap_label(name, COLUMN) for name in maps[0].columns])
     wide = max(3.2, 1.2 + beside + max(0.7, longest + 0.15) * len(maps[0].columns))
-    titles = [wrapped(one.title, int(wide / WIDE)) for one in maps]
+    titles = [wrap_label(one.title, int(wide / WIDE)) for one in maps]
     above = _extent(titles)[1]
     high = max(2.4, 0.8 + above + below + max(0.5, row_lines + 0.1) * len(maps[0].rows))
     figure = Figure(figsize=(wide * columns + 1, high * rows), layout="constrained")
@@ -224,9 +224,9 @@ def _extent(texts: list[str]) -> tuple[float, float]:
 def _map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
     values = [[cell.value if cell else float("nan") for cell in row] for row in one.cells]
     image = plot.imshow(values, cmap=color_map(sign), vmin=low, vmax=high, aspect="auto")
-    plot.set_xticks(range(len(one.columns)), [wrapped(name, COLUMN) for name in one.columns])
-    plot.set_yticks(range(len(one.rows)), [wrapped(name, ROW) for name in one.rows])
-    plot.set(xlabel=wrapped(one.column_key), ylabel=wrapped(one.row_key))
+    plot.set_xticks(range(len(one.columns)), [wrap_label(name, COLUMN) for name in one.columns])
+    plot.set_yticks(range(len(one.rows)), [wrap_label(name, ROW) for name in one.rows])
+    plot.set(xlabel=wrap_label(one.column_key), ylabel=wrap_label(one.row_key))
     for i, row in enumerate(one.cells):
         for j, cell in enumerate(row):
             if cell:

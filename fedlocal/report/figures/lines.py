@@ -7,7 +7,7 @@ from textwrap import wrap
 from typing import Any, NamedTuple
 
 from fedlocal.report.analysis.comparison_keys import (
-    Contest,
+    ComparisonKeys,
     Settings,
     contest_of,
     is_of_data,
@@ -156,7 +156,7 @@ def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANE
         each,
         names.labels(of_colours) if first else [""],
         [names.title(row, rest) for row in of_dashes],
-        [each[block[0]].panel for block in Contest([], panels).blocks(rows)],
+        [each[block[0]].panel for block in ComparisonKeys([], panels).blocks(rows)],
         _count(rows, panels[-1:]) if len(panels) > 1 else 0,
         unless_named(of_colours),
     )
@@ -217,7 +217,7 @@ def save_picture(figure: Any, path: Path) -> None:
     figure.savefig(path, dpi=dpi)
 
 
-def wrapped(label: str, longest: int = LONGEST) -> str:
+def wrap_label(label: str, longest: int = LONGEST) -> str:
     """Return a label for matplotlib, wrapped to a maximum line length."""
     lines = wrap(escaping.visible(label), longest, break_on_hyphens=False)
     return "\n".join(map(escaping.figure, lines))
@@ -241,9 +241,9 @@ def add_legend(figure: Any, lines: Sequence[Any], labels: Sequence[str], title: 
     place = "outside lower center" if figure.get_layout_engine() else "lower center"
     width, height = figure.get_size_inches()
     room = int(width * PER_INCH / rcParams["font.size"])
-    texts = [wrapped(label, min(LONGEST, room)) for label in labels]
+    texts = [wrap_label(label, min(LONGEST, room)) for label in labels]
     longest = max(len(line) for text in texts or [" "] for line in text.splitlines() or [""])
-    title = "\n".join(wrapped(line, room) for line in title.splitlines())
+    title = "\n".join(wrap_label(line, room) for line in title.splitlines())
     rows = ceil(len(texts) / max(1, room // (longest + BESIDE)))
     found = figure.legend(
         lines, texts, loc=place, ncols=ceil(len(texts) / rows) if rows else 1, title=title or None,

@@ -20,7 +20,7 @@ from fedlocal.report.analysis.series import (
     series,
 )
 from fedlocal.report.figures.axes import band, is_unseen, limit_losses, mark_values, set_scale
-from fedlocal.report.figures.lines import LINES, USUAL, Design, add_key, styles_of, wrapped
+from fedlocal.report.figures.lines import LINES, USUAL, Design, add_key, styles_of, wrap_label
 from fedlocal.report.overrides import labels, varied_keys
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import Group
@@ -240,13 +240,13 @@ def _figure(plot: Plot, design: Design) -> "Figure":
     _set_axes([*panels.values()], plot, wide - 0.2, high)
     for place, (title, panel) in enumerate(panels.items()):
         panel.grid(alpha=0.3)
-        panel.set_title(wrapped(title, int(15 * wide)), fontsize="small", pad=3)
+        panel.set_title(wrap_label(title, int(15 * wide)), fontsize="small", pad=3)
         panel.tick_params(labelsize="small", which="both")
         if place >= len(titles) - columns:
             panel.tick_params(labelbottom=True, which="both")
-            panel.set_xlabel(wrapped(plot.x_label, int(14 * wide)))
+            panel.set_xlabel(wrap_label(plot.x_label, int(14 * wide)))
         if place % columns == 0:
-            panel.set_ylabel(wrapped(plot.y_label, int(14 * high)))
+            panel.set_ylabel(wrap_label(plot.y_label, int(14 * high)))
     seen = {style: not is_unseen(line) for style, line in lines.items()}
     add_key(figure, styles, seen, plot.note)
     return figure

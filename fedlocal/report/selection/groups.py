@@ -155,7 +155,7 @@ def with_contents(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]
 
 def repeat_notes(groups: list[Group]) -> list[str]:
     """Say where folds are missing, or the groups have different seeds."""
-    notes, groups = list[str](), finished(groups)
+    notes, groups = list[str](), select_finished(groups)
     for group in groups:
         folds = {run.repeat.fold for run in group.runs}
         if min(folds) >= 0 and len(folds) < (
@@ -187,7 +187,7 @@ def groups_of(runs: list[FinishedRun]) -> list[Group]:
     return [Group(*one) for one in zip(names, settings, members, strict=True)]
 
 
-def finished(groups: list[Group]) -> list[Group]:
+def select_finished(groups: list[Group]) -> list[Group]:
     """Return the groups of finished runs."""
     return [group for group in groups if not is_unfinished(group.runs[0])]
 

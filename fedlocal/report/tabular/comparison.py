@@ -7,15 +7,20 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.analysis.comparison_keys import Contest, Settings, served_notes, values_of
+from fedlocal.report.analysis.comparison_keys import (
+    ComparisonKeys,
+    Settings,
+    served_notes,
+    values_of,
+)
 from fedlocal.report.analysis.final_metrics import Finals, direction
 from fedlocal.report.analysis.uncertainty import (
     LEVEL,
     Difference,
     Sample,
+    compare_paired,
     differences,
     holm,
-    paired,
     pairs_needed,
     sign_flips,
 )
@@ -64,7 +69,7 @@ class Comparison(NamedTuple):
 
 
 def compare(
-    finals: Finals, metrics: Sequence[str], contest: Contest, against: str | None = None
+    finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, against: str | None = None
 ) -> list[Comparison]:
     """Return the comparisons of each metric and condition.
 
@@ -95,7 +100,7 @@ def compare(
     return comparisons
 
 
-def _why_none(rows: list[Settings], contest: Contest) -> str:
+def _why_none(rows: list[Settings], contest: ComparisonKeys) -> str:
     """Return the message for a comparison in which no two methods share a condition."""
     contenders = ", ".join(contest.contenders)
     conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
@@ -108,7 +113,7 @@ def _why_none(rows: list[Settings], contest: Contest) -> str:
     )
 
 
-def _baseline(against: str, block: list[int], rows: list[Settings], contest: Contest) -> int:
+def _baseline(against: str, block: list[int], rows: list[Settings], contest: ComparisonKeys) -> int:
     """Return the method of a condition that has this whole name, or else this first value."""
     names = {at: _name(rows[at], contest) for at in block}
     found = [at for at in block if names[at] == against]
@@ -139,13 +144,13 @@ def _within(
     alone = [nan if folds else sign_flips(differences(*two)) for two in samples]
     needed = 0 if folds else pairs_needed(len(pairs))
     return [
-        Comparison(metric, rows[a], rows[b], paired(*two), one, p, needed)
+        Comparison(metric, rows[a], rows[b], compare_paired(*two), one, p, needed)
         for (a, b), two, one, p in zip(pairs, samples, alone, holm(alone), strict=True)
     ]
 
 
 def comparison_table(
-    comparisons: Sequence[Comparison], finals: Finals, contest: Contest, names: Names = PLAIN
+    comparisons: Sequence[Comparison], finals: Finals, contest: ComparisonKeys, names: Names = PLAIN
 ) -> PaperTable:
     """Return the table of comparisons; a difference is bold if its interval excludes 0."""
     plain, cells = [False] * len(comparisons), dict[int, tuple[str, str, str]]()
@@ -179,7 +184,7 @@ def comparison_table(
 
 
 def write_comparison(
-    comparisons: Sequence[Comparison], contest: Contest, table: PaperTable, into: Path
+    comparisons: Sequence[Comparison], contest: ComparisonKeys, table: PaperTable, into: Path
 ) -> None:
     """Write the numbers as .csv, and the table for print as .md and .tex."""
     rows = [_row(one, contest) for one in comparisons]
@@ -188,12 +193,12 @@ def write_comparison(
         table.write(into / f"comparison.{kind}")
 
 
-def _name(row: Settings, contest: Contest) -> str:
+def _name(row: Settings, contest: ComparisonKeys) -> str:
     first, *others = contest.contenders
     return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
 
 
-def _row(one: Comparison, contest: Contest) -> dict[str, Any]:
+def _row(one: Comparison, contest: ComparisonKeys) -> dict[str, Any]:
     a, b = _name(one.a, contest), _name(one.b, contest)
     numbers = one.interval._asdict() | {"p": one.p, "p_uncorrected": one.alone}
     fixed = {"metric": one.metric, "a": a, "b": b}

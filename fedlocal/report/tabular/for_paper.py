@@ -5,14 +5,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.report.analysis.by_client import CLIENT, by_client, predicted_metrics
-from fedlocal.report.analysis.comparison_keys import Contest, contest_of
+from fedlocal.report.analysis.comparison_keys import ComparisonKeys, contest_of
 from fedlocal.report.analysis.final_metrics import Finals
 from fedlocal.report.analysis.series import REGION_COSTS, costs_of
 from fedlocal.report.analysis.tuning import is_of_test
 from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
-from fedlocal.report.selection.groups import finished
+from fedlocal.report.selection.groups import select_finished
 from fedlocal.report.tabular.comparison import (
     Comparison,
     compare,
@@ -28,7 +28,7 @@ class Paper(NamedTuple):
     """Table of the results; the differences with their table, or none."""
 
     results: PaperTable
-    contest: Contest
+    contest: ComparisonKeys
     differences: Sequence[Comparison] = ()
     comparison: PaperTable | None = None
 
@@ -78,7 +78,7 @@ def for_paper(
     notes = _length_notes(groups, contest)
     if SCHEDULED_FOR in contest.conditions:
         notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
-    if len(finished(groups)) < len(groups):
+    if len(select_finished(groups)) < len(groups):
         notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
     if tuned is not None:
         keys = " and ".join(design.names.keys([*tuned.chosen[0]]).values())
@@ -90,14 +90,14 @@ def for_paper(
     paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
     if not design.compared:
         return paper
-    finals = finals._replace(groups=finished(groups))
+    finals = finals._replace(groups=select_finished(groups))
     differences = compare(finals, columns or scores[:1], contest, against)
     table = comparison_table(differences, finals, contest, design.names)
     table = table._replace(notes=[*table.notes, *notes])
     return paper._replace(differences=differences, comparison=table)
 
 
-def _length_notes(groups: list[Group], contest: Contest) -> list[str]:
+def _length_notes(groups: list[Group], contest: ComparisonKeys) -> list[str]:
     """Return a note if the methods of a condition took different numbers of steps or tokens."""
     for block in contest.blocks([group.settings for group in groups]):
         runs = [run for at in block for run in groups[at].runs if not run.diverged]

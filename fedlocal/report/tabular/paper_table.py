@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pandas as pd
 
 from fedlocal.report.analysis.comparison_keys import (
-    Contest,
+    ComparisonKeys,
     Settings,
     contest_of,
     served_notes,
@@ -113,7 +113,7 @@ def paper_table(
 def sweep_table(
     finals: Finals,
     metrics: Sequence[str],
-    contest: Contest,
+    contest: ComparisonKeys,
     across: Sequence[str] = (),
     names: Names = PLAIN,
 ) -> PaperTable:
@@ -138,7 +138,9 @@ def sweep_table(
     order = [place for block in blocks for place in block]
     places = {(values_of(rows[at], down), values_of(rows[at], across)): at for at in order}
     lines = [*dict.fromkeys(line for line, _ in places)]
-    tops = [values_of(rows[block[0]], across) for block in Contest([], [*across]).blocks(rows)]
+    tops = [
+        values_of(rows[block[0]], across) for block in ComparisonKeys([], [*across]).blocks(rows)
+    ]
     shared = len([key for key in contest.conditions if key in down])
     first = [*dict.fromkeys(line[:shared] for line in lines)]
     lines.sort(key=lambda line: first.index(line[:shared]))
@@ -252,7 +254,7 @@ def _bold(samples: Sequence[Sample], printed: Sequence[str], sign: int) -> list[
 
 
 def _notes(
-    finals: Finals, metrics: Sequence[str], contest: Contest, names: Names, table: PaperTable
+    finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, names: Names, table: PaperTable
 ) -> list[str]:
     groups, notes = finals.groups, list[str]()
     if repeats := repeats_of(groups):

@@ -69,7 +69,7 @@ def as_json(charts: Sequence[Chart]) -> Any:
     return Markup(f"[{','.join(str(to_json(one, validate=False)) for one in figures)}]")
 
 
-def packed(values: ArrayLike) -> dict[str, str]:
+def pack_numbers(values: ArrayLike) -> dict[str, str]:
     """Return numbers as plotly reads them in base64, with the seven digits of 32 bits."""
     return {"dtype": "f4", "bdata": b64encode(np.asarray(values, "<f4").tobytes()).decode()}
 
@@ -179,4 +179,9 @@ def _graph(one: GraphPicture) -> Chart:
 
 
 def _trace(points: np.ndarray, **more: Any) -> dict[str, Any]:
-    return {"type": "scatter", "x": packed(points[:, 0]), "y": packed(points[:, 1]), **more}
+    return {
+        "type": "scatter",
+        "x": pack_numbers(points[:, 0]),
+        "y": pack_numbers(points[:, 1]),
+        **more,
+    }

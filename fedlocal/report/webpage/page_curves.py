@@ -19,7 +19,7 @@ from fedlocal.report.figures.lines import (
     styles_of,
 )
 from fedlocal.report.runs import Group
-from fedlocal.report.webpage.page_charts import GRID, Chart, packed
+from fedlocal.report.webpage.page_charts import GRID, Chart, pack_numbers
 from fedlocal.utils.escaping import html, visible
 
 # Panels in a row, which a phone has room for, and the pixels of a row.
@@ -142,8 +142,8 @@ def _traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
     x, mean = np.array(one.x)[places], np.array(one.mean)[places]
     drawn = {
         "type": "scatter",
-        "x": packed(x),
-        "y": packed(mean),
+        "x": pack_numbers(x),
+        "y": pack_numbers(mean),
         "name": "<br>".join(map(html, wrap(visible(line.name), 40))),
         # A line of one point would not be seen.
         "mode": "lines+markers" if len(x) < 20 else "lines",
@@ -154,15 +154,15 @@ def _traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
     if not one.deviation:
         return [drawn]
     deviation = np.array(one.deviation)[places]
-    drawn["customdata"] = packed(deviation)
+    drawn["customdata"] = pack_numbers(deviation)
     drawn["hovertemplate"] = "%{y:.4g} ± %{customdata:.2g}<extra>%{fullData.name}</extra>"
     known = np.isfinite(mean) & np.isfinite(deviation)
     x, mean, deviation = x[known], mean[known], deviation[known]
     low = np.maximum(mean - deviation, floor)
     band = {
         "type": "scatter",
-        "x": packed(np.concatenate([x, x[::-1]])),
-        "y": packed(np.concatenate([mean + deviation, low[::-1]])),
+        "x": pack_numbers(np.concatenate([x, x[::-1]])),
+        "y": pack_numbers(np.concatenate([mean + deviation, low[::-1]])),
         "mode": "lines",
         "line": {"width": 0},
         "fill": "toself",

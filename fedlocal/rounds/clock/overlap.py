@@ -18,7 +18,7 @@ from fedlocal.slots.strategy import Strategy
 log = logging.getLogger(__name__)
 
 
-def timed(strategy: Strategy) -> Strategy:
+def resolve_timing(strategy: Strategy) -> Strategy:
     """Return a strategy with a barrier, if each round waits for the messages of the one before."""
     if strategy.timing is not Timing.OVERLAPPED or not _applies_at_once(strategy):
         return strategy

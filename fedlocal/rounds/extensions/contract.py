@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from fedlocal.rounds.extensions.base import Arrival, Extension, Outcome, Points, defined
+from fedlocal.rounds.extensions.base import Arrival, Extension, Outcome, RoundHooks, defined
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
@@ -16,7 +16,7 @@ from fedlocal.vectors.trees import leaves
 LEAVE_OUT = "fedlocal.rounds.extensions.guard.leave_out"
 
 
-def points_of(sim: Simulation) -> Points:
+def points_of(sim: Simulation) -> RoundHooks:
     """Return the methods that a run's extensions define, with checks around those of users."""
 
     def method(extension: Extension, point: str) -> Callable[..., Any]:
@@ -24,10 +24,10 @@ def points_of(sim: Simulation) -> Points:
         is_ours = call.__module__.startswith("fedlocal.")
         return call if is_ours else getattr(Checked(extension, point), point)
 
-    return Points(
+    return RoundHooks(
         *(
             tuple(method(each, point) for each in sim.extensions if defined(each, point))
-            for point in Points._fields
+            for point in RoundHooks._fields
         )
     )
 

@@ -12,6 +12,7 @@ from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.stable_repr import stored_as
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import leaves
 
@@ -48,8 +49,9 @@ class Polls(Extension):
         return now._replace(record=record, answers=now.answers._replace(reached=reached))
 
 
+@stored_as("Observes")
 @dataclass(frozen=True)
-class Observes(Extension):
+class SamplerFeedback(Extension):
     """Reports the outcome for each client of the round to a stateful sampling rule."""
 
     def is_in(self, sim: Simulation) -> bool:

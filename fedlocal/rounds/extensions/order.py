@@ -4,14 +4,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from difflib import get_close_matches
 
-from fedlocal.rounds.extensions.attack import Dishonest
-from fedlocal.rounds.extensions.availability import ComeAndGo
-from fedlocal.rounds.extensions.base import OF_COHORTS, Extension, Points, defined, has_cohorts
+from fedlocal.rounds.extensions.attack import ByzantineAttack
+from fedlocal.rounds.extensions.availability import AvailabilityFilter
+from fedlocal.rounds.extensions.base import OF_COHORTS, Extension, RoundHooks, defined, has_cohorts
 from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
 from fedlocal.rounds.extensions.diagnostics import NAMES, Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import Guarded
-from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Observes, Polls
+from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Polls, SamplerFeedback
 from fedlocal.rounds.extensions.quorum import AtQuorum
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.extensions.server_training import ServerTrains
@@ -20,6 +20,7 @@ from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.ledger import REGION_BYTES
 from fedlocal.rounds.metrics import OF_ROUNDS, columns_of
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.stable_repr import get_stored_name
 
 ORDER = (
     # It corrects the simulated seconds, which others read.
@@ -29,7 +30,7 @@ ORDER = (
     # A client that fails has no deadline to meet.
     Failures,
     # All extensions below see the forged messages.
-    Dishonest,
+    ByzantineAttack,
     # It corrects the bytes of the sampled clients, before others join them.
     SentStacks,
     # The deadline looks at all messages, also at those before the choice.
@@ -46,8 +47,8 @@ ORDER = (
     # It counts what the others have left.
     EnoughUpdates,
     # A lack of clients ends a run that has not diverged, and a round without any has no deadline.
-    ComeAndGo,
-    Observes,
+    AvailabilityFilter,
+    SamplerFeedback,
     TrainedTokens,
     Epsilon,
     Diagnostics,
@@ -60,12 +61,12 @@ IMPLIED = (
     SentStacks(),
     Polls(),
     EnoughUpdates(),
-    Observes(),
+    SamplerFeedback(),
     TrainedTokens(),
 )
 
 
-def extended(sim: Simulation, users: Sequence[Extension]) -> Simulation:
+def attach_extensions(sim: Simulation, users: Sequence[Extension]) -> Simulation:
     """Return the run with the active extensions among these, in their fixed order.
 
     Raises:
@@ -75,7 +76,7 @@ def extended(sim: Simulation, users: Sequence[Extension]) -> Simulation:
     for extension in sim.extensions:
         extension.check(sim)
     sim = replace(sim, extensions=tuple(each for each in sim.extensions if each.is_in(sim)))
-    names = [type(extension).__name__ for extension in sim.extensions]
+    names = [get_stored_name(extension) for extension in sim.extensions]
     for extension in of_users(sim):
         if names.count(name := type(extension).__name__) > 1:
             raise ValueError(f"two extensions are called {name}; give one class another name")
@@ -95,13 +96,13 @@ def _place(extension: Extension) -> int:
 
 def _check_own(sim: Simulation, extension: Extension) -> None:
     """Refuse an extension that would not be called, or would make the run's numbers wrong."""
-    name, points = f"extension {type(extension).__name__}", defined(extension, *Points._fields)
+    name, points = f"extension {type(extension).__name__}", defined(extension, *RoundHooks._fields)
     for method, value in vars(type(extension)).items():
-        meant = get_close_matches(method, Points._fields, 1, 0.85)
+        meant = get_close_matches(method, RoundHooks._fields, 1, 0.85)
         if meant and meant[0] not in points and callable(value) and not method.startswith("_"):
             raise ValueError(f"{name} has {method}, which is not called; did you mean {meant[0]}?")
     if not points:
-        raise ValueError(f"{name} has none of the methods {', '.join(Points._fields)}")
+        raise ValueError(f"{name} has none of the methods {', '.join(RoundHooks._fields)}")
     if sim.find(Epsilon) is not None and points != ["measure"]:
         raise ValueError(
             f"{name} has {points[0]}, which privacy does not account for; in a private run an"

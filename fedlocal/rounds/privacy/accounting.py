@@ -191,7 +191,7 @@ class KnownCohorts(CohortsOfOneSize):
         return without_sampling(noise, delta)
 
 
-class Learnt(NamedTuple):
+class PrivacyCost(NamedTuple):
     """A privacy cost outside training: something that a run learns from the clients' examples.
 
     what: A short description. epsilon: Its cost; infinite for a release without noise, None if it
@@ -222,7 +222,7 @@ class Account:
     noise: float
     delta: float
     facts: Mapping[str, Any] = field(default_factory=dict)
-    learnt: tuple[Learnt, ...] = ()
+    learnt: tuple[PrivacyCost, ...] = ()
     budget: float | None = None
 
     def epsilon(self, rounds: int) -> float | None:

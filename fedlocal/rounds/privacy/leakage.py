@@ -15,7 +15,7 @@ from torch import nn
 
 from fedlocal.data.loaders.flamby_heart import LEARNT as OF_HOSPITALS
 from fedlocal.data.loaders.vision.scaling import LEARNT as OF_IMAGES
-from fedlocal.rounds.privacy.accounting import Learnt
+from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.slots.period import Period
 
 if TYPE_CHECKING:
@@ -30,25 +30,25 @@ _REMEDIES = {
 }
 
 
-def taken_exactly(what: Sequence[str]) -> Learnt:
+def non_private_cost(what: Sequence[str]) -> PrivacyCost:
     """Return the infinite privacy cost of noise-free preprocessing statistics; see `Dataset`."""
     mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     named = ", ".join(what)
-    return Learnt(named, inf, _REMEDIES.get(named, mend))
+    return PrivacyCost(named, inf, _REMEDIES.get(named, mend))
 
 
-def learnt_before(sim: "Simulation") -> Iterator[Learnt]:
+def learnt_before(sim: "Simulation") -> Iterator[PrivacyCost]:
     """Yield the privacy costs of preprocessing statistics and of the loss's class weights."""
     if sim.clients.learnt:
-        yield taken_exactly(sim.clients.learnt)
+        yield non_private_cost(sim.clients.learnt)
     loss = sim.objective.loss
     parts = loss.modules() if isinstance(loss, nn.Module) else ()
     if any(getattr(part, "class_weights", None) == "balanced" for part in parts):
         mend = "loss.class_weights as a list of public numbers has no privacy cost"
-        yield Learnt("the number of examples of each class, used as class weights", inf, mend)
+        yield PrivacyCost("the number of examples of each class, used as class weights", inf, mend)
 
 
-def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iterator[Learnt]:
+def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iterator[PrivacyCost]:
     """Yield the privacy costs of choosing a round, or its length, by metrics on client data.
 
     Args:
@@ -65,24 +65,26 @@ def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iter
         examples = f"{column.partition('_')[0]} examples"
         if set_aside is None:
             mend = "there is no privacy cost if none of these examples belongs to a client"
-            yield Learnt(f"the choice of a round by {key}={column}, on the {examples}", None, mend)
+            yield PrivacyCost(
+                f"the choice of a round by {key}={column}, on the {examples}", None, mend
+            )
         elif column.startswith(tuple(set_aside)):
             mend = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
-            yield Learnt(
+            yield PrivacyCost(
                 f"the choice of a round by {key}={column}, on {examples} of the clients", None, mend
             )
 
 
-def _of_period(period: Period) -> Iterator[Learnt]:
+def _of_period(period: Period) -> Iterator[PrivacyCost]:
     """Yield the possible privacy cost of a custom period that does not name its metric column."""
     if type(period).observe is not Period.observe and period.column is None:
         mend = (
             "there is no privacy cost if the period reads neither losses nor accuracies of clients"
         )
-        yield Learnt(f"the metrics that period={type(period).__name__} reads", None, mend)
+        yield PrivacyCost(f"the metrics that period={type(period).__name__} reads", None, mend)
 
 
-def charged(sim: "Simulation", parts: Iterable[Learnt]) -> "Simulation":
+def add_privacy_costs(sim: "Simulation", parts: Iterable[PrivacyCost]) -> "Simulation":
     """Return the run with these privacy costs added to its accounting."""
     if sim.account is None:
         return sim

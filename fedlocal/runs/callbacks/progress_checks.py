@@ -143,7 +143,7 @@ class Duration(Callback):
         if self._start is None or self._first is None:
             self._first = now
             return
-        seconds = _unevaluated(now) - _unevaluated(self._first)
+        seconds = _subtract_evaluation_time(now) - _subtract_evaluation_time(self._first)
         evaluations = self._evaluations(run, self._start.round_index, run.round)
         # An evaluation may take longer than a round; one that comes late is not waited for.
         is_late = seconds >= PATIENCE or run.round >= run.rounds / 10
@@ -170,7 +170,7 @@ def _times(run: Snapshot) -> _Times:
     return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
 
-def _unevaluated(times: _Times) -> float:
+def _subtract_evaluation_time(times: _Times) -> float:
     return times.wall_seconds - times.evaluation_seconds
 
 

@@ -18,6 +18,7 @@ from fedlocal.runs.checkpoints.fingerprint import describe_loss, params_sha256
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.stable_repr import get_stored_name
 
 FILE = "settings.json"
 
@@ -55,7 +56,7 @@ def _describe_settings(sim: Simulation) -> dict[str, str]:
         "loss": describe_loss(objective.loss),
         **{name: getattr(sim, name) for name in ("batch_size", "participation", "seed", "clock")},
         **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
-        **{type(one).__name__: one for one in extensions},
+        **{get_stored_name(one): one for one in extensions},
     }
     return dict(pair for key, value in parts.items() for pair in _flatten(key, value))
 

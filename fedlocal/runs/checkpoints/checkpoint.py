@@ -120,10 +120,10 @@ def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
             if (member := archive.testzip()) is not None:
                 raise ValueError(f"the checksum of {member} is wrong")
         saved = _read_pickled(path) if is_pickled(path) else _read(path)
-    return saved._replace(progress=copied_to(saved.progress, device))
+    return saved._replace(progress=copy_progress(saved.progress, device))
 
 
-def copied_to(progress: Progress, device: torch.device) -> Progress:
+def copy_progress(progress: Progress, device: torch.device) -> Progress:
     """Return the progress with copies of its states on a device."""
 
     def placed(leaf: Any) -> Any:

@@ -242,10 +242,10 @@ def describe_loss(value: Any) -> str:
         return "{" + ", ".join(f"{key}: {describe_loss(each)}" for key, each in value.items()) + "}"
     if value is None or isinstance(value, bool | int | float | str):
         return repr(value)
-    return _named(value)
+    return _describe_object(value)
 
 
-def _named(value: Any) -> str:
+def _describe_object(value: Any) -> str:
     if hasattr(value, "__qualname__"):
         return f"{value.__module__}.{value.__qualname__}"
     kind = f"{type(value).__module__}.{type(value).__qualname__}"

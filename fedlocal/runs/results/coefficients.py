@@ -88,7 +88,7 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
             commonest.setdefault(terms[place].column, place)
     others = [place for place in range(len(terms)) if place not in commonest.values()]
     shares = Shares(clients, _independent(products, others))
-    fit = _in_units(_fitted(shares), [terms[place] for place in shares.columns])
+    fit = _in_units(_fit_model(shares), [terms[place] for place in shares.columns])
     groups, rows = _groups(clients), []
     too_few = 0 < groups < max(FEWEST_GROUPS, 2 * len(shares.columns))
     for place in others:
@@ -130,7 +130,7 @@ def _groups(clients: Clients) -> int:
     return count if count < len(clients.held) else 0
 
 
-def _fitted(shares: Shares) -> Fit:
+def _fit_model(shares: Shares) -> Fit:
     """Return the fit, with a cluster-robust covariance if the examples have groups."""
     fit, ties = newton(shares.sums, len(shares.columns)), shares.clients.ties
     if ties is None or not (groups := _groups(shares.clients)):

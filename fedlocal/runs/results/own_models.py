@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.data.examples import examples, placed
-from fedlocal.objective import Layout, Start, check_test
+from fedlocal.objective import BuiltObjective, Layout, check_test
 from fedlocal.objective.class_means import NAME as CLASS_MEANS
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import training_mode
@@ -82,7 +82,7 @@ def own_models(
     return fine_tuned(sim.adaptation, ids, *found, *when)
 
 
-def adapted(
+def adapt_model(
     model: nn.Module, sim: Simulation, given: Any, steps: int, lr: float | None, when: When
 ) -> nn.Module:
     """Return a copy of a model after plain local steps on other examples, in eval mode.
@@ -93,7 +93,7 @@ def adapted(
     check_whole("steps", steps, 1)
     objective, pixels = replace(sim.objective, in_context=None), sim.clients.pixels
     x, y = placed(*examples(given, NEW, pixels), objective.x, objective.y, NEW)
-    check_test(Start(objective, sim.start, sim.own), x, y, NEW)
+    check_test(BuiltObjective(objective, sim.start, sim.own), x, y, NEW)
     tuning = replace(sim, objective=objective).alone_on(Examples(x, y), ConstantPeriod(steps))
     if lr is not None:
         check_number("lr", lr, above=0)
@@ -105,16 +105,16 @@ def adapted(
     rows = [layout.flat(tensors, sim.start)[None] for layout in objective.layout]
     own = LocalParts(*(row if row.numel() else () for row in rows[1:]))
     models, own = fine_tuned(tuning, np.zeros(1, dtype=np.int64), rows[0], own, *when)
-    return filled(model, objective.layout, models[0], take(own, 0))
+    return fill_model(model, objective.layout, models[0], take(own, 0))
 
 
-def filled(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
+def fill_model(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
     """Return a copy of a model with these shared parameters [P], and the other parts if given."""
     return fill(deepcopy(model), layout, x, parts)
 
 
 def fill(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
-    """See `filled`; the model itself is changed and returned."""
+    """See `fill_model`; the model itself is changed and returned."""
     # The model may have cached values of its earlier parameters.
     with training_mode(model):
         for spec, values in given_parts(layout, x, parts):

@@ -57,11 +57,11 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
     for client in range(len(names)) if alone and len(names) <= MOST_CLIENTS else ():
         one = take(result.evaluated_models(np.array([client])), 0)
         models[names[client]] = expand(one, len(sets))
-    return _predicted(sim, sets, places, models)
+    return _predict_sets(sim, sets, places, models)
 
 
 @torch.no_grad()
-def _predicted(
+def _predict_sets(
     sim: Simulation, sets: list[Examples], places: Sequence[str], models: dict[str, Models | None]
 ) -> Predictions | None:
     targets = torch.cat([examples.y for examples in sets])

@@ -55,7 +55,7 @@ def save_pretrained(
         ValueError: The model contains no such model, or several.
     """
     model = _with_changes(model, changes) if changes else model
-    inner = _pretrained(model)
+    inner = _find_pretrained_module(model)
     is_peft = hasattr(inner, "peft_config")
     # "auto" asks the hub whether the vocabulary has grown.
     options = {"save_embedding_layers": False} if is_peft and has_stored_base(model) else {}
@@ -76,7 +76,7 @@ def save_pretrained(
         )
 
 
-def _pretrained(model: nn.Module) -> Any:
+def _find_pretrained_module(model: nn.Module) -> Any:
     """Return the outermost peft or Transformers module, which has `save_pretrained`."""
     found = [name for name, module in model.named_modules() if hasattr(module, "save_pretrained")]
     outer = [name for name in found[1:] if found[0] and not name.startswith(f"{found[0]}.")]
@@ -92,7 +92,7 @@ def _pretrained(model: nn.Module) -> Any:
 def _with_changes(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
     """Return a model whose adapters are the changes, each as its product with an identity."""
     model = share_tensors(model)
-    peft = _pretrained(model)
+    peft = _find_pretrained_module(model)
     names = {module: name for name, module in peft.get_base_model().named_modules()}
     for name, change in changes.items():
         layer: Any = model.get_submodule(name)

@@ -24,9 +24,9 @@ from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.results.own_models import (
-    adapted,
+    adapt_model,
     fill,
-    filled,
+    fill_model,
     given_parts,
     own_models,
     with_tied_names,
@@ -50,7 +50,7 @@ from fedlocal.runs.results.save_warnings import (
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
-from fedlocal.vectors.lazy_rows import LazyRows, MadeWhenRead, all_rows
+from fedlocal.vectors.lazy_rows import LazyAttribute, LazyRows, all_rows
 from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.shared_rows import unshared
 from fedlocal.vectors.trees import Tree, expand, take
@@ -184,7 +184,7 @@ class Result:
         count = len(self._rows)
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
-        return filled(self.model, self.layout, *self._parts_of(int(client)))
+        return fill_model(self.model, self.layout, *self._parts_of(int(client)))
 
     def _parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
         """Return the shared parameters [P] and the other parts of one client's model."""
@@ -218,7 +218,7 @@ class Result:
                 " strategies.local_sgd(lr, steps), 1)"
             )
         model = self.model if client is None else self.client_model(client)
-        return adapted(model, self.sim, (x, y), steps, lr, self._end)
+        return adapt_model(model, self.sim, (x, y), steps, lr, self._end)
 
     def personal_tensors(self) -> dict[str, Tensor]:
         """Return the clients' personal parameters and buffers by name, each [K, ...].
@@ -440,5 +440,5 @@ def averaged_buffers(result: Result) -> Tree:
 
 
 # Set after the class is made: a dataclass would take it for the default of the field.
-Result.client_params = MadeWhenRead("client_params", all_rows)  # type: ignore[assignment]
-Result.server_state = MadeWhenRead("server_state", unshared)  # type: ignore[assignment]
+Result.client_params = LazyAttribute("client_params", all_rows)  # type: ignore[assignment]
+Result.server_state = LazyAttribute("server_state", unshared)  # type: ignore[assignment]

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.clock.regions import region_ends
 from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
-from fedlocal.rounds.extensions.base import Points, defined
+from fedlocal.rounds.extensions.base import RoundHooks, defined
 from fedlocal.rounds.extensions.deadline import deadline_of
 from fedlocal.rounds.extensions.order import of_users
 from fedlocal.rounds.ledger import Ledger
@@ -53,6 +53,6 @@ def clock_decided(sim: Simulation) -> str:
         return "client availability depended on the simulated time"
     if sim.hooks.sampling_reads_seconds:
         return "client selection used the simulated seconds of each client"
-    if any(defined(each, *Points._fields[:-1]) for each in of_users(sim)):
+    if any(defined(each, *RoundHooks._fields[:-1]) for each in of_users(sim)):
         return "an extension could read the simulated time"
     return ""

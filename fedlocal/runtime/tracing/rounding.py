@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.fx import GraphModule, Interpreter, Node
 from torch.fx.node import map_aggregate, map_arg
 
-from fedlocal.runtime.tracing.graph_passes import counts_on_strides, writes
+from fedlocal.runtime.tracing.graph_passes import depends_on_strides, writes
 
 # A result may differ from that of the graph by this multiple of the graph's own error.
 _MARGIN = 8
@@ -69,7 +69,7 @@ def _is_within(difference: Tensor, factor: float, scale: Tensor) -> bool:
 def _in_float64(graph: GraphModule, inputs: Sequence[Tensor]) -> Sequence[Tensor] | None:
     """Return the graph's results in float64; None if that would be another computation."""
     # A copy in float64 has another memory layout, and does not pass on what is written to it.
-    return None if counts_on_strides(graph) or writes(graph) else _InFloat64(graph).run(*inputs)
+    return None if depends_on_strides(graph) or writes(graph) else _InFloat64(graph).run(*inputs)
 
 
 class _InFloat64(Interpreter):

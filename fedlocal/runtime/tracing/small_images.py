@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.fx import GraphModule, Node
 from torch.nn import functional as F
 
-from fedlocal.runtime.tracing.graph_passes import convolution_groups, counts_on_strides, writes
+from fedlocal.runtime.tracing.graph_passes import convolution_groups, depends_on_strides, writes
 
 aten = torch.ops.aten
 
@@ -30,7 +30,7 @@ def convolve_by_products(graph: GraphModule) -> None:
 
     A graph that writes into a tensor or depends on strides stays as it is.
     """
-    if writes(graph) or counts_on_strides(graph):
+    if writes(graph) or depends_on_strides(graph):
         return
     for node in graph.graph.nodes:
         if convolution_groups(node) != 1:

@@ -15,8 +15,9 @@ from torch import Tensor
 from fedlocal.slots.capabilities import ForwardsUpdates
 from fedlocal.slots.compress.base import Compressor, Field, OptionalField
 from fedlocal.slots.guarantees import Round
-from fedlocal.slots.inner.around import Around
+from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.stable_repr import stored_as
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 
@@ -135,8 +136,9 @@ class Stacks(FactorLink, ForwardsUpdates):
         return found
 
 
+@stored_as("BesideMerged")
 @dataclass(frozen=True)
-class BesideMerged(Around):
+class AdapterOnlyOptimizer(OptimizerWrapper):
     """A wrapper of a client optimizer that keeps no state for W and applies no decay to W."""
 
     spec: ParamSpec | None = field(default=None, repr=False)

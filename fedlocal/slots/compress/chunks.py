@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.compress.sparse import Sparse, TopK
-from fedlocal.slots.compress.wrappers import Around, QuantisedTopK, has_error_feedback
+from fedlocal.slots.compress.wrappers import CompressorWrapper, QuantisedTopK, has_error_feedback
 from fedlocal.utils.checks import check_whole
 from fedlocal.vectors.trees import ParamSpec, Tree
 
@@ -163,7 +163,7 @@ class ChunkedTopK(Compressor):
 
 
 @dataclass(frozen=True)
-class DCT(Around):
+class DCT(CompressorWrapper):
     """Apply a compressor to the orthonormal 2-D cosine transform (DCT-II) of each chunk.
 
     The coefficients take the positions of their chunk. A value that is 0 up to the rounding error

@@ -15,7 +15,12 @@ from fedlocal.slots.capabilities import TracksDirection
 from fedlocal.slots.compress.base import Compressor, Field, OptionalField
 from fedlocal.slots.compress.event_trigger import Triggered
 from fedlocal.slots.compress.quantise import TernGrad
-from fedlocal.slots.compress.wrappers import Around, ErrorFeedback, PerLayer, has_error_feedback
+from fedlocal.slots.compress.wrappers import (
+    CompressorWrapper,
+    ErrorFeedback,
+    PerLayer,
+    has_error_feedback,
+)
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
@@ -41,7 +46,7 @@ class ShiftState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Shifted(Around):
+class Shifted(CompressorWrapper):
     """Send m = C(v - h), then h <- h + rate m. `ShiftedMean` receives it, and adds the mean h.
 
     Attributes:

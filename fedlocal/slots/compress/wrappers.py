@@ -287,7 +287,7 @@ def link(
 
 
 @dataclass(frozen=True)
-class Around(Compressor):
+class CompressorWrapper(Compressor):
     """A wrapper that delegates its message, state and noise to another compressor."""
 
     compressor: Compressor
@@ -309,7 +309,7 @@ class Around(Compressor):
 
 
 @dataclass(frozen=True)
-class Contractive(Around):
+class Contractive(CompressorWrapper):
     """Scale a compressor by 1 / (1 + omega); this changes only unbiased compressors.
 
     With omega >= 1 an unscaled compressor may make v - C(v) larger than v, as random-k does, which

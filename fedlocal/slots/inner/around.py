@@ -15,7 +15,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 
 @dataclass(frozen=True)
-class Around(InnerOptimiser, Delegates):
+class OptimizerWrapper(InnerOptimiser, Delegates):
     """A wrapper that delegates to another client optimizer, except where a subclass overrides."""
 
     inner: InnerOptimiser
@@ -72,7 +72,7 @@ class Around(InnerOptimiser, Delegates):
 
 
 @dataclass(frozen=True)
-class Resized(Around):
+class Resized(OptimizerWrapper):
     """A wrapper that replaces an optimizer's learning rate with the constant `lr`."""
 
     lr: float

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.guarantees import Guarantee
-from fedlocal.slots.inner.around import Around
+from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
 
@@ -28,7 +28,7 @@ class IterateState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class WeightedIterate(Around):
+class WeightedIterate(OptimizerWrapper):
     """Iterate averaging: the result is the mean of the iterates x_t, weighted by (shift + t)^2.
 
     x_t is the model before local step t, counted from 0. The clients' means are averaged at the

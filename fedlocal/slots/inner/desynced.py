@@ -9,7 +9,7 @@ from torch import Tensor
 from fedlocal.slots.compress.base import OptionalField
 from fedlocal.slots.custom import find_custom
 from fedlocal.slots.guarantees import Guarantee, Round
-from fedlocal.slots.inner.around import Around
+from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, InnerOptimiser
 from fedlocal.slots.reads_sums import ReadsSums
 from fedlocal.utils.checks import check_whole
@@ -28,7 +28,7 @@ class DesyncedState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Desynced(Around, ReadsSums):
+class Desynced(OptimizerWrapper, ReadsSums):
     """A wrapper that keeps an optimizer's buffers and averages each one every n rounds.
 
     In such a round the buffer is uploaded with the update, and its mean is sent with the next
@@ -99,7 +99,7 @@ def rounds_between(inner: InnerOptimiser) -> tuple[int, ...]:
     """Return the rounds between two transfers of each part of a report; () if always sent."""
     if isinstance(inner, Desynced):
         return inner.every
-    return rounds_between(inner.inner) if isinstance(inner, Around) else ()
+    return rounds_between(inner.inner) if isinstance(inner, OptimizerWrapper) else ()
 
 
 def _sent(due: Tensor, buffer: Tensor) -> OptionalField:

@@ -31,9 +31,9 @@ from fedlocal.slots.mixing.graph_kinds import (
 from fedlocal.slots.mixing.topology import (
     Matrix,
     drawn_links,
+    find_unreachable_pair,
     linked,
     read_matrix,
-    unheard,
     weigh,
 )
 from fedlocal.utils.checks import did_you_mean
@@ -269,7 +269,7 @@ def check_graph(
         raise ValueError(f"graph={graph}: no weight may be negative, got {least:.4g}")
     # The links of all rounds together; a weight of rounding errors is none.
     union = reduce(add, (abs(matrix.T) > ROUNDING for matrix in matrices))
-    if (pair := unheard(union)) is not None:
+    if (pair := find_unreachable_pair(union)) is not None:
         raise ValueError(
             f"graph={graph} is not connected: node {pair[1]} is not reachable from node {pair[0]};"
             " add links"

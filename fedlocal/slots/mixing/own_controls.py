@@ -8,7 +8,7 @@ from torch import Tensor
 from fedlocal.vectors.trees import Tree, repeat, tree_map
 
 
-class Own(NamedTuple):
+class PerClient(NamedTuple):
     """A per-client part of a correction's control, which is sent with the client's model.
 
     value: [...] in `Correction.control` and on a client; on the server one row per client, [K,
@@ -19,8 +19,10 @@ class Own(NamedTuple):
 
 
 def has_own(control: Tree) -> bool:
-    """Return whether a part of the control is `Own`."""
-    return isinstance(control, Own) or (isinstance(control, tuple) and any(map(has_own, control)))
+    """Return whether a part of the control is `PerClient`."""
+    return isinstance(control, PerClient) or (
+        isinstance(control, tuple) and any(map(has_own, control))
+    )
 
 
 def map_own(
@@ -29,8 +31,8 @@ def map_own(
     *rest: Tree,
     common: Callable[[Tensor], Tensor] = lambda tensor: tensor,
 ) -> Tree:
-    """Apply `own` to the controls' `Own` parts, and `common` to the first control's other parts."""
-    if isinstance(control, Own):
+    """Apply `own` to all `PerClient` parts, and `common` to the first control's other parts."""
+    if isinstance(control, PerClient):
         return tree_map(own, control, *rest)
     if not isinstance(control, tuple):
         return common(control)

@@ -137,7 +137,7 @@ def random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array"
             rows = [row[row > node] for node, row in enumerate(rows)]
         senders = np.repeat(np.arange(nodes), [len(row) for row in rows])
         links = linked(nodes, senders, np.concatenate(rows), both_ways=not directed)
-        if unheard(links) is None:
+        if find_unreachable_pair(links) is None:
             return links
     raise ValueError(
         f"none of {DRAWS} random graphs with p={p} on {nodes} nodes was connected; a p above"
@@ -145,7 +145,7 @@ def random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array"
     )
 
 
-def unheard(links: "csr_array") -> tuple[int, int] | None:
+def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
     """Return two nodes with no path from the first to the second; None if there are none."""
     from scipy.sparse.csgraph import breadth_first_order
 

@@ -24,7 +24,7 @@ Kind = TypeVar("Kind")
 
 
 @dataclass(frozen=True)
-class Around(Period):
+class PeriodWrapper(Period):
     """A wrapper that delegates steps, state and guarantees to `period`, a `Period` or a number."""
 
     period: int | Period
@@ -74,7 +74,7 @@ class Around(Period):
 
 
 @dataclass(frozen=True)
-class BySpeed(Around, ScalesSteps):
+class BySpeed(PeriodWrapper, ScalesSteps):
     """Local steps in proportion to each client's mean speed, so that compute times are similar.
 
     The fastest client of the run takes the number of steps that `period` gives, and every client
@@ -103,7 +103,7 @@ class BySpeed(Around, ScalesSteps):
 
 
 @dataclass(frozen=True)
-class Grace(Around, GroupsArrivals):
+class Grace(PeriodWrapper, GroupsArrivals):
     """A grace period: asynchronous clients that arrive within `seconds` restart together.
 
     The grace period begins with the first arrival, and ends after `seconds` or when all clients
@@ -124,7 +124,7 @@ class Grace(Around, GroupsArrivals):
 
 
 @dataclass(frozen=True)
-class Quorum(Around, EndsAtQuorum):
+class Quorum(PeriodWrapper, EndsAtQuorum):
     """End a round `grace` seconds after a quorum of clients has finished its local steps.
 
     The other clients then send their partial work; a client that has not completed one step sends
@@ -178,7 +178,7 @@ class Quorum(Around, EndsAtQuorum):
 def layers(period: Period) -> Iterator[Period]:
     """Yield a period and the periods that it wraps, the outermost first."""
     yield period
-    if isinstance(period, Around):
+    if isinstance(period, PeriodWrapper):
         yield from layers(period.within)
 
 

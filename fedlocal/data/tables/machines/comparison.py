@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.differences import apart, said
+from fedlocal.data.tables.differences import apart, mismatch_warnings
 from fedlocal.data.tables.machines.description import CLASSES
 from fedlocal.data.tables.overview import (
     CLASS,
@@ -51,7 +51,7 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]
     ]
-    return [*rare, *said(ranges, lone)]
+    return [*rare, *mismatch_warnings(ranges, lone)]
 
 
 def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
