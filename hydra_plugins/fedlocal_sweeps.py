@@ -173,8 +173,8 @@ class GridSweeper(BasicSweeper):
 
         A mistake is thus reported before the first job, which may take hours.
         """
-        from fedlocal.cli.failures import own_settings
         from fedlocal.config.errors import ConfigError, one_line
+        from fedlocal.jobs.job_names import own_settings
 
         assert self.config is not None
         for overrides in batch:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import networkx
 
+from fedlocal.utils import run_layout
 from tests.strategies_in_conf import ALIASES
 
 ROOT = Path(__file__).parents[1]
@@ -23,12 +24,13 @@ ROOMS = (
     {"models", "objective"},
     {"rounds"},
     {"runtime"},
+    {"runs"},
     {"api"},
     {"config"},
     {"report"},
     {"tracking"},
-    {"cli"},
-    {"flower"},
+    {"jobs"},
+    {"cli", "flower"},
 )
 
 # Services that a run may be told to, and what brings one along.
@@ -45,6 +47,7 @@ PARTITIONS = {
 }
 HYDRA = (
     "fedlocal/flower/deploy/allow/literals.py",
+    "fedlocal/jobs/job_names.py",
     "fedlocal/cli/failures.py",
     "fedlocal/jobs/legacy_recipes.py",
     "fedlocal/cli/main.py",
@@ -135,7 +138,7 @@ def test_rooms_import_those_above():
 
 def test_every_room_has_its_line_and_they_are_few():
     entries = {path.stem for path in (ROOT / "fedlocal").glob("[!_]*")} | {"_compat"}
-    assert entries == {room for rooms in ROOMS for room in rooms} and len(entries) + 1 <= 16
+    assert entries == {room for rooms in ROOMS for room in rooms} and len(entries) + 1 <= 18
 
 
 def test_data_has_few_files_at_its_own_level():
@@ -194,3 +197,19 @@ def test_every_strategy_has_conf_and_test():
 def test_uplink_and_downlink_offer_the_same():
     for path in (ROOT / "conf/uplink").glob("*.yaml"):
         assert (ROOT / "conf/downlink" / path.name).read_text() == path.read_text()
+
+
+def test_one_module_names_the_files_of_a_run():
+    layout = FILES["fedlocal/utils/run_layout.py"]
+    names = {name for key, name in vars(run_layout).items() if key.isupper() and "." in name}
+    assert not imported(layout) and "summary.json" in names
+    for file, path in FILES.items():
+        nodes = ast.walk(ast.parse(path.read_text()))
+        spelled = {node.value for node in nodes if isinstance(node, ast.Constant)} & names
+        assert path == layout or not spelled, file
+
+
+def test_reports_and_the_objective_are_grouped_by_subject():
+    for package in ("report", "objective"):
+        entries = {file.split("/")[2] for file in FILES if file.startswith(f"fedlocal/{package}/")}
+        assert len(entries) <= 25, package

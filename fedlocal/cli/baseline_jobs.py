@@ -19,14 +19,13 @@ from fedlocal.config.baseline_settings import (
 )
 from fedlocal.config.baselines import is_of_optimizer, override_key, with_baselines
 from fedlocal.config.per_strategy import PER_STRATEGY, for_strategy, is_users_variable
-from fedlocal.jobs.kept_settings import SWEEP, record_first_version
+from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import FORMAT, parse_release
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import BASELINES_RECORD, SWEEP
 
-# In the folder of a sweep that a version before 0.6 began: whether its baselines use plain SGD.
-RECORD = "baselines.json"
 # Keys of `inner` that the file of each option has; others must be added with ++.
 _OF_MUON = ("inner.momentum", "inner.nesterov", "inner.adjust_lr", "inner.exclude")
 _OF_ADAM = ("inner.betas", "inner.eps", "inner._target_")
@@ -55,7 +54,7 @@ def add_baselines(
 
 def _began_with_plain_sgd(folder: Path) -> bool:
     """Return whether a version before 0.6 began the baselines in a folder."""
-    if not (path := folder / RECORD).is_file():
+    if not (path := folder / BASELINES_RECORD).is_file():
         version = record_first_version(folder)
         if version is None or parse_release(version) >= (0, 6) or not (folder / SWEEP).is_file():
             return False

@@ -6,26 +6,20 @@ import sys
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.core.override_parser.types import ChoiceSweep, Override
 from hydra.types import RunMode
-from omegaconf import OmegaConf
 
 from fedlocal.config.errors import ConfigError, one_line
-from fedlocal.config.per_strategy import method_setting, ordinary
-from fedlocal.jobs.kept_settings import SWEEP
-from fedlocal.report.listing import ERROR
-from fedlocal.report.sweep import FAILED
+from fedlocal.jobs.job_names import own_settings
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.run_layout import ERROR, FAILED, HYDRA_RECORDS, SUMMARY, SWEEP
 
 # Files that Hydra writes before a job starts.
-RECORDS = (".hydra", SWEEP, FAILED)
+RECORDS = (HYDRA_RECORDS, SWEEP, FAILED)
 
 
 class Diverged(Exception):
@@ -81,7 +75,7 @@ def end_job(conf: Any, error: Exception) -> int:
 
 def _note(folder: Path, reason: str) -> None:
     """Write the error into an unfinished run's folder, to distinguish it from a killed run."""
-    if not (folder / "summary.json").exists() and not is_in_use(folder):
+    if not (folder / SUMMARY).exists() and not is_in_use(folder):
         with suppress(OSError):
             (folder / ERROR).write_text(f"{visible(reason)}\n", encoding="utf-8")
 
@@ -100,35 +94,6 @@ def is_unreported_failure(record: logging.LogRecord) -> bool:
     return "Got 'None'" not in record.getMessage()
 
 
-def own_settings(sweep: str, overrides: Sequence[str]) -> str:
-    """Return the settings of a job that other jobs of its sweep may not have."""
-    file = (Path(sweep) / SWEEP).absolute()
-    # A search has no such file.
-    shared = _shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
-    shared = shared - {setting.key for one in overrides if (setting := method_setting(one))}
-    own = (one for one in ordinary(overrides) if one.partition("=")[0] not in shared)
-    return " ".join(one.lstrip("+") for one in own)
-
-
-@lru_cache(1)
-def _shared_keys(file: Path, written: int) -> set[str]:
-    """Return the keys of a sweep that have one value."""
-    record: Any = OmegaConf.to_container(OmegaConf.load(file))
-    parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])
-    swept = {one.get_key_element() for one in parsed if not _has_one_value(one)}
-    swept |= {*(record["hydra"]["sweeper"].get("params") or ())}
-    # The data may choose a partition, and baselines add methods whose clients are evaluated.
-    added = ["partition"]
-    if record.get("baselines") is True:
-        added, swept = [*added, "evaluate.clients"], swept | {"strategy"}
-    return {*(one.get_key_element() for one in parsed), *added} - swept
-
-
-def _has_one_value(given: Override) -> bool:
-    value = given.value()
-    return len(value.list) == 1 if isinstance(value, ChoiceSweep) else not given.is_sweep_override()
-
-
 def exit_codes(sweep: Path) -> list[int]:
     """Return the exit codes of a sweep's failed jobs, and forget those that have a result."""
     file = sweep / FAILED
@@ -136,7 +101,7 @@ def exit_codes(sweep: Path) -> list[int]:
         return []
     # For example "2 in job 1 (lr=-1): ...".
     lines = [line.split(maxsplit=4) for line in file.read_text(encoding="utf-8").splitlines()]
-    if all((sweep / job.rstrip(":") / "summary.json").exists() for _, _, _, job, *_ in lines):
+    if all((sweep / job.rstrip(":") / SUMMARY).exists() for _, _, _, job, *_ in lines):
         # They were to be made longer, and could not.
         file.unlink()
     return [int(code) for code, *_ in lines]

@@ -49,12 +49,13 @@ from fedlocal.config.named_clients import assume_count, refers_to_partition
 from fedlocal.config.search import use_goal_direction
 from fedlocal.config.unused_settings import tell_unread
 from fedlocal.jobs.legacy_recipes import with_legacy_recipes
-from fedlocal.report.sweep import FAILED, SweepReport, show_failed
+from fedlocal.report.sweep import SweepReport, show_failed
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.outputs import NOTICES, keep_outputs
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import FAILED, ORIGIN, SUMMARY
 
 if TYPE_CHECKING:
     from fedlocal.config.build import Job
@@ -161,7 +162,7 @@ def prepare_job(
     if cfg.name and _sweep() is not None:
         # Several jobs may have the name.
         description["name"] += f" {folder.name}"
-    if cfg.baselines is True and _sweep() is None and not (folder / "origin.json").exists():
+    if cfg.baselines is True and _sweep() is None and not (folder / ORIGIN).exists():
         tell("baselines=true adds jobs to a sweep; give -m")
     if stacked:
         job = join_stack(job, description["config"], folder.name)
@@ -181,11 +182,12 @@ def _run(
 ) -> float | None:
     from fedlocal.config.run_banner import print_first_lines
     from fedlocal.data.folds import Site
-    from fedlocal.jobs.run import line_name, run_job
+    from fedlocal.jobs.job_names import line_name
+    from fedlocal.jobs.run import run_job
     from fedlocal.report.show import show_published_run, show_rounds, time_spent
     from fedlocal.rounds.goal import larger_is_better
     from fedlocal.runs.callbacks.progress_bar import rate, status
-    from fedlocal.runs.results.result_files import SUMMARY, last, read_divergence
+    from fedlocal.runs.results.result_files import last, read_divergence
 
     if job.copies and NOTICES.is_new(f"{job.shared} {job.copies}"):
         shared = "1 example is" if job.shared == 1 else f"{job.shared} examples are"

@@ -10,11 +10,12 @@ from fedlocal.config.arguments import quoted, users_folders
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.users_names import namespace_user_keys, users_groups
-from fedlocal.jobs.kept_settings import LENGTH, SWEEP
-from fedlocal.jobs.provenance import FILE as ORIGIN
+from fedlocal.jobs.kept_settings import LENGTH
 from fedlocal.jobs.provenance import FREE, load_origin
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
+from fedlocal.utils.run_layout import ORIGIN as ORIGIN
 
 KEY = "resume="
 # Settings that are given again: folders, and whether it is a sweep.
@@ -39,7 +40,7 @@ def resume_arguments(arguments: list[str]) -> list[str]:
         _check(argument, folder)
     if (folder / SWEEP).is_file():
         began = _sweep(folder)
-    elif (folder / ".hydra").is_dir():
+    elif (folder / HYDRA_RECORDS).is_dir():
         began = _run(folder)
     else:
         raise ConfigError(
@@ -69,7 +70,7 @@ def _check(argument: str, folder: Path) -> None:
 
 
 def _run(folder: Path) -> list[str]:
-    overrides, own = _recorded(folder / ".hydra" / "hydra.yaml")
+    overrides, own = _recorded(folder / HYDRA_RECORDS / "hydra.yaml")
     # There is none if the run was stopped before its first round.
     if (folder / ORIGIN).is_file():
         began = load_origin(folder)

@@ -25,8 +25,9 @@ from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.unused_settings import TOP, unread
 from fedlocal.jobs.kept_settings import former_version
-from fedlocal.jobs.provenance import FILE, TARGET, Origin, is_bound, load_origin
+from fedlocal.jobs.provenance import TARGET, Origin, is_bound, load_origin
 from fedlocal.utils.escaping import is_number
+from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
 # Settings that decide which keys a method reads.
 OF_METHOD = ("strategy", "period", "rate", "rounds", "experiment")
@@ -66,7 +67,7 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
         if at not in copies
     }
     if earlier:
-        there = sum((sweep / str(number) / "summary.json").exists() for number in places.values())
+        there = sum((sweep / str(number) / SUMMARY).exists() for number in places.values())
         lines.append(f"{there} of {len(numbers)} runs are in {sweep} already")
     if others := [number for number in earlier if number not in numbers]:
         shared = set.intersection(*map(set, jobs))
@@ -84,7 +85,7 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
 
 def _runs(sweep: Path) -> Iterator[tuple[int, Origin]]:
     """Yield number and origin of each run that has begun in a sweep's folder."""
-    numbers = (path.parent.name for path in sweep.glob(f"*/{FILE}"))
+    numbers = (path.parent.name for path in sweep.glob(f"*/{ORIGIN}"))
     for number in sorted(int(name) for name in numbers if name.isdecimal()):
         try:
             yield number, load_origin(sweep / str(number))

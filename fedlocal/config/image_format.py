@@ -13,8 +13,6 @@ from fedlocal.models.image_input import ImageInput
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
 
-IMAGE_FORMAT = "image_format.json"
-
 
 @dataclass(frozen=True)
 class ImageFormat:

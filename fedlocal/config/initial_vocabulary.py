@@ -5,13 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.text.stored_vocabulary import (
-    VOCABULARY,
-    Vocabulary,
-    read_vocabulary,
-    vocabulary_of,
-)
-from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary, vocabulary_of
+from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.utils.run_layout import PREPARATION, VOCABULARY
 
 log = logging.getLogger(__name__)
 

@@ -8,10 +8,10 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.image_format import IMAGE_FORMAT, ImageFormat, read_image_format
+from fedlocal.config.image_format import ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
-from fedlocal.runs.results.result_files import SUMMARY
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import IMAGE_FORMAT, LEDGER, SUMMARY
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None)
 def _read_summary(folder: Path) -> dict[str, Any]:
     """Return the summary of the run in a folder; {} for a folder of another program."""
     path = folder / SUMMARY
-    if not (path.is_file() and (folder / "ledger.npz").exists()):
+    if not (path.is_file() and (folder / LEDGER).exists()):
         return {}
     with parsing(path, "the summary of a run"):
         return dict(read_json(path))

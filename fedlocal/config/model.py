@@ -22,7 +22,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import scaling_of
-from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.models.causal import CausalLM
 from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
@@ -30,6 +30,7 @@ from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.model_size import refusing_huge_models
 from fedlocal.utils.reading import parsing, regular_file
+from fedlocal.utils.run_layout import PREPARATION
 
 log = logging.getLogger(__name__)
 

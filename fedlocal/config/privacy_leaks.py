@@ -12,8 +12,8 @@ from fedlocal.config.data import VALIDATION
 from fedlocal.data.dataset import Dataset
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.leakage import non_private_cost
-from fedlocal.runs.results.result_files import SUMMARY
 from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import SUMMARY
 
 OURS = "fedlocal.data."
 # Keys that name the files of our datasets.

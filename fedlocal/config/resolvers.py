@@ -11,6 +11,7 @@ from typing import Any
 from omegaconf import DictConfig, ListConfig, OmegaConf
 
 from fedlocal.config.search import optimization_direction
+from fedlocal.utils.run_layout import HYDRA_RECORDS, ORIGIN
 
 # What a path, a shell or Windows may read as something else.
 SPECIAL = re.compile(r"[^\w.-]+")
@@ -20,7 +21,7 @@ LONGEST = 80
 
 def records_folder(run: str) -> str | None:
     """Return the name of Hydra's own folder in that of a run; None keeps the records of a run."""
-    return None if (Path(run) / "origin.json").exists() else ".hydra"
+    return None if (Path(run) / ORIGIN).exists() else HYDRA_RECORDS
 
 
 def as_ending(name: str | None) -> str:

@@ -17,7 +17,6 @@ from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_shares import placed
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
-from fedlocal.jobs.run import CHECKPOINT
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
@@ -27,6 +26,7 @@ from fedlocal.tracking.stdout import ROUND
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import gpu_count
 from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.run_layout import CHECKPOINT, NODE_STATES
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class FlowerEngine(Engine, PlansDevices):
             "folder": str(folder.absolute()),
             "sweep": sweep or "",
             # Next to the server's state: both ends need it to resume after the engine was killed.
-            "nodes": str(folder.absolute() / CHECKPOINT / "nodes"),
+            "nodes": str(folder.absolute() / CHECKPOINT / NODE_STATES),
         }
         # The first line of a single run has named these.
         named = describe_devices(job.simulation, self) if sweep is None else ""

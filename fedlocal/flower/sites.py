@@ -12,9 +12,8 @@ from pathlib import Path
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import SITES
 
-# Files in a run's folder: the sites, and the operator's request to stop.
-SITES, STOP = "sites.json", ".stop"
 UNKNOWN_DEVICE = "an unknown device"
 # Parts of error messages by which the run manager tells an outage from the run's own failure.
 RESUMABLE = "The run resumes when you repeat the command"

@@ -16,7 +16,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import NATURAL, take_open_settings, use_natural
 from fedlocal.config.own_clients import TABLE
 from fedlocal.config.protocol import record_changes
-from fedlocal.jobs.provenance import FILE, TARGET, Origin, is_bound, load_origin, same_part
+from fedlocal.jobs.provenance import TARGET, Origin, is_bound, load_origin, same_part
 from fedlocal.jobs.same_command import has_value, is_same_command
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
@@ -30,6 +30,7 @@ from fedlocal.utils.formats import (
     with_former_settings,
 )
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, ORIGIN, PREPARATION, SWEEP
 from fedlocal.utils.source_code import hash_own_sources
 from fedlocal.utils.version import __version__
 
@@ -42,10 +43,6 @@ CHOSEN = ("K", "evaluate.clients", "goal.metric")
 # Keys that the server of a deployment sets to what its nodes report at each start.
 REPORTED = ("dataset.sizes", "dataset.tested", "dataset.learnt")
 ON_NODES = "fedlocal.data.on_nodes"
-# Hydra's record of a sweep, in its folder.
-SWEEP = "multirun.yaml"
-# The version that began a sweep, in its folder, if other code has resumed the sweep.
-BEGAN = "began.json"
 
 
 def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
@@ -62,7 +59,7 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     Raises:
         ConfigError: The origin of the run in the folder cannot be read.
     """
-    before = _origin(folder) if (folder / FILE).is_file() else None
+    before = _origin(folder) if (folder / ORIGIN).is_file() else None
     is_job = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
     began = record_first_version(folder.parent) if is_job else None
     if before is None or not is_same_command(before, cfg, overrides):
@@ -92,9 +89,8 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
     A run that has no round yet reads the table anew, and so does one of format 3.
     """
     # Help and completion import this file, and need no torch.
-    from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+    from fedlocal.data.tables.preparation import read_preparation
     from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
-    from fedlocal.runs.local_run import CHECKPOINT
 
     path = folder / PREPARATION
     if cfg.dataset.get(TARGET) != TABLE or not has_checkpoint(folder / CHECKPOINT):
@@ -203,8 +199,8 @@ def _has_other_code(origin: Origin) -> bool:
 
 def _first_job(sweep: Path) -> Origin | None:
     """Return the origin of the first job that has a readable one."""
-    usual = [sweep / "0"] if (sweep / "0" / FILE).is_file() else []
-    for folder in usual or sorted(path.parent for path in sweep.glob(f"*/{FILE}")):
+    usual = [sweep / "0"] if (sweep / "0" / ORIGIN).is_file() else []
+    for folder in usual or sorted(path.parent for path in sweep.glob(f"*/{ORIGIN}")):
         # A job reports its own damaged file.
         with suppress(ValueError):
             return load_origin(folder)

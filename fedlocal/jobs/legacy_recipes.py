@@ -15,9 +15,10 @@ from fedlocal._compat.recipes_v4 import LEGACY, as_legacy, as_legacy_file, is_ex
 from fedlocal.config.arguments import quoted
 from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.per_strategy import ordinary
-from fedlocal.jobs.provenance import FILE, Origin, load_origin
+from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.formats import parse_release
+from fedlocal.utils.run_layout import ORIGIN
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ def with_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
 
 def _origins_in(folder: Path) -> Iterator[Origin]:
     """Yield the origin of the run in a folder, or of each job of a sweep."""
-    for path in (*folder.glob(FILE), *sorted(folder.glob(f"*/{FILE}"))):
+    for path in (*folder.glob(ORIGIN), *sorted(folder.glob(f"*/{ORIGIN}"))):
         # A run reports its own damaged file.
         with suppress(ValueError):
             yield load_origin(path.parent)

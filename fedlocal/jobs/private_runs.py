@@ -10,7 +10,6 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs.provenance import (
-    FILE,
     TARGET,
     Origin,
     check_same,
@@ -30,10 +29,10 @@ from fedlocal.runs.checkpoints.lost_rounds import (
     rounds_in_table,
 )
 from fedlocal.runs.checkpoints.private_resume import restart, restarts_of
-from fedlocal.runs.local_run import CHECKPOINT, CHECKPOINTS
-from fedlocal.runs.results.result_files import SUMMARY
+from fedlocal.runs.local_run import CHECKPOINTS
 from fedlocal.tracking.tensorboard import last_logged_round
 from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import CHECKPOINT, ORIGIN, SUMMARY
 from fedlocal.utils.source_code import identify_code
 
 log = logging.getLogger(__name__)
@@ -53,7 +52,7 @@ def first_progress(folder: Path, job: Job, origin: Origin, unread: Collection[st
         ConfigError: These rounds cannot be accounted for.
     """
     progress = initial_progress(job.simulation)
-    if not (folder / FILE).is_file() or not _is_private(before := load_origin(folder)):
+    if not (folder / ORIGIN).is_file() or not _is_private(before := load_origin(folder)):
         return progress
     if is_upgrade(before, origin) and before.config["seed"] == origin.config["seed"]:
         check_same(folder, before, origin, job.checkpoint.strict, unread)

@@ -21,6 +21,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import FORMAT, check_format, with_former_settings, writing_version
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.source_code import (
     OWN_PACKAGES,
     hash_own_sources,
@@ -29,7 +30,6 @@ from fedlocal.utils.source_code import (
 )
 from fedlocal.utils.version import __version__
 
-FILE = "origin.json"
 # Key of the checksum of all other keys in the file.
 CHECKSUM = "sha256"
 # Keys that may differ at resume: name and length of the run, tracking, places of files.
@@ -84,7 +84,7 @@ def save_origin(folder: Path, origin: Origin) -> None:
     """Write the origin into a run's folder, with a checksum."""
     content = {"format": FORMAT} | origin._asdict()
     text = json.dumps({CHECKSUM: _digest(content)} | content, indent=1)
-    write_atomically(folder / FILE, text + "\n")
+    write_atomically(folder / ORIGIN, text + "\n")
 
 
 def load_origin(folder: Path) -> Origin:
@@ -93,7 +93,7 @@ def load_origin(folder: Path) -> Origin:
     Raises:
         ValueError: The file is missing, damaged, or of a later version.
     """
-    path = folder / FILE
+    path = folder / ORIGIN
     with parsing(path, "the origin of a run", "run again in another folder"):
         content = read_json(path)
         check_format(path, content.get("format", 0))

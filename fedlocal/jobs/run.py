@@ -13,17 +13,16 @@ from typing import Any
 
 import torch
 
-from fedlocal.cli.failures import own_settings
 from fedlocal.config.build import Job
 from fedlocal.config.compose import name_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.partitions_used import digest, load_npz
 from fedlocal.config.run_banner import print_first_lines, print_sweep_lines
 from fedlocal.config.unused_settings import with_lengths
+from fedlocal.jobs.job_names import line_name
 from fedlocal.jobs.private_runs import as_finished, charged_progress, first_progress
 from fedlocal.jobs.provenance import Origin, check_same, load_origin, origin_of, save_origin
-from fedlocal.jobs.run_files import DATA, PARTITION, write_data, write_outcome
-from fedlocal.report.listing import ERROR
+from fedlocal.jobs.run_files import DATA, write_data, write_outcome
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
@@ -44,24 +43,28 @@ from fedlocal.runs.checkpoints.legacy_behavior import (
     restore_legacy_behavior,
 )
 from fedlocal.runs.checkpoints.private_resume import as_resumed
-from fedlocal.runs.local_run import CHECKPOINT
-from fedlocal.runs.results.result_files import SUMMARY, read_divergence
+from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.runtime.distributed import Distributed, from_first
 from fedlocal.runtime.thread_count import choose_threads
 from fedlocal.tracking import Tracking
 from fedlocal.utils.atomic import remove_drafts, write_atomically
-from fedlocal.utils.checksums import CHECKSUMS
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.reading import FileRefused, read_json
-from fedlocal.utils.used_settings import with_used
+from fedlocal.utils.run_layout import (
+    CHECKPOINT,
+    CHECKSUMS,
+    ERROR,
+    METRICS_CSV,
+    PARTITION,
+    PUBLIC_TEMPLATE,
+    SUMMARY,
+)
 
-# Beginning of a file of public knowledge, which the user fills in.
-PUBLIC = "public.json"
 # Bytes of a checkpoint that a finished run keeps by default.
 SMALL = 50_000_000
 # Errors of a disk and not of a program.
@@ -141,15 +144,15 @@ def _run(
     save_origin(folder, origin)
     write_data(job, folder)
     if job.template:
-        write_atomically(folder / PUBLIC, job.template)
+        write_atomically(folder / PUBLIC_TEMPLATE, job.template)
         if sweep is None:
             print(
-                f"{visible(str(folder / PUBLIC))} lists the columns: fill in what is publicly"
-                " known about them, and pass the file as dataset.preparation"
+                f"{visible(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in what is"
+                " publicly known about them, and pass the file as dataset.preparation"
             )
     tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
     followers = [
-        MetricsFile(folder / "metrics.csv"),
+        MetricsFile(folder / METRICS_CSV),
         tracking,
         progress_display(line_name(folder, about, sweep)),
         *progress_checks(guard_of(job.simulation).loss),
@@ -171,15 +174,6 @@ def _run(
         # The signal arrived after the last round; the sweep must still end.
         raise Interrupted("after its last round", folder, held[0])
     return progress.history
-
-
-def line_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
-    """Return the name of a run in the log; in a sweep, what distinguishes it from other jobs."""
-    if sweep is None or about["config"].get("name"):
-        return about["name"]
-    used = {key: value if key == "lr" else None for key, value in about["used"].items()}
-    given = with_used(about["overrides"], used)
-    return own_settings(str(folder.parent), given) or about["name"]
 
 
 def run_without_files(job: Job) -> None:

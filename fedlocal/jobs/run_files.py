@@ -8,22 +8,17 @@ from typing import Any
 import numpy as np
 
 from fedlocal.config.build import Job
-from fedlocal.config.image_format import IMAGE_FORMAT
 from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.config.protocol import with_examples
 from fedlocal.data.folds import Fold, Site
-from fedlocal.data.loaders.text.stored_vocabulary import VOCABULARY
-from fedlocal.data.tables.overview import TABLE_1
-from fedlocal.data.tables.preparation import PREPARATION
 from fedlocal.jobs.provenance import Origin, code_sha256
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.client_names import write_client_names
-from fedlocal.runs.results.coefficients import COEFFICIENTS, coefficients_of
+from fedlocal.runs.results.coefficients import coefficients_of
 from fedlocal.runs.results.devices import node_devices
 from fedlocal.runs.results.predictions import predictions_of
-from fedlocal.runs.results.predictions_file import PREDICTIONS
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import as_csv, finite, write_summary
 from fedlocal.runs.results.retimed import clock_decided
@@ -31,10 +26,20 @@ from fedlocal.runs.results.sites import sites_summary
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.published import PUBLISHED
+from fedlocal.utils.run_layout import (
+    CLIENT_TEST,
+    COEFFICIENTS,
+    CURVES,
+    IMAGE_FORMAT,
+    PARTITION,
+    PREDICTIONS,
+    PREPARATION,
+    TABLE_1,
+    VOCABULARY,
+)
 
 log = logging.getLogger(__name__)
 
-PARTITION = "partition.npz"
 # Key in the summary.
 DATA = "data_sha256"
 
@@ -44,7 +49,7 @@ def write_data(job: Job, folder: Path) -> None:
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
     # Machines with data of their own do not tell which examples they set aside.
     if job.simulation.client_test is not None and job.simulation.clients.here is None:
-        write_atomically(folder / "client_test.npz", job.simulation.client_test.save)
+        write_atomically(folder / CLIENT_TEST, job.simulation.client_test.save)
     write_client_names(folder, job.simulation.clients.names)
     if job.preparation is not None:
         write_atomically(folder / PREPARATION, job.preparation.to_json())
@@ -86,7 +91,7 @@ def write_outcome(
         summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)
     if alone:
         run = FinishedRun(folder, summary["name"], result.history, summary)
-        write_atomically(folder / "curves.png", partial(draw, [Group(run.label, {}, (run,))]))
+        write_atomically(folder / CURVES, partial(draw, [Group(run.label, {}, (run,))]))
     write_summary(folder, summary)
     return summary
 

@@ -21,16 +21,13 @@ from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.own_clients import TABLE
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.tables.preparation import PREPARATION, read_preparation
+from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.report.selection.hydra_records import read_record
-from fedlocal.report.selection.unfinished import ORIGIN
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.run_loop import with_whole_stacks
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import identity_of
-from fedlocal.runs.local_run import CHECKPOINT
-from fedlocal.runs.results.client_names import CLIENT_NAMES
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.utils.formats import (
     check_format,
@@ -39,6 +36,7 @@ from fedlocal.utils.formats import (
     writing_version,
 )
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, ORIGIN, PREPARATION
 
 log = logging.getLogger(__name__)
 

@@ -16,6 +16,7 @@ import yaml
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, SUMMARY
 from fedlocal.utils.used_settings import used_settings, with_used
 
 # Where runs and sweeps go by default.
@@ -29,8 +30,6 @@ RESULTS = {
     "train_loss": "loss {:.4g}",
     "local_loss": "local loss {:.4g}",
 }
-# File with the error that has ended a run.
-ERROR = "error.txt"
 # Columns of a piped table, and the least that are left to the settings.
 WIDE, LEAST = 200, 20
 
@@ -76,14 +75,14 @@ def main(arguments: list[str] | None = None) -> None:
 def run_folders(folder: Path) -> Iterator[Path]:
     """Yield the folders of runs in or below a folder."""
     for path, below, files in os.walk(folder):
-        if "summary.json" in files or "origin.json" in files or ".hydra" in below:
+        if SUMMARY in files or ORIGIN in files or HYDRA_RECORDS in below:
             below.clear()
             yield Path(path)
 
 
 def listed(folder: Path) -> Listed:
     """Return a run's entry in the list, from the files of its folder."""
-    file = folder / "summary.json"
+    file = folder / SUMMARY
     try:
         if file.exists():
             row = about = json.loads(file.read_bytes())
@@ -118,16 +117,16 @@ def lines(runs: list[Listed]) -> list[str]:
 
 def _begun(folder: Path) -> dict[str, Any]:
     """Return what was written when a run began, or when its command was read."""
-    origin = folder / "origin.json"
+    origin = folder / ORIGIN
     if origin.exists():
         return json.loads(origin.read_bytes())
-    given = (folder / ".hydra/overrides.yaml").read_text(encoding="utf-8")
+    given = (folder / HYDRA_RECORDS / "overrides.yaml").read_text(encoding="utf-8")
     return {"overrides": yaml.safe_load(given)}
 
 
 def _began(folder: Path) -> float:
     """Return when the first file of a run was written."""
-    for name in (".hydra/overrides.yaml", "origin.json", "summary.json"):
+    for name in (f"{HYDRA_RECORDS}/overrides.yaml", ORIGIN, SUMMARY):
         if (folder / name).exists():
             return (folder / name).stat().st_mtime
     return folder.stat().st_mtime
@@ -135,7 +134,7 @@ def _began(folder: Path) -> float:
 
 def _last_row(folder: Path) -> dict[str, Any]:
     """Return the last row of an unfinished run's metrics, each cell as a number if it is one."""
-    file = folder / "metrics.csv"
+    file = folder / METRICS_CSV
     if not file.exists():
         return {}
     with file.open(encoding="utf-8") as text:

@@ -39,6 +39,7 @@ from fedlocal.report.tabular.published import Comparison, comparisons_of
 from fedlocal.report.tabular.tables import tabulate, tabulate_groups
 from fedlocal.report.units import Numbers
 from fedlocal.rounds.ledger import load_ledger
+from fedlocal.utils.run_layout import LEDGER
 
 
 class ReportOptions(NamedTuple):
@@ -177,7 +178,7 @@ def _code_notes(groups: list[Group]) -> list[str]:
 
 def _step_notes(runs: list[FinishedRun]) -> list[str]:
     """Name the runs of versions before 0.4 in which copies of examples took no time."""
-    paths = {run.label: run.folder / "ledger.npz" for run in runs if _has_copies(run)}
+    paths = {run.label: run.folder / LEDGER for run in runs if _has_copies(run)}
     former = [label for label, path in paths.items() if load_ledger(path).examples is None]
     if not former:
         return []
@@ -202,7 +203,7 @@ def _has_copies(run: FinishedRun) -> bool:
     # A full batch is one step, whatever it holds.
     batches = run.summary.get("config", {}).get("batch_size") != 0
     copies = batches and run.summary.get("redundant_examples")
-    return bool(copies) and (run.folder / "ledger.npz").exists()
+    return bool(copies) and (run.folder / LEDGER).exists()
 
 
 def _timed(

@@ -13,10 +13,11 @@ from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import encodable
 from fedlocal.utils.formats import check_format, with_lost_metrics
 from fedlocal.utils.reading import parsing, read_json, read_text
+from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 from fedlocal.utils.used_settings import used_settings
 
 # Types of the summary's values that a report reads besides metrics.
-SUMMARY = {
+SUMMARY_TYPES = {
     "seed": int,
     "overrides": list,
     "choices": dict,
@@ -100,7 +101,7 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
     Raises:
         ValueError: There is no summary.json in or below the folders.
     """
-    found = find_folders(folders, "summary.json")
+    found = find_folders(folders, SUMMARY)
     if not found:
         searched = ", ".join(str(folder) for folder in folders)
         raise ValueError(
@@ -124,8 +125,8 @@ def labels_of(folders: list[Path]) -> list[str]:
 
 def unfinished_notes(folders: list[Path]) -> list[str]:
     """Name the runs in or below the folders that have begun, and have no result."""
-    begun = {path.parent for folder in folders for path in folder.rglob("origin.json")}
-    left = sorted((one for one in begun if not (one / "summary.json").exists()), key=_natural_key)
+    begun = {path.parent for folder in folders for path in folder.rglob(ORIGIN)}
+    left = sorted((one for one in begun if not (one / SUMMARY).exists()), key=_natural_key)
     more = f" and {len(left) - 1} more" * (len(left) > 1)
     return [f"not finished, and left out: {left[0]}{more}; continue with resume="] if left else []
 
@@ -141,7 +142,7 @@ def read_rows(folder: Path) -> list[dict[str, Any]]:
         ValueError: A cell is not a number, a row lacks its round, step or byte counts, or the file
             has changed since the run finished.
     """
-    path = folder / "metrics.csv"
+    path = folder / METRICS_CSV
     check_unchanged(path)
     return parse_rows(path, read_text(path))
 
@@ -167,7 +168,7 @@ def _natural_key(path: Path) -> list[Any]:
 
 def read_run(folder: Path, label: str) -> FinishedRun:
     """Read the finished run in a folder."""
-    path = folder / "summary.json"
+    path = folder / SUMMARY
     check_unchanged(path)
     rows = read_rows(folder)
     summary = read_json(path)
@@ -178,7 +179,7 @@ def read_run(folder: Path, label: str) -> FinishedRun:
     for key in PLACES:
         if summary.get(key, end.get(key)) != end.get(key):
             raise ValueError(
-                f"{folder / 'metrics.csv'} ends with {key} {end.get(key)}, and summary.json with"
+                f"{folder / METRICS_CSV} ends with {key} {end.get(key)}, and summary.json with"
                 f" {summary[key]}: the file was cut or changed; restore it, or run again"
             )
     if summary.get("divergence") and rows:
@@ -212,7 +213,7 @@ def _check_summary(summary: Any, rows: list[dict[str, Any]]) -> None:
     if not isinstance(summary, dict):
         raise ValueError(f"it is a {type(summary).__name__}, not an object")
     metrics = dict.fromkeys(rows[-1] if rows else (), int | float | None)
-    for key, kind in (metrics | SUMMARY).items():
+    for key, kind in (metrics | SUMMARY_TYPES).items():
         if key in summary and not isinstance(summary[key], kind):
             raise ValueError(f"{key} is {summary[key]!r}")
     if not all(isinstance(one, str) for one in summary.get("overrides", [])):

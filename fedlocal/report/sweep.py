@@ -9,11 +9,7 @@ from omegaconf import DictConfig
 
 from fedlocal.config.search import allow_failed_grid_trials
 from fedlocal.utils.formats import FORMAT
-
-# File in the sweep's folder with a line for each job that failed, its exit code first, for example
-# "2 in job 1 (lr=-1): lr must be positive". Jobs may run in other processes, or on other machines
-# that share the folder.
-FAILED = "failed.txt"
+from fedlocal.utils.run_layout import FAILED, SUMMARY
 
 
 class SweepReport(Callback):
@@ -49,7 +45,7 @@ class SweepReport(Callback):
         from fedlocal.utils.escaping import visible
 
         folder = Path(config.hydra.sweep.dir)
-        if any(folder.rglob("summary.json")):
+        if any(folder.rglob(SUMMARY)):
             report = report_on(read_runs([folder]), ReportOptions())
             for note in [*report.notes, *outdated_notes(report, folder)]:
                 print(visible(f"fedlocal: {note}"), file=sys.stderr)

@@ -19,7 +19,7 @@ from fedlocal.config.components import loss_function
 from fedlocal.config.model import load_weights, model_maker
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import read_sheet
-from fedlocal.data.tables.preparation import PREPARATION, Preparation, read_preparation
+from fedlocal.data.tables.preparation import Preparation, read_preparation
 from fedlocal.data.tables.schema_check import say_losses
 from fedlocal.data.tables.sheets import located
 from fedlocal.objective.losses import BinaryCrossEntropy
@@ -30,6 +30,15 @@ from fedlocal.runs.results.site_folder import read_site_model
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.formats import with_present_targets
+from fedlocal.utils.run_layout import (
+    CLIENT_SCORES,
+    MODEL,
+    ORIGIN,
+    PERSONAL,
+    PREPARATION,
+    SUMMARY,
+    insert_suffix,
+)
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -85,7 +94,7 @@ def predict(
                 " leave out best=True, or give the run folder"
             )
         return _predict(folder, folder, {"config": stored.config}, rows, None, best)
-    if (folder / "summary.json").exists() or not (folder / "origin.json").exists():
+    if (folder / SUMMARY).exists() or not (folder / ORIGIN).exists():
         return _predict(folder, folder, read_runs([folder])[0].summary, rows, client, best)
     with TemporaryDirectory() as place:
         summary = export_checkpoint(folder, Path(place), bool(best))
@@ -116,10 +125,10 @@ def _predict(
     with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preparation.encoded(sheet.frame))
     say_losses(sheet, preparation)
-    model = _model(files / f"model{suffix}.safetensors", cfg, preparation)
+    model = _model(files / insert_suffix(MODEL, suffix), cfg, preparation)
     # Folders of earlier versions do not say what clients have of their own.
     if number is not None or summary.get("own_models") != "beside":
-        personal = files / f"personal{suffix}.safetensors"
+        personal = files / insert_suffix(PERSONAL, suffix)
         _take_own(model, folder, personal, number, "own_models" in summary)
     with torch.no_grad():
         outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
@@ -239,7 +248,7 @@ def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:
 
 def _tested_clients(files: Path) -> dict[str, int]:
     """Return the numbers of the clients in `clients.csv` by their names."""
-    table = files / "clients.csv"
+    table = files / CLIENT_SCORES
     if not table.exists():
         return {}
     check_unchanged(table)

@@ -14,6 +14,7 @@ from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.published import write_published
 from fedlocal.report.tabular.tables import for_reading, short, write_table
 from fedlocal.utils.checksums import renew_checksums
+from fedlocal.utils.run_layout import CURVES, SUMMARY
 
 KINDS = ("csv", "md", "tex")
 TABLES = {f"{name}.{kind}" for name in ("summary", "groups") for kind in KINDS}
@@ -22,7 +23,7 @@ SOMETIMES = {
     "heat.png",
     *(f"{name}.{kind}" for name in ("target", "published") for kind in KINDS),
 }
-FILES = TABLES | SOMETIMES | {"curves.png", "report.html"}
+FILES = TABLES | SOMETIMES | {CURVES, "report.html"}
 FILES |= {*(f"{name}.png" for name in OF_CLASSIFIER), *(f"by_client.{kind}" for kind in KINDS)}
 
 
@@ -46,7 +47,7 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         write_table(report.target_table, for_reading(report.target_table), into / "target")
     if report.published:
         write_published(report.published, report.design.names, into)
-    draw(report.shown, into / "curves.png", report.design)
+    draw(report.shown, into / CURVES, report.design)
     if has_clients(report.groups):
         draw_clients(report.groups, into / "clients.png", report.design.names)
     if parts := by_client(report.shown):
@@ -71,7 +72,7 @@ def outdated_notes(report: Report, into: Path) -> list[str]:
     """Warn if the folder has the files of an earlier `--compare` that predate one of the runs."""
     comparison, summaries = (
         into / "comparison.csv",
-        (x.folder / "summary.json" for x in report.runs),
+        (x.folder / SUMMARY for x in report.runs),
     )
     newest = max((path.stat().st_mtime_ns for path in summaries if path.exists()), default=0)
     if not comparison.exists() or comparison.stat().st_mtime_ns >= newest:

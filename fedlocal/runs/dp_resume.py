@@ -19,11 +19,9 @@ from fedlocal.runs.checkpoints.lost_rounds import (
 )
 from fedlocal.runs.checkpoints.private_resume import ADVICE, restart, restarts_of
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_layout import KILLED
 
 log = logging.getLogger(__name__)
-
-# Empty file in the checkpoint's folder; see `mark_killed`.
-KILLED = "killed"
 
 
 def mark_killed(place: Path) -> None:

@@ -30,10 +30,10 @@ from fedlocal.runs.results.result_files import check_python_folder
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
+from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.source_code import strip_digest
 from fedlocal.utils.version import __version__
 
-CHECKPOINT = "checkpoint"
 # Number of checkpoints of a run by default.
 CHECKPOINTS = 10
 

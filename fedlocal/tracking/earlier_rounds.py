@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.runs import read_rows
+from fedlocal.utils.run_layout import METRICS_CSV
 
 # Lengths in the log of W&B, which has the format of LevelDB: header, block, head of a part.
 HEADER, BLOCK, HEAD = 7, 1 << 15, 7
@@ -17,7 +18,7 @@ ENDS = (1, 4)
 
 def earlier_rows(folder: Path, resumed: int) -> list[dict[str, Any]]:
     """Return the rows of metrics.csv for the rounds before a run was resumed."""
-    return read_rows(folder)[:resumed] if resumed and (folder / "metrics.csv").exists() else []
+    return read_rows(folder)[:resumed] if resumed and (folder / METRICS_CSV).exists() else []
 
 
 def last_step(folder: Path) -> int:

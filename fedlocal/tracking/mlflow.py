@@ -13,12 +13,13 @@ from urllib.parse import urlsplit
 from fedlocal.tracking.earlier_rounds import earlier_rows
 from fedlocal.tracking.tracker import load_run_id, save_run_id
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
 
 # MLflow's limits: values in a request, characters of a value.
 AT_ONCE = 100
 LONGEST_PARAM = 6000
 LONGEST_TAG = 8000
-FILES = ("summary.json", "partition.npz", "model.safetensors", "adapter")
+FILES = (SUMMARY, PARTITION, MODEL, ADAPTER)
 # Kinds of tracking stores, by the scheme of their URI; plugins add others.
 STORES = {
     "", "file", "http", "https", "sqlite", "postgresql", "mysql", "mssql", "databricks", "uc",

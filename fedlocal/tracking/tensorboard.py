@@ -8,8 +8,7 @@ from typing import Any, ClassVar
 
 from fedlocal.tracking.earlier_rounds import earlier_rows, last_step
 from fedlocal.utils.flat_config import flatten
-
-FOLDER = "tensorboard"
+from fedlocal.utils.run_layout import TENSORBOARD
 
 
 @dataclass
@@ -36,8 +35,8 @@ class TensorBoardTracker:
         except ImportError as error:
             raise RuntimeError("not installed; uv pip install 'fedlocal[tensorboard]'") from error
         # A crash may have cut the last round in them.
-        first = min(last_step(folder / FOLDER), resumed + 1) if resumed else 0
-        self._writer = SummaryWriter(str(folder / FOLDER), purge_step=first)
+        first = min(last_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
+        self._writer = SummaryWriter(str(folder / TENSORBOARD), purge_step=first)
         if first == 0:
             self._writer.add_text("config", _as_code(config))
             self._writer.file_writer.add_summary(hparams_pb(_plain(config)))
@@ -76,7 +75,7 @@ def _plain(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
 
 def last_logged_round(folder: Path) -> int:
     """Return the last round in a run's event files, of which each command adds one."""
-    files = [*(folder / FOLDER).glob("events.out.tfevents.*")]
+    files = [*(folder / TENSORBOARD).glob("events.out.tfevents.*")]
     if not files or find_spec("tensorboard") is None:
         return 0
     from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader

@@ -6,8 +6,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 from fedlocal.utils.atomic import write_atomically
-
-FILE = "tracking.json"
+from fedlocal.utils.run_layout import TRACKING_IDS
 
 
 class Tracker(Protocol):
@@ -63,7 +62,7 @@ class NoTracker(Service):
 def save_run_id(folder: Path, service: str, run_id: str) -> None:
     """Save the id atomically: a crash leaves the old file or the new one."""
     run_ids = _load(folder) | {service: run_id}
-    write_atomically(folder / FILE, json.dumps(run_ids, indent=2) + "\n")
+    write_atomically(folder / TRACKING_IDS, json.dumps(run_ids, indent=2) + "\n")
 
 
 def load_run_id(folder: Path, service: str) -> str | None:
@@ -73,9 +72,9 @@ def load_run_id(folder: Path, service: str) -> str | None:
 
 def delete_run_ids(folder: Path) -> None:
     """Delete all ids of a folder, before another run starts in it."""
-    (folder / FILE).unlink(missing_ok=True)
+    (folder / TRACKING_IDS).unlink(missing_ok=True)
 
 
 def _load(folder: Path) -> dict[str, str]:
-    path = folder / FILE
+    path = folder / TRACKING_IDS
     return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}

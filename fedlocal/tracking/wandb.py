@@ -9,12 +9,13 @@ from typing import Any, ClassVar, Literal
 
 from fedlocal.tracking.earlier_rounds import earlier_rows, offline_rounds
 from fedlocal.tracking.tracker import load_run_id, save_run_id
+from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION
 
 SECONDS_TO_CONNECT = 10
 # Characters that W&B does not accept in the name of a project.
 FORBIDDEN = "/\\#?%:"
 LONGEST_TAG = 64
-FILES = {"partition": "partition.npz", "model": "model.safetensors"}
+FILES = {"partition": PARTITION, "model": MODEL}
 
 
 @dataclass
@@ -126,7 +127,7 @@ class WandbTracker:
             # W&B reads the file in place, without a copy in the user's home.
             path, add = self._folder.absolute() / name, artifact.add_file
             if kind == "model" and not path.exists():
-                path, add = path.with_name("adapter"), artifact.add_dir
+                path, add = path.with_name(ADAPTER), artifact.add_dir
             add(str(path), policy="immutable", skip_cache=True)
             self._run.log_artifact(artifact)
 

@@ -6,8 +6,7 @@ from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused
-
-CHECKSUMS = "SHA256SUMS"
+from fedlocal.utils.run_layout import CHECKSUMS
 
 
 def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:

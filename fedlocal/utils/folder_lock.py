@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from fedlocal.utils.run_layout import LOCK
 from fedlocal.utils.source_code import identify_code
 
 try:
@@ -16,8 +17,6 @@ except ImportError:
     fcntl = None
 
 log = logging.getLogger(__name__)
-
-FILE = ".running"
 
 
 @contextmanager
@@ -34,7 +33,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
     >>> [*folder.iterdir()]
     []
     """
-    path = folder / FILE
+    path = folder / LOCK
     file = _locked(path)
     if file is None:
         log.warning("%s cannot be locked on this system: start no other run in it", folder)
@@ -53,7 +52,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
 def has_lock_of_other_version(folder: Path) -> bool:
     """Return whether other code of fedlocal holds the lock, or was killed while it did."""
     try:
-        owner = (folder / FILE).read_bytes()
+        owner = (folder / LOCK).read_bytes()
     except FileNotFoundError:
         return False
     return owner != b"" and not owner.endswith(_describe_code().encode())
@@ -69,7 +68,7 @@ def is_in_use(folder: Path) -> bool:
     if fcntl is None:
         return False
     try:
-        file = os.open(folder / FILE, os.O_RDONLY)
+        file = os.open(folder / LOCK, os.O_RDONLY)
     except FileNotFoundError:
         return False
     try:

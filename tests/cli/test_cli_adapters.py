@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from fedlocal.utils.checksums import CHECKSUMS
+from fedlocal.utils.run_layout import CHECKSUMS
 
 TOKENS = np.random.default_rng(0).integers(0, 50, 400).astype("<u2")
 RUN = (

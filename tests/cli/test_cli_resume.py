@@ -17,13 +17,9 @@ import fedlocal.jobs.run
 import fedlocal.rounds.run_loop
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
-from fedlocal.runs.checkpoints.checkpoint import (
-    FILE,
-    from_plain,
-    load_checkpoint,
-    save_checkpoint,
-)
+from fedlocal.runs.checkpoints.checkpoint import from_plain, load_checkpoint, save_checkpoint
 from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.run_layout import STATE
 from tests.choices import sample
 from tests.runs import MEASURED
 
@@ -310,7 +306,7 @@ def test_a_checkpoint_that_cannot_be_read_is_refused(cli, here, dying, capsys, d
         cli(*QUICK, "hydra.run.dir=run")
     dying(-1)
     capsys.readouterr()
-    file = here / "run/checkpoint" / FILE
+    file = here / "run/checkpoint" / STATE
     if damage == "cut":
         file.write_bytes(file.read_bytes()[:-200])
     else:
@@ -505,7 +501,7 @@ def test_a_checkpoint_is_one_file(cli, here, dying):
     dying(7)
     with pytest.raises(Killed):
         cli(*QUICK, "hydra.run.dir=run")
-    assert os.listdir(here / "run/checkpoint") == [FILE]
+    assert os.listdir(here / "run/checkpoint") == [STATE]
 
 
 def test_other_data_are_another_run(cli, here, dying, capsys):

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from fedlocal.config.image_format import IMAGE_FORMAT
+from fedlocal.utils.run_layout import IMAGE_FORMAT
 from tests.cli.test_cli_networks import stored  # noqa: F401 - a fixture
 
 SHORT = ("K=2", "partition=iid", "H=1", "rounds=1")

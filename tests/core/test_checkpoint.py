@@ -7,7 +7,6 @@ import torch
 
 from fedlocal.rounds.run_loop import initial_progress, run
 from fedlocal.runs.checkpoints.checkpoint import (
-    FILE,
     Checkpoint,
     from_plain,
     load_checkpoint,
@@ -15,6 +14,7 @@ from fedlocal.runs.checkpoints.checkpoint import (
     to_plain,
 )
 from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.utils.run_layout import STATE
 from tests.choices import FUZZ, sample
 from tests.ragged import simulation
 from tests.strategies_in_conf import NAMES, strategy_of
@@ -51,7 +51,7 @@ def test_every_state_comes_back(tmp_path, name):
 @pytest.mark.parametrize("count", [60, pytest.param(2000 * FUZZ, marks=pytest.mark.slow)])
 def test_a_damaged_file_is_refused_or_harmless(tmp_path, count):
     checkpoint = to_plain(saved(tmp_path, "vrl_sgd"))
-    whole, rng = (tmp_path / FILE).read_bytes(), random.Random(0)
+    whole, rng = (tmp_path / STATE).read_bytes(), random.Random(0)
     refused = 0
     for number in range(count):
         damaged = bytearray(whole)
@@ -59,7 +59,7 @@ def test_a_damaged_file_is_refused_or_harmless(tmp_path, count):
             damaged[rng.randrange(len(whole))] ^= 1 << rng.randrange(8)
         else:
             del damaged[rng.randrange(len(whole)) :]
-        (tmp_path / FILE).write_bytes(damaged)
+        (tmp_path / STATE).write_bytes(damaged)
         try:
             assert equal(to_plain(load_checkpoint(tmp_path, CPU)), checkpoint)
         except ValueError as error:
@@ -74,7 +74,7 @@ class Harmful:
 
 
 def test_no_code_of_a_file_runs(tmp_path, capsys):
-    torch.save(Harmful(), tmp_path / FILE)
+    torch.save(Harmful(), tmp_path / STATE)
     with pytest.raises(ValueError, match="cannot read"):
         load_checkpoint(tmp_path, CPU)
     for kind in ("os:system", "subprocess:Popen", "builtins:print", "no_module:Name"):

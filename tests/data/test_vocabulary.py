@@ -7,13 +7,9 @@ import torch
 
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.data import text, text_csv, tokens
-from fedlocal.data.loaders.text.stored_vocabulary import (
-    VOCABULARY,
-    Vocabulary,
-    read_vocabulary,
-    vocabulary_of,
-)
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary, vocabulary_of
 from fedlocal.data.stratified_split import split_validation
+from fedlocal.utils.run_layout import VOCABULARY
 
 WEIGHTS = Path("model.safetensors")
 

@@ -12,8 +12,9 @@ from fedlocal.flower.deploy.control_api import FlowerRun
 from fedlocal.flower.deploy.manager import MOST_STARTS, RAISED, Manager
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, place_of
 from fedlocal.flower.deploy.submitted_app import store_app
-from fedlocal.flower.sites import RESUMABLE, STOP, SUPERLINK_FAILED, Site, save_sites
+from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, save_sites
 from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.run_layout import STOP
 from tests.deploy.test_command import called
 
 

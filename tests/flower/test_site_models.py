@@ -12,7 +12,7 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.nodes.local_files import read_local
-from fedlocal.flower.sites import STOP
+from fedlocal.utils.run_layout import STOP
 from tests.chats import TURNS, chat, save_tokenizer, write
 from tests.flower.lab import NAMES
 

@@ -12,6 +12,7 @@ from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.runs.checkpoints.lost_rounds import latest_next_checkpoint, next_checkpoint
 from fedlocal.tracking import TensorBoardTracker
 from fedlocal.utils import folder_lock
+from fedlocal.utils.run_layout import LOCK
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.privacy.test_restarts import EARLY, is_epsilon_of, resume, simulate  # noqa: F401
 
@@ -37,7 +38,7 @@ def call(simulate, monkeypatch):  # noqa: F811
 
 def leave_lock(folder: str, version: str = "") -> None:
     Path(folder).mkdir()
-    Path(folder, folder_lock.FILE).write_text(f"process 1 on host{version}")
+    Path(folder, LOCK).write_text(f"process 1 on host{version}")
 
 
 def as_last_command(name: str, every: int, rounds: int = 16, appended: bool = False) -> None:
@@ -104,7 +105,7 @@ def test_python_that_was_killed_before_a_checkpoint_is_charged(call, caplog):
 
 def test_python_without_a_trace_of_another_version_names_its_assumption(call, caplog):
     with folder_lock.lock_folder(Path()):
-        text = Path(folder_lock.FILE).read_text()
+        text = Path(LOCK).read_text()
     leave_lock("killed", text[text.index(" (") :])
     assert charged_until(call("killed")) == []
     assert "epsilon assumes that no other version of fedlocal" in caplog.text

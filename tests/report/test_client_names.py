@@ -7,7 +7,8 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.runs.results.client_names import CLIENT_NAMES, read_client_names
+from fedlocal.runs.results.client_names import read_client_names
+from fedlocal.utils.run_layout import CLIENT_NAMES
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.stored import write_files
 from tests.report.test_unfinished import PATIENTS, ROWS, stopped  # noqa: F401 - fixture

@@ -14,8 +14,6 @@ from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.escaping import csv_cell
 
-# File of a run folder.
-TABLE_1 = "table1.csv"
 # Clients that are printed one by one, and lines of one kind.
 EACH, LINES = 10, 12
 # Kinds of lines: a number of rows or groups, those of a class, a sum, and cells without a value.

@@ -27,8 +27,8 @@ from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, parsing, read_json
 
-# File names in a run folder, and next to the data of each machine.
-PREPARATION, COLUMNS = "preparation.json", "columns.json"
+# File next to the data of each machine.
+COLUMNS = "columns.json"
 # Most columns that are named one by one when they are left out.
 REASONS = 40
 TRAINED = "the training examples"

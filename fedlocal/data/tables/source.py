@@ -10,7 +10,7 @@ from fedlocal.data.loaders.class_lists import compare_parquet_classes
 from fedlocal.data.tables.columns import Column
 from fedlocal.data.tables.files.frames import Sheet, read_sheet
 from fedlocal.data.tables.notation import with_names
-from fedlocal.data.tables.preparation import PREPARATION, Preparation, say_left_out
+from fedlocal.data.tables.preparation import Preparation, say_left_out
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.rows import Roles, Rows, checked, read_rows
 from fedlocal.data.tables.sheets import (
@@ -27,6 +27,7 @@ from fedlocal.data.tables.splits import check_apart, owners_of_tests
 from fedlocal.data.tables.target import Target, fit_target
 from fedlocal.data.tables.units import common_unit
 from fedlocal.data.tables.unprepared import Draft
+from fedlocal.utils.run_layout import PREPARATION
 
 log = logging.getLogger(__name__)
 

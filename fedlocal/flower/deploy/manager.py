@@ -26,11 +26,12 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
     warn_once,
 )
-from fedlocal.flower.sites import RESUMABLE, STOP, SUPERLINK_FAILED
+from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use, lock_folder
 from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import STOP, SUMMARY
 
 # Seconds between two looks at the submissions, and for `flwr run`.
 PAUSE_SECONDS, START_SECONDS = 2.0, 300.0
@@ -107,7 +108,7 @@ class Manager:
         return next(iter(self._api.runs(submission.run_id)), unknown)
 
     def _end(self, submission: Submission, run: FlowerRun) -> None:
-        summary, stop = (Path(submission.folder, name) for name in ("summary.json", STOP))
+        summary, stop = (Path(submission.folder, name) for name in (SUMMARY, STOP))
         reason = run.details.removeprefix(RAISED)
         if run.end == "completed" and summary.exists() and not stop.exists():
             divergence = read_json(summary).get("divergence", "")

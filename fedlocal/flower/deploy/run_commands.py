@@ -23,9 +23,9 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
 )
 from fedlocal.flower.deploy.submitted_app import store_app
-from fedlocal.flower.sites import STOP
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.run_layout import STOP
 
 # Seconds between two looks at a submission, and for a SuperLink that has just been started.
 PAUSE_SECONDS, STARTING_SECONDS = 0.5, 5.0

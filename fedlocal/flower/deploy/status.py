@@ -13,6 +13,7 @@ from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
 from fedlocal.flower.sites import load_sites
 from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN
 
 # Endings of the names of the metrics that the text shows; the JSON has all.
 SHOWN = ("_loss", "_accuracy", "_accuracy_mean", "_auroc", "_auroc_mean", "_r2", "epsilon")
@@ -52,7 +53,7 @@ def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
 def last_row(folder: Path) -> dict[str, float]:
     """Return the latest finite value of each metric of a run; {} before its first round."""
     values: dict[str, float] = {}
-    with suppress(FileNotFoundError), (folder / "metrics.csv").open(encoding="utf-8") as file:
+    with suppress(FileNotFoundError), (folder / METRICS_CSV).open(encoding="utf-8") as file:
         # The run may be writing the last line.
         for row in csv.DictReader(line for line in file if line.endswith("\n")):
             for key, text in row.items():
@@ -86,7 +87,7 @@ def status_lines(status: dict[str, Any]) -> Iterator[str]:
 
 def _run(submission: Submission) -> dict[str, Any]:
     folder = Path(submission.folder)
-    metrics, origin = last_row(folder), folder / "origin.json"
+    metrics, origin = last_row(folder), folder / ORIGIN
     sites = load_sites(folder) if submission.is_active else []
     return {
         "folder": submission.folder,

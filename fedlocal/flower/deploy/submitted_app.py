@@ -11,6 +11,7 @@ import tomli_w
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP
 from fedlocal.flower.deploy.machine_settings import SUPERLINK_SETTINGS
 from fedlocal.utils.reading import read_toml
+from fedlocal.utils.run_layout import ORIGIN
 
 PROJECT = "pyproject.toml"
 # Keys of the run configuration that the manager sets. They enter every app's hash.
@@ -18,7 +19,7 @@ KEYS = ("overrides", "folder", "directory", "sites")
 # The files that Flower sends to the nodes, and its limit on their size.
 SUFFIXES, MOST_BYTES = (".py", ".json", ".yaml", ".yml", ".toml", ".md"), 10 << 20
 # Files that mark a subfolder as no part of an app: an environment, a SuperLink's folder, a run.
-_OTHER = ("pyvenv.cfg", SUPERLINK_SETTINGS, "origin.json")
+_OTHER = ("pyvenv.cfg", SUPERLINK_SETTINGS, ORIGIN)
 
 
 def store_app(source: Path | None, into: Path) -> None:

@@ -22,6 +22,7 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.run_layout import MODEL
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +88,7 @@ def is_personalized(sim: Simulation, state: RunState) -> bool:
 
 def _global_model(sim: Simulation, state: RunState, folder: Path) -> Tensor:
     """Return the global model [P]; a mean of the clients' models is not collected again."""
-    file = folder / "model.safetensors"
+    file = folder / MODEL
     if has_own_models(sim) and file.exists():
         return sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)
     return consensus(sim, state)

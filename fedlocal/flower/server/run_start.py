@@ -23,8 +23,7 @@ from fedlocal.rounds.metrics import check_measured, empty_columns
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import shared_digest
-from fedlocal.runs.local_run import CHECKPOINT
-from fedlocal.runs.results.result_files import SUMMARY
+from fedlocal.utils.run_layout import CHECKPOINT, SUMMARY
 
 log = logging.getLogger(__name__)
 

@@ -26,9 +26,9 @@ from fedlocal.flower.server.site_data import (
     check_changes,
 )
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import SITES, STOP, Stopped
+from fedlocal.flower.sites import Stopped
 from fedlocal.jobs.kept_settings import keep_settings
-from fedlocal.jobs.provenance import FILE, check_same, load_origin, origin_of
+from fedlocal.jobs.provenance import check_same, load_origin, origin_of
 from fedlocal.jobs.run import remove_checkpoint, run_job
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.ledger import RoundRecord, load_ledger
@@ -41,12 +41,12 @@ from fedlocal.runs.checkpoints.checkpoint import (
 )
 from fedlocal.runs.checkpoints.fingerprint import identity_of
 from fedlocal.runs.checkpoints.private_resume import as_resumed
-from fedlocal.runs.local_run import CHECKPOINT
-from fedlocal.runs.results.result_files import SUMMARY, read_divergence
+from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.run_layout import CHECKPOINT, LEDGER, ORIGIN, SITES, STOP, SUMMARY
 
 log = logging.getLogger(__name__)
 
@@ -132,8 +132,8 @@ class _ServerRun:
     def finish(self) -> None:
         """Print the closing message, and give the model to the sites."""
         folder, sites = self.place.folder, self.registry.sites
-        if (folder / "ledger.npz").exists():
-            self._print_attendance(load_ledger(folder / "ledger.npz").records)
+        if (folder / LEDGER).exists():
+            self._print_attendance(load_ledger(folder / LEDGER).records)
         if not any(site.keeps_models for site in sites):
             return
         job, saved = self._with_sites()[0], self._checkpoint()
@@ -178,7 +178,7 @@ class _ServerRun:
         described, folder = describe_run(self.composed._replace(cfg=cfg)), self.place.folder
         inner = described["config"]["runtime"].get("inner")
         is_plain = inner is not None and not is_masked(self.job)
-        if is_plain and (folder / FILE).exists() and self.registry.folder is not None:
+        if is_plain and (folder / ORIGIN).exists() and self.registry.folder is not None:
             if load_origin(folder).config["runtime"] == inner:
                 described["config"]["runtime"] = inner
         return described

@@ -13,11 +13,11 @@ from flwr.serverapp import Grid
 from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.server.objections import objection_to
-from fedlocal.flower.sites import RESUMABLE, STOP, Site, Stopped, named, save_sites
+from fedlocal.flower.sites import RESUMABLE, Site, Stopped, named, save_sites
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
-from fedlocal.runs.results.result_files import SUMMARY
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_layout import STOP, SUMMARY
 
 log = logging.getLogger(__name__)
 

@@ -21,12 +21,8 @@ from fedlocal.report.analysis.comparable import holds_out
 from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation
 from fedlocal.report.overrides import NAME, is_unfinished, resolved_value
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.runs.results.predictions_file import (
-    MOST_CLIENTS,
-    PREDICTIONS,
-    Predictions,
-    load_predictions,
-)
+from fedlocal.runs.results.predictions_file import MOST_CLIENTS, Predictions, load_predictions
+from fedlocal.utils.run_layout import PREDICTIONS
 
 CLIENT, ALL = "client", "all"
 # Key in a summary of the part that counts: the owner of the model, and the client; None for all.

@@ -11,6 +11,7 @@ from typing import Any
 
 from fedlocal.report.overrides import is_unfinished, resolved_value
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.utils.run_layout import PERSONAL
 
 ON_ALL_DATA = re.compile("(best_)?(test|validation)_.*")
 OF_CLIENTS = "client_accuracy_mean"
@@ -85,7 +86,7 @@ def _has_personal(run: FinishedRun) -> bool:
     model = run.summary.get("config", {}).get("model")
     given = model if isinstance(model, dict) else {}
     # A result that was saved from Python has no such settings.
-    kept = (run.folder / "personal.safetensors").exists()
+    kept = (run.folder / PERSONAL).exists()
     kept = "own_models" in run.summary if is_unfinished(run) else kept
     if "companion" not in run.summary and run.summary.get("own_models") == "beside":
         # Whole models, as of gossip, whose mean is the result of the run.

@@ -19,6 +19,7 @@ from fedlocal.runs.results.retimed import replay
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.formats import with_present_targets
 from fedlocal.utils.reading import check_npz
+from fedlocal.utils.run_layout import LEDGER
 
 GROUP = "clock."
 # Allowed difference of the kept seconds from those of the kept ledger under the run's own clock.
@@ -74,7 +75,7 @@ def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
     reason = run.summary.get("clock_decided")
     if is_unfinished(run):
         return "the run is unfinished"
-    if reason is None or not (run.folder / "ledger.npz").exists():
+    if reason is None or not (run.folder / LEDGER).exists():
         return "the folder has no ledger, because an older fedlocal wrote it"
     if reason:
         return reason
@@ -88,7 +89,7 @@ def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
         return (
             "the ledger and the clock of the folder do not reproduce the seconds in its metrics.csv"
         )
-    if "seconds_per_example" in changes and load_ledger(run.folder / "ledger.npz").examples is None:
+    if "seconds_per_example" in changes and load_ledger(run.folder / LEDGER).examples is None:
         return "the ledger has no example counts, because an older fedlocal wrote it"
     return ""
 
@@ -121,7 +122,7 @@ def _overrides(run: FinishedRun, changes: dict[str, Numbers]) -> list[str]:
 
 
 def _seconds(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
-    path = run.folder / "ledger.npz"
+    path = run.folder / LEDGER
     check_npz(path)
     check_unchanged(path)
     return replay(load_ledger(path), clock, run.summary["seed"])

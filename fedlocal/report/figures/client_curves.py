@@ -14,8 +14,8 @@ from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import Group
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.run_layout import CLIENT_SCORES
 
-FILE = "clients.csv"
 # The first column that any client has a value of is drawn; with fine-tuning, both of its curves.
 DRAWN = ("accuracy", "loss")
 TUNED = "tuned_"
@@ -24,7 +24,7 @@ TENTH = 0.1
 
 def has_clients(groups: list[Group]) -> bool:
     """Return whether a run has evaluated its clients."""
-    return any((run.folder / FILE).exists() for group in groups for run in group.runs)
+    return any((run.folder / CLIENT_SCORES).exists() for group in groups for run in group.runs)
 
 
 def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
@@ -80,7 +80,7 @@ def _values(table: pd.DataFrame, column: str) -> FloatArray:
 
 
 def _clients(group: Group) -> pd.DataFrame:
-    files = [run.folder / FILE for run in group.runs]
+    files = [run.folder / CLIENT_SCORES for run in group.runs]
     found = [_read(file) for file in files if file.exists()]
     return pd.concat(found) if found else pd.DataFrame()
 

@@ -6,6 +6,7 @@ from typing import Any, Literal
 import yaml
 
 from fedlocal.utils.reading import read_text
+from fedlocal.utils.run_layout import HYDRA_RECORDS
 
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
@@ -16,7 +17,7 @@ def read_record(folder: Path, name: Literal["config", "hydra", "overrides"]) -> 
     A folder that was copied without its hidden files has none.
     """
     try:
-        record = yaml.load(read_text(folder / ".hydra" / f"{name}.yaml"), _LOADER)
+        record = yaml.load(read_text(folder / HYDRA_RECORDS / f"{name}.yaml"), _LOADER)
     except (OSError, ValueError, yaml.YAMLError):
         return None
     if name == "overrides":

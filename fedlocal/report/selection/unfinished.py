@@ -19,8 +19,7 @@ from fedlocal.report.selection.hydra_records import read_record
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import parsing, read_json, read_text
-
-ORIGIN = "origin.json"
+from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 
 
 def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
@@ -31,9 +30,9 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     Raises:
         ValueError: No run has a round, or a finished one is damaged.
     """
-    found, unfinished = find_folders(folders, "summary.json", ORIGIN), dict[Path, FinishedRun]()
+    found, unfinished = find_folders(folders, SUMMARY, ORIGIN), dict[Path, FinishedRun]()
     without_rounds, notes = list[Path](), list[str]()
-    for folder in (one for one in found if not (one / "summary.json").exists()):
+    for folder in (one for one in found if not (one / SUMMARY).exists()):
         try:
             if (run := _read(folder)) is None:
                 without_rounds.append(folder)
@@ -46,7 +45,7 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     notes += unfinished_notes(without_rounds)
     if not unfinished:
         return read_runs(folders), notes
-    shown = [one for one in found if one in unfinished or (one / "summary.json").exists()]
+    shown = [one for one in found if one in unfinished or (one / SUMMARY).exists()]
     runs = [
         unfinished[one]._replace(label=label) if one in unfinished else read_run(one, label)
         for one, label in zip(shown, labels_of(shown), strict=True)
@@ -62,7 +61,7 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
 
 def _read(folder: Path) -> FinishedRun | None:
     """Read an unfinished run; None if it has no round."""
-    path = folder / "metrics.csv"
+    path = folder / METRICS_CSV
     text = read_text(path) if path.exists() else ""
     # A process that was killed, or is still writing, may leave a part of a row.
     rows = parse_rows(path, text[: text.rfind("\n") + 1])

@@ -17,6 +17,7 @@ from fedlocal.report.tabular.paper_table import PaperTable
 from fedlocal.report.tabular.tables import write_csv
 from fedlocal.utils.published import PUBLISHED, PublishedResult
 from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_layout import SUMMARY
 
 
 class Comparison(NamedTuple):
@@ -60,7 +61,7 @@ def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
     for group in groups:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
-        with parsing(run.folder / "summary.json", "the published results of a run"):
+        with parsing(run.folder / SUMMARY, "the published results of a run"):
             record = run.summary[PUBLISHED]
             results = [PublishedResult(**one) for one in record["results"]]
             record = record | {key: [*map(str, record[key])] for key in ("changed", "deviations")}

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 from fedlocal.report.overrides import labels, resolved_settings
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.reading import read_npz
+from fedlocal.utils.run_layout import PARTITION
 
 # More rows than this cannot be told apart.
 MAX_CLIENTS = 100
@@ -49,7 +50,7 @@ def summarise_partitions(runs: list[FinishedRun]) -> list[PartitionSummary]:
     """Summarize the distinct partitions of the runs, but for those without a file."""
     first: dict[str, FinishedRun] = {}
     for run in runs:
-        if (run.folder / "partition.npz").exists():
+        if (run.folder / PARTITION).exists():
             first.setdefault(run.summary.get("partition_sha256", str(run.folder)), run)
     found = list(first.values())
     settings = [resolved_settings(run, runs) for run in found]
@@ -64,7 +65,7 @@ def _is_relevant(key: str) -> bool:
 
 
 def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
-    path = run.folder / "partition.npz"
+    path = run.folder / PARTITION
     arrays = read_npz(path)
     if not {"sizes", "label_histogram"} <= arrays.keys():
         return None

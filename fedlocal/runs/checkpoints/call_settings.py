@@ -18,16 +18,15 @@ from fedlocal.runs.checkpoints.fingerprint import describe_loss, params_sha256
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import CALL_SETTINGS
 from fedlocal.utils.stable_repr import get_stored_name
-
-FILE = "settings.json"
 
 
 def save_settings(place: Path, sim: Simulation) -> None:
     """Write the settings of a run into the folder of its checkpoint."""
     place.mkdir(exist_ok=True)
     content = {"format": FORMAT, "settings": _describe_settings(sim)}
-    write_atomically(place / FILE, json.dumps(content, indent=1) + "\n")
+    write_atomically(place / CALL_SETTINGS, json.dumps(content, indent=1) + "\n")
 
 
 def find_changed_settings(place: Path, sim: Simulation) -> list[str]:
@@ -36,10 +35,12 @@ def find_changed_settings(place: Path, sim: Simulation) -> list[str]:
     Raises:
         ValueError: The file is damaged.
     """
-    if not (place / FILE).is_file():
+    if not (place / CALL_SETTINGS).is_file():
         return []
-    with parsing(place / FILE, "the settings of a run", "remove the file"):
-        stored = {key: str(text) for key, text in read_json(place / FILE)["settings"].items()}
+    with parsing(place / CALL_SETTINGS, "the settings of a run", "remove the file"):
+        stored = {
+            key: str(text) for key, text in read_json(place / CALL_SETTINGS)["settings"].items()
+        }
     return [
         f"{key}: {stored[key]} -> {text}"
         for key, text in _describe_settings(sim).items()

@@ -27,10 +27,10 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
 from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_layout import STATE
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map
 
-FILE = "state.pt"
 PLAIN = (bool, int, float, str, Tensor)
 
 
@@ -81,7 +81,7 @@ class Checkpoint(NamedTuple):
 
 def has_checkpoint(folder: Path) -> bool:
     """Return whether the folder holds a checkpoint."""
-    return (folder / FILE).is_file()
+    return (folder / STATE).is_file()
 
 
 def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
@@ -101,7 +101,7 @@ def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
             key: torch.from_numpy(column) for key, column in pack_records(progress.records).items()
         },
     }
-    write_atomically(folder / FILE, lambda path: torch.save(plain, path))
+    write_atomically(folder / STATE, lambda path: torch.save(plain, path))
 
 
 def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
@@ -114,7 +114,7 @@ def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
     """
     if not has_checkpoint(folder):
         return None
-    path = folder / FILE
+    path = folder / STATE
     with parsing(path, "a checkpoint", "run again in another folder"):
         with ZipFile(path) as archive:
             if (member := archive.testzip()) is not None:

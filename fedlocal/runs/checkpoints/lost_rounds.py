@@ -4,6 +4,7 @@ from pathlib import Path
 
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_layout import LEDGER, METRICS_CSV
 
 
 def next_checkpoint(done: int, every: int, last: int) -> int:
@@ -28,7 +29,7 @@ def latest_next_checkpoint(done: int, last: int) -> int:
 
 def rounds_in_table(folder: Path) -> int:
     """Return the number of rounds in metrics.csv, whose last row may be incomplete."""
-    table = folder / "metrics.csv"
+    table = folder / METRICS_CSV
     return len(table.read_bytes().splitlines()[1:]) if table.is_file() else 0
 
 
@@ -40,7 +41,7 @@ def rounds_in_files(folder: Path) -> int:
     Raises:
         FileRefused: The ledger is damaged.
     """
-    path = folder / "ledger.npz"
+    path = folder / LEDGER
     with parsing(path, "a ledger"):
         recorded = len(load_ledger(path).records) if path.is_file() else 0
     return max(recorded, rounds_in_table(folder))

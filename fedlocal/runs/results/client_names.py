@@ -8,8 +8,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
-
-CLIENT_NAMES = "client_names.json"
+from fedlocal.utils.run_layout import CLIENT_NAMES
 
 
 def write_client_names(folder: Path, names: Sequence[str] | None) -> None:

@@ -16,10 +16,10 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.terms import MISSING, Term
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.logistic_fit import Fit, Sums, newton, residuals, sums_of
+from fedlocal.utils.run_layout import COEFFICIENTS
 
 log = logging.getLogger(__name__)
 
-COEFFICIENTS = "coefficients.csv"
 INTERCEPT = Term("(intercept)")
 NORMAL = NormalDist().inv_cdf(0.975)
 # Most inputs, and most examples x inputs², for which a Newton step takes about a second.

@@ -10,7 +10,6 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.reading import parsing
 
-PREDICTIONS = "predictions.npz"
 # Predicted class where a model has none.
 NO_CLASS = -1
 # More clients are not told apart, and none of them is tested in the others.

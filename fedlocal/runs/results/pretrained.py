@@ -18,7 +18,6 @@ from fedlocal.vectors.trees import ParamSpec
 
 log = logging.getLogger(__name__)
 
-ADAPTER = "adapter"
 # Folder within that of the adapters, with a subfolder for each client's personalized model.
 CLIENTS = "clients"
 

@@ -31,13 +31,7 @@ from fedlocal.runs.results.own_models import (
     own_models,
     with_tied_names,
 )
-from fedlocal.runs.results.pretrained import (
-    ADAPTER,
-    CLIENTS,
-    has_adapters,
-    has_stored_base,
-    save_pretrained,
-)
+from fedlocal.runs.results.pretrained import CLIENTS, has_adapters, has_stored_base, save_pretrained
 from fedlocal.runs.results.result_files import last_defined, save_tensors
 from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
 from fedlocal.runs.results.row_files import save_rows
@@ -50,6 +44,7 @@ from fedlocal.runs.results.save_warnings import (
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
+from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_suffix
 from fedlocal.vectors.lazy_rows import LazyAttribute, LazyRows, all_rows
 from fedlocal.vectors.running_sums import consecutive_blocks
 from fedlocal.vectors.shared_rows import unshared
@@ -328,9 +323,9 @@ class Result:
         """
         if has_stored_base(self.model):
             self.save_pretrained(folder / f"{ADAPTER}{kind}")
-            (folder / f"model{kind}.safetensors").unlink(missing_ok=True)
+            (folder / insert_suffix(MODEL, kind)).unlink(missing_ok=True)
         else:
-            path, tensors = folder / f"model{kind}.safetensors", self.model.state_dict()
+            path, tensors = folder / insert_suffix(MODEL, kind), self.model.state_dict()
             save_tensors(tensors, path)
             warn_of_lost_buffers(self.layout.buffers.names, tensors, path)
         # Personal tensors of remote clients stay on their machines.
@@ -338,7 +333,7 @@ class Result:
             count = len(self.clients)
             blocks = map(self._personal_tensors, consecutive_blocks(count, len(self.params)))
             named = (with_tied_names(block, self.model) for block in blocks)
-            save_rows(named, count, folder / f"personal{kind}.safetensors")
+            save_rows(named, count, folder / insert_suffix(PERSONAL, kind))
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Save the adapters of `model` for `peft.PeftModel.from_pretrained(base, folder)`.

@@ -20,16 +20,17 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import check_unchanged, write_checksums
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import CLIENT_SCORES, MODEL, ORIGIN, PERSONAL, SUMMARY, insert_suffix
 
 log = logging.getLogger(__name__)
 
-SUMMARY = "summary.json"
-# File that only runs of the command have.
-ORIGIN = "origin.json"
 # Files that some results have and others lack.
 OPTIONAL = (
-    "clients.csv", "model.best.safetensors", "personal.safetensors", "personal.best.safetensors",
-)  # fmt: skip
+    CLIENT_SCORES,
+    insert_suffix(MODEL, ".best"),
+    PERSONAL,
+    insert_suffix(PERSONAL, ".best"),
+)
 
 
 def check_python_folder(folder: Path) -> None:

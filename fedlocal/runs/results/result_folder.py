@@ -10,7 +10,7 @@ from torch import nn
 
 from fedlocal.rounds.ledger import Ledger, save_ledger
 from fedlocal.rounds.metrics import Row
-from fedlocal.runs.results.pretrained import ADAPTER, has_stored_base
+from fedlocal.runs.results.pretrained import has_stored_base
 from fedlocal.runs.results.result_files import (
     OPTIONAL,
     as_csv,
@@ -19,6 +19,7 @@ from fedlocal.runs.results.result_files import (
     write_summary,
 )
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.run_layout import ADAPTER, CLIENT_SCORES, LEDGER, METRICS_CSV
 
 
 def clear_run_folder(folder: Path, model: nn.Module) -> None:
@@ -37,16 +38,16 @@ def clear_run_folder(folder: Path, model: nn.Module) -> None:
 
 def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> None:
     """Write `ledger.npz`, and `clients.csv` where clients were evaluated."""
-    write_atomically(folder / "ledger.npz", partial(save_ledger, ledger))
+    write_atomically(folder / LEDGER, partial(save_ledger, ledger))
     if client_scores:
-        write_atomically(folder / "clients.csv", as_csv(client_scores))
+        write_atomically(folder / CLIENT_SCORES, as_csv(client_scores))
 
 
 def save_metrics(
     history: Sequence[Row], summary: dict[str, Any], settings: Mapping[str, Any], folder: Path
 ) -> None:
     """Write `metrics.csv` of a run from Python, and then the summary that marks it as finished."""
-    write_atomically(folder / "metrics.csv", as_csv(history))
+    write_atomically(folder / METRICS_CSV, as_csv(history))
     overrides = [f"{key}={value}" for key, value in settings.items()]
     about = {
         "name": ",".join(overrides) or folder.name,

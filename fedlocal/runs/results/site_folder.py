@@ -8,16 +8,15 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.data.tables.preparation import PREPARATION, Preparation
+from fedlocal.data.tables.preparation import Preparation
 from fedlocal.objective import Layout
-from fedlocal.runs.results.pretrained import ADAPTER, has_stored_base, save_pretrained
+from fedlocal.runs.results.pretrained import has_stored_base, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
-
-SITE_MODEL = "site.json"
+from fedlocal.utils.run_layout import ADAPTER, MODEL, PREPARATION, SITE_MODEL
 
 
 @dataclass(frozen=True)
@@ -66,7 +65,7 @@ def write_site_model(
         trained = {name for spec in layout for name in spec.names} - layout.shared.held
         save_pretrained(model, sorted(trained), merged, folder / ADAPTER)
     else:
-        save_tensors(model.state_dict(), folder / "model.safetensors")
+        save_tensors(model.state_dict(), folder / MODEL)
     if preparation is not None:
         write_atomically(folder / PREPARATION, preparation.to_json())
     text = json.dumps({"format": FORMAT} | asdict(about), indent=1) + "\n"

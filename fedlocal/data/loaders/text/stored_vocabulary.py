@@ -9,8 +9,7 @@ from pathlib import Path
 from fedlocal.data.dataset import Dataset
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
-
-VOCABULARY = "vocabulary.json"
+from fedlocal.utils.run_layout import VOCABULARY
 
 
 @dataclass(frozen=True)

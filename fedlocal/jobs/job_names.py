@@ -1,0 +1,52 @@
+"""Name a job in the log by the settings that distinguish it from the other jobs of its sweep."""
+
+from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.override_parser.types import ChoiceSweep, Override
+from omegaconf import OmegaConf
+
+from fedlocal.config.per_strategy import method_setting, ordinary
+from fedlocal.utils.run_layout import SWEEP
+from fedlocal.utils.used_settings import with_used
+
+
+def line_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
+    """Return the name of a run in the log; in a sweep, what distinguishes it from other jobs."""
+    if sweep is None or about["config"].get("name"):
+        return about["name"]
+    used = {key: value if key == "lr" else None for key, value in about["used"].items()}
+    given = with_used(about["overrides"], used)
+    return own_settings(str(folder.parent), given) or about["name"]
+
+
+def own_settings(sweep: str, overrides: Sequence[str]) -> str:
+    """Return the settings of a job that other jobs of its sweep may not have."""
+    file = (Path(sweep) / SWEEP).absolute()
+    # A search has no such file.
+    shared = _shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
+    shared = shared - {setting.key for one in overrides if (setting := method_setting(one))}
+    own = (one for one in ordinary(overrides) if one.partition("=")[0] not in shared)
+    return " ".join(one.lstrip("+") for one in own)
+
+
+@lru_cache(1)
+def _shared_keys(file: Path, written: int) -> set[str]:
+    """Return the keys of a sweep that have one value."""
+    record: Any = OmegaConf.to_container(OmegaConf.load(file))
+    parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])
+    swept = {one.get_key_element() for one in parsed if not _has_one_value(one)}
+    swept |= {*(record["hydra"]["sweeper"].get("params") or ())}
+    # The data may choose a partition, and baselines add methods whose clients are evaluated.
+    added = ["partition"]
+    if record.get("baselines") is True:
+        added, swept = [*added, "evaluate.clients"], swept | {"strategy"}
+    return {*(one.get_key_element() for one in parsed), *added} - swept
+
+
+def _has_one_value(given: Override) -> bool:
+    value = given.value()
+    return len(value.list) == 1 if isinstance(value, ChoiceSweep) else not given.is_sweep_override()

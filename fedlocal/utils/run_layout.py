@@ -1,0 +1,71 @@
+"""The names of the files in the folder of a run or a sweep; `docs/formats.md` has their formats.
+
+This module imports nothing, so that every layer and the quick commands can use it.
+"""
+
+# Written when a run starts. Only runs of the command have an origin.
+ORIGIN = "origin.json"
+HYDRA_RECORDS = ".hydra"
+PARTITION = "partition.npz"
+CLIENT_TEST = "client_test.npz"
+CLIENT_NAMES = "client_names.json"
+PREPARATION = "preparation.json"
+VOCABULARY = "vocabulary.json"
+IMAGE_FORMAT = "image_format.json"
+TABLE_1 = "table1.csv"
+# A template in which the user states what is publicly known about a table's columns.
+PUBLIC_TEMPLATE = "public.json"
+
+# Written during a run.
+LOCK = ".running"
+METRICS_CSV = "metrics.csv"
+TRACKING_IDS = "tracking.json"
+TENSORBOARD = "tensorboard"
+CHECKPOINT = "checkpoint"
+# The error that ended an unfinished run.
+ERROR = "error.txt"
+
+# Inside `CHECKPOINT`.
+STATE = "state.pt"
+CALL_SETTINGS = "settings.json"
+NODE_STATES = "nodes"
+# An empty file, which records that another version was killed before its first checkpoint.
+KILLED = "killed"
+
+# Written when a run ends. The summary is last, and marks the run as finished.
+MODEL = "model.safetensors"
+PERSONAL = "personal.safetensors"
+ADAPTER = "adapter"
+LEDGER = "ledger.npz"
+CLIENT_SCORES = "clients.csv"
+PREDICTIONS = "predictions.npz"
+COEFFICIENTS = "coefficients.csv"
+CURVES = "curves.png"
+CHECKSUMS = "SHA256SUMS"
+SUMMARY = "summary.json"
+
+# In a deployment: the server's list of sites, the operator's request to stop, and the description
+# of the model that a site has received.
+SITES = "sites.json"
+STOP = ".stop"
+SITE_MODEL = "site.json"
+
+# In the folder of a sweep: Hydra's record.
+SWEEP = "multirun.yaml"
+# The version that began the sweep, if other code has resumed it.
+BEGAN = "began.json"
+# Records whether the baselines use plain SGD, in a sweep that a version before 0.6 began.
+BASELINES_RECORD = "baselines.json"
+# Failed jobs, as "2 in job 1 (lr=-1): lr must be positive". A file is needed because jobs may run
+# in other processes, or on other machines that share the folder.
+FAILED = "failed.txt"
+
+
+def insert_suffix(name: str, suffix: str) -> str:
+    """Return the name of a model's file or folder with a suffix, which is "" or ".best".
+
+    >>> insert_suffix(MODEL, ".best"), insert_suffix(ADAPTER, ".best")
+    ('model.best.safetensors', 'adapter.best')
+    """
+    stem, dot, extension = name.partition(".")
+    return f"{stem}{suffix}{dot}{extension}"
