@@ -20,9 +20,10 @@ from benchmarks.timing import about, heading, line
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.evaluations.evaluated_model import consensus
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.slot_trainer import run
 
 RUNS = {
     "local SGD": "strategy=local_sgd",

@@ -9,7 +9,8 @@ from pathlib import Path
 from benchmarks.timing import about, heading, line
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.rounds.run_loop import Progress, initial_progress, run
+from fedlocal.rounds.progress import Progress, initial_progress
+from fedlocal.runs.slot_trainer import run
 
 PAGE = 4096
 

@@ -17,9 +17,9 @@ from fedlocal.api.definition import Problem as RunProblem
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.strategy import Strategy
 from strategies import local_sgd, vrl_sgd

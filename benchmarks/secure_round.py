@@ -24,8 +24,8 @@ from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import create_registry, meet_sites
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 
 SITES = 3
 

@@ -1,9 +1,9 @@
 """Runs round by round, and how far two of them are apart."""
 
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.vectors.trees import Tree, leaves, tree_map
 
 # What a summary tells of the time that the run took.

@@ -13,8 +13,8 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.config.components import strategy_of
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from tests.ragged import model_for, ragged_clients
 from tests.strategies_in_conf import CONF, NAMES, composed
 

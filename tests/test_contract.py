@@ -10,8 +10,8 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.data.clients import Clients
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.masked import Masked

@@ -50,8 +50,9 @@ class LaterFields:
         for name in sorted(taken & {*vars(kind), *annotated}):
             if not any(_reads(one, name) for one in _list_subclasses(self.base, kind)):
                 log.warning(
-                    "%s: %s is treated as a member of this class, so %s does not read it; to set"
-                    " it for %s, give it as an argument and do not define it in the class",
+                    "%s: %s is treated as a member of this class, so %s does not read it in a new"
+                    " run; to set it for %s, give it as an argument and do not define it in the"
+                    " class",
                     *(kind.__name__, name, self.base.__name__, self.base.__name__),
                 )
             if name not in annotated:

@@ -255,8 +255,8 @@ def _warn_of_own_default(cfg: DictConfig, key: str, value: Any) -> None:
     if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != value:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
         _warn_once(
-            f"{target} keeps its own default {parameter.name}={parameter.default!r}; for the"
-            f" default of the option, give {key}={override_text(value)}"
+            f"in a new run, {target} keeps its own default {parameter.name}={parameter.default!r};"
+            f" for the default of the option, give {key}={override_text(value)}"
         )
 
 

@@ -4,8 +4,7 @@ import errno
 import os
 import shlex
 import shutil
-import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -16,35 +15,26 @@ import torch
 from fedlocal.config.build import Job
 from fedlocal.config.compose import name_choices
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.partitions_used import digest, load_npz
 from fedlocal.config.run_banner import print_first_lines, print_sweep_lines
 from fedlocal.config.unused_settings import with_lengths
 from fedlocal.jobs.job_names import line_name
-from fedlocal.jobs.private_runs import as_finished, charged_progress, first_progress
-from fedlocal.jobs.provenance import Origin, check_same, load_origin, origin_of, save_origin
-from fedlocal.jobs.run_files import DATA, write_data, write_outcome
+from fedlocal.jobs.provenance import Origin, origin_of, save_origin
+from fedlocal.jobs.resume import resume_job
+from fedlocal.jobs.run_files import write_data, write_outcome
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.run_loop import Progress, add_new_columns, has_all_rounds, run
-from fedlocal.runs.callbacks import Callbacks, Checkpoints, MetricsFile, StopAtSignal
-from fedlocal.runs.callbacks.progress_bar import progress_display
+from fedlocal.rounds.progress import Progress
+from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.callbacks.progress_checks import (
     ChangeCheck,
-    Duration,
-    progress_checks,
-    snapshot_keepers,
 )
-from fedlocal.runs.checkpoints.changed_draws import changed_draws
-from fedlocal.runs.checkpoints.checkpoint import copy_progress, has_checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import has_same_settings, identity_of
-from fedlocal.runs.checkpoints.legacy_behavior import (
-    record_legacy_behavior,
-    restore_legacy_behavior,
-)
+from fedlocal.runs.checkpoints.checkpoint import copy_progress
 from fedlocal.runs.checkpoints.private_resume import as_resumed
+from fedlocal.runs.driver import drive_run
+from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import Distributed, from_first
 from fedlocal.runtime.thread_count import choose_threads
 from fedlocal.tracking import Tracking
@@ -53,21 +43,19 @@ from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted
-from fedlocal.utils.plurals import count_of
-from fedlocal.utils.reading import FileRefused, read_json
+from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import (
     CHECKPOINT,
     CHECKSUMS,
     ERROR,
     METRICS_CSV,
-    PARTITION,
     PUBLIC_TEMPLATE,
     SUMMARY,
 )
 
-# Bytes of a checkpoint that a finished run keeps by default.
+# A finished run keeps a checkpoint below this many bytes by default.
 SMALL = 50_000_000
-# Errors of a disk and not of a program.
+# Errors of the file system, which are reported without a traceback.
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 
 
@@ -91,12 +79,12 @@ def run_job(
         ConfigError: The folder holds another run.
         Interrupted: A signal arrived; the run has a checkpoint, or is a finished job of a sweep.
     """
-    with _alone_in(folder), cudnn_mode(job.deterministic):
+    with _lock_run(folder), cudnn_mode(job.deterministic):
         return _run(job, folder, about, sweep, held)
 
 
 @contextmanager
-def _alone_in(folder: Path) -> Iterator[None]:
+def _lock_run(folder: Path) -> Iterator[None]:
     """Lock the folder, and remove the temporary files of a process that was killed in it.
 
     Raises:
@@ -125,55 +113,58 @@ def _run(
     origin = origin_of(about["overrides"], about["config"])
     about = about | {"used": with_lengths(about["used"], job.simulation)}
     choose_threads(job.simulation)
-    progress = resumable_progress(folder, job, origin, about["used"])
+    run = resume_job(folder, job, origin, about["used"])
     if isinstance(job.simulation.runtime, Distributed):
-        progress = _of_first_rank(job.simulation.runtime, progress, job.simulation.start.device)
-    if progress is None:
+        _share_progress(job.simulation.runtime, run and run.progress, job.simulation.start.device)
+    if run is None:
         remove_checkpoint(job, folder)
         return read_rows(folder)
-    job = replace(job, simulation=as_resumed(job.simulation, progress))
+    assert isinstance(run.trainer, SlotTrainer)
+    job = replace(job, simulation=run.trainer.sim)
     if sweep is None:
         print_first_lines(job, about)
-        if progress.history:
-            print(f"resuming after round {len(progress.history)}")
+        if run.progress.history:
+            print(f"resuming after round {len(run.progress.history)}")
     else:
         print_sweep_lines(job)
-    # The files of the run change from here on; a run that is extended is no longer finished.
+    _write_start(job, origin, folder, is_alone=sweep is None)
+    tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
+
+    def save_result(result: Result) -> None:
+        tracking.summary = write_outcome(job, result, origin, about, folder, sweep is None)
+
+    drive_run(
+        run,
+        job.callbacks,
+        folder=folder,
+        checkpointing=job.checkpoint,
+        recorders=[MetricsFile(folder / METRICS_CSV), tracking],
+        save_result=save_result,
+        held=held,
+        label=line_name(folder, about, sweep),
+        estimates_duration=sweep is None,
+    )
+    remove_checkpoint(job, folder)
+    if held and sweep is not None:
+        # The signal arrived after the last round; the sweep must still end.
+        raise Interrupted("after its last round", folder, held[0])
+    return run.progress.history
+
+
+def _write_start(job: Job, origin: Origin, folder: Path, is_alone: bool) -> None:
+    """Write the files that a run has before its first round."""
+    # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         (folder / name).unlink(missing_ok=True)
     save_origin(folder, origin)
     write_data(job, folder)
     if job.template:
         write_atomically(folder / PUBLIC_TEMPLATE, job.template)
-        if sweep is None:
+        if is_alone:
             print(
                 f"{visible(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in what is"
                 " publicly known about them, and pass the file as dataset.preparation"
             )
-    tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
-    followers = [
-        MetricsFile(folder / METRICS_CSV),
-        tracking,
-        progress_display(line_name(folder, about, sweep)),
-        *progress_checks(guard_of(job.simulation).loss),
-        *([Duration(job.simulation.evaluate)] if sweep is None else []),
-        *job.callbacks,
-        # After all others: a kill in between repeats a round in trackers.
-        Checkpoints(folder / CHECKPOINT, job.checkpoint, job.simulation, held),
-        StopAtSignal(held, folder),
-    ]
-    with Callbacks(job.simulation, progress, followers) as callbacks:
-        # Its server state would stay in memory until the end.
-        del progress
-        release = not snapshot_keepers(job.callbacks)
-        progress = run(job.simulation, callbacks.progress, callbacks.after_round, release)
-        result = result_of(job.simulation, progress)
-        tracking.summary = write_outcome(job, result, origin, about, folder, sweep is None)
-    remove_checkpoint(job, folder)
-    if held and sweep is not None:
-        # The signal arrived after the last round; the sweep must still end.
-        raise Interrupted("after its last round", folder, held[0])
-    return progress.history
 
 
 def run_without_files(job: Job) -> None:
@@ -181,19 +172,16 @@ def run_without_files(job: Job) -> None:
     if not isinstance(job.simulation.runtime, Distributed):
         raise ConfigError("torchrun started several processes; they need runtime=distributed")
     choose_threads(job.simulation)
-    progress = _of_first_rank(job.simulation.runtime, None, job.simulation.start.device)
+    progress = _share_progress(job.simulation.runtime, None, job.simulation.start.device)
     if progress is not None:
-        job = replace(job, simulation=as_resumed(job.simulation, progress))
+        run = ActiveRun(SlotTrainer(as_resumed(job.simulation, progress)), progress)
         # Every process must leave tracing at the same moment.
         checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
-        with (
-            cudnn_mode(job.deterministic),
-            Callbacks(job.simulation, progress, checks) as callbacks,
-        ):
-            run(job.simulation, progress, callbacks.after_round)
+        with cudnn_mode(job.deterministic):
+            drive_run(run, checks, warns=False)
 
 
-def _of_first_rank(
+def _share_progress(
     runtime: Distributed, progress: Progress | None, device: torch.device
 ) -> Progress | None:
     """Return the progress of rank 0 on this process's device, which may be another GPU."""
@@ -201,78 +189,6 @@ def _of_first_rank(
         return from_first(runtime, progress)
     received = from_first(runtime, progress and copy_progress(progress, torch.device("cpu")))
     return received and copy_progress(received, device)
-
-
-def resumable_progress(
-    folder: Path, job: Job, origin: Origin, unread: Collection[str] = ()
-) -> Progress | None:
-    """Return the progress of the run in this folder; None if it is finished.
-
-    The settings that are `unread` may differ.
-
-    Raises:
-        ConfigError: It holds another run, or a finished one that cannot be extended.
-    """
-    finished = (folder / SUMMARY).exists()
-    if not finished and not has_checkpoint(folder / CHECKPOINT):
-        return first_progress(folder, job, origin, unread)
-    # Checked first: other code may be unable to read the checkpoint.
-    before = load_origin(folder)
-    check_same(folder, before, origin, job.checkpoint.strict, unread)
-    rows = read_rows(folder) if finished else []
-    # Judged by the rows: a kept checkpoint may be older than the last round.
-    if finished and (read_divergence(folder) or has_all_rounds(as_finished(folder, job), rows)):
-        _check_data(folder, job)
-        return None
-    saved = load_checkpoint(folder / CHECKPOINT, job.simulation.start.device)
-    if saved is None:
-        raise ConfigError(
-            f"{folder} holds this run, finished after {count_of(len(rows), 'round')}, and no"
-            " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
-        )
-    saved = record_legacy_behavior(job.simulation, saved)
-    job = replace(job, simulation=restore_legacy_behavior(job.simulation, saved.progress.state))
-    now = identity_of(job.simulation, saved.identity)
-    difference = saved.identity.difference(now)
-    if not saved.identity.data and digest(load_npz(folder / PARTITION)) != digest(job.partition):
-        difference = "the partition"
-    if difference:
-        other = saved.identity.version != now.version
-        reader = f", or fedlocal {saved.identity.version} read it differently" if other else ""
-        if other and job.preparation is not None:
-            reader += f" (now {'; '.join(job.preparation.lines()[:2])})"
-        raise ConfigError(
-            f"{folder} holds another run: settings and code are the same, and {difference} differ;"
-            f" an input file has changed{reader}. Restore that file, or run in another folder"
-        )
-    progress = add_new_columns(job.simulation, saved.progress)
-    progress = charged_progress(folder, job, before, origin, progress, saved.identity.version)
-    if saved.identity.version != now.version:
-        unknown = ""
-        if not saved.identity.data:
-            unknown = "; whether both versions read the same examples is unknown"
-        elif not has_same_settings(saved.identity, job.simulation):
-            unknown = "; files that the model reads, if any, cannot be shown to be unchanged"
-        print(
-            f"fedlocal: {visible(str(folder))} was started with fedlocal {saved.identity.version}"
-            " and is resumed with"
-            f" {now.version}{unknown}{changed_draws(saved.identity, job.simulation)}",
-            file=sys.stderr,
-        )
-    if saved.identity.threads != now.threads:
-        # The rounding of some products depends on it.
-        torch.set_num_threads(saved.identity.threads)
-    return progress
-
-
-def _check_data(folder: Path, job: Job) -> None:
-    """Raise ConfigError if the finished run in a folder says that it had other examples."""
-    before = read_json(folder / SUMMARY).get(DATA)
-    if before is not None and job.digest is not None and before != job.digest():
-        raise ConfigError(
-            f"{folder} holds a run on other data: an input file has changed."
-            " Restore that file, or run in another folder"
-        )
 
 
 def remove_checkpoint(job: Job, folder: Path) -> None:

@@ -25,7 +25,7 @@ from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.report.selection.hydra_records import read_record
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
-from fedlocal.rounds.run_loop import with_whole_stacks
+from fedlocal.rounds.progress import with_whole_stacks
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import identity_of
 from fedlocal.runs.results.run_result import result_of

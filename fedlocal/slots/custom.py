@@ -1,11 +1,9 @@
 """Find the components of a strategy that a user has written."""
 
 import sys
-from collections.abc import Callable, Iterator
-from copy import copy
+from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from functools import cache
-from operator import is_
 from pathlib import Path
 from typing import Any
 
@@ -43,17 +41,3 @@ def find_custom(component: Component) -> list[Component]:
     """Return the user's components among a component and those that it wraps."""
     parts = walk_fields(component)
     return [part for part in parts if isinstance(part, Component) and not is_builtin(type(part))]
-
-
-def map_fields(function: Callable[[Any], Any], value: Any) -> Any:
-    """Apply a function to a value and to its nested fields; unchanged objects are not copied."""
-    if type(value) is tuple:
-        parts = tuple(map_fields(function, part) for part in value)
-        return value if all(map(is_, parts, value)) else parts
-    if is_dataclass(value) and not isinstance(value, type):
-        for field in fields(value):
-            before = getattr(value, field.name, None)
-            if (after := map_fields(function, before)) is not before:
-                value = copy(value)
-                object.__setattr__(value, field.name, after)
-    return function(value)

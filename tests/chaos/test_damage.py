@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fedlocal.rounds import run_loop
+from fedlocal.rounds import single_round
 from tests.chaos.forks import SHORT, Ended, fedlocal, report, results, run, warm
 
 pytestmark = pytest.mark.integration
@@ -57,8 +57,8 @@ def runs(tmp_path_factory) -> Path:
 
 def stop_early() -> None:
     """End this process in the fifth round."""
-    advance = run_loop.advance
-    run_loop.advance = lambda sim, state: (
+    advance = single_round.advance
+    single_round.advance = lambda sim, state: (
         os._exit(1) if state.round_index == 4 else advance(sim, state)
     )
 

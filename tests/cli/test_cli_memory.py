@@ -23,7 +23,7 @@ def failing(monkeypatch):
 
 
 def test_a_round_without_memory_names_its_sizes_and_their_settings(cli, failing):
-    failing("fedlocal.rounds.run_loop.advance", MemoryError("no room"))
+    failing("fedlocal.rounds.single_round.advance", MemoryError("no room"))
     outcome = cli("strategy=scaffold", "K=4", "participation=0.5", "batch_size=7")
     expected = (
         "fedlocal: not enough memory: no room; a round takes a model of 38.4 kB for each of 2"
@@ -35,7 +35,7 @@ def test_a_round_without_memory_names_its_sizes_and_their_settings(cli, failing)
 
 
 def test_a_large_round_without_memory_names_what_holds_the_updates(cli, failing):
-    failing("fedlocal.rounds.run_loop.advance", MemoryError)
+    failing("fedlocal.rounds.single_round.advance", MemoryError)
     with as_if_large():
         usual, robust = cli("K=4"), cli("K=4", "guard=skip")
     assert "some 20 copies of a model of 38.4 kB, batches of" in usual.err

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 import fedlocal.jobs.run
-import fedlocal.rounds.run_loop
+import fedlocal.rounds.single_round
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.checkpoints.checkpoint import from_plain, load_checkpoint, save_checkpoint
@@ -35,7 +35,7 @@ SEVERAL = [
 
 
 # The function itself, whatever takes its place.
-ADVANCE = fedlocal.rounds.run_loop.advance
+ADVANCE = fedlocal.rounds.single_round.advance
 
 
 class Killed(BaseException):
@@ -52,7 +52,7 @@ def dying(monkeypatch):
                 raise Killed
             return ADVANCE(sim, state)
 
-        monkeypatch.setattr(fedlocal.rounds.run_loop, "advance", advancing)
+        monkeypatch.setattr(fedlocal.rounds.single_round, "advance", advancing)
 
     return at
 
@@ -392,7 +392,7 @@ def test_a_signal_ends_the_round_and_leaves_a_checkpoint(cli, here, monkeypatch,
 
     without = (*QUICK, "checkpoint.every=0")
     with monkeypatch.context() as patch:
-        patch.setattr(fedlocal.rounds.run_loop, "advance", interrupted)
+        patch.setattr(fedlocal.rounds.single_round, "advance", interrupted)
         outcome = cli(*without, "hydra.run.dir='cut short'")
     # One line that says what is trained.
     assert (outcome.code, len(outcome.out.splitlines())) == (128 + number, 1)
@@ -448,13 +448,13 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
         return ADVANCE(sim, state)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fedlocal.rounds.run_loop, "advance", second)
+        patch.setattr(fedlocal.rounds.single_round, "advance", second)
         with pytest.raises(Killed):
             cli(*SWEEP, "hydra.sweep.dir=cut")
         finished = [(here / f"cut/{job}/summary.json").exists() for job in range(3)]
         assert finished == [True, False, False]
         calls.clear()
-        patch.setattr(fedlocal.rounds.run_loop, "advance", lambda sim, state: (
+        patch.setattr(fedlocal.rounds.single_round, "advance", lambda sim, state: (
             calls.append(state.round_index) or ADVANCE(sim, state)
         ))  # fmt: skip
         outcome = cli("resume=cut")

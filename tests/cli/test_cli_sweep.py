@@ -12,7 +12,7 @@ from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import groups_of
 from fedlocal.report.tabular.tables import tabulate
-from fedlocal.rounds import run_loop
+from fedlocal.rounds import single_round
 
 CONF = Path(__file__).parents[2] / "conf"
 QUICK = ("dataset=quadratic", "rounds=2")
@@ -189,12 +189,12 @@ def test_a_sweep_in_which_nothing_began_leaves_nothing(cli, here, given):
 
 
 def test_a_bug_in_one_job_spares_the_others(cli, here, monkeypatch):
-    def buggy(sim, state, _advance=run_loop.advance):
+    def buggy(sim, state, _advance=single_round.advance):
         if len(sim.clients) == 2:
             raise RuntimeError("a bug")
         return _advance(sim, state)
 
-    monkeypatch.setattr(run_loop, "advance", buggy)
+    monkeypatch.setattr(single_round, "advance", buggy)
     outcome = cli("-m", *QUICK, "K=2,3,0")
     assert outcome.code == 1
     assert "Traceback" in outcome.err and "RuntimeError: a bug" in outcome.err

@@ -13,7 +13,7 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.models import mlp
-from fedlocal.rounds.run_loop import Progress, add_new_columns
+from fedlocal.rounds.progress import Progress, add_new_columns
 
 CLIENTS = "evaluate.clients=true"
 

@@ -13,8 +13,9 @@ from fedlocal.data.clients import Clients
 from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, save_ledger
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.results.retimed import replay
+from fedlocal.runs.slot_trainer import run
 from fedlocal.slots import Timing
 from strategies import async_local_sgd, local_sgd
 from tests import ragged

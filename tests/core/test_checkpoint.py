@@ -5,7 +5,7 @@ import random
 import pytest
 import torch
 
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import (
     Checkpoint,
     from_plain,
@@ -14,6 +14,7 @@ from fedlocal.runs.checkpoints.checkpoint import (
     to_plain,
 )
 from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.slot_trainer import run
 from fedlocal.utils.run_layout import STATE
 from tests.choices import FUZZ, sample
 from tests.ragged import simulation

@@ -15,7 +15,7 @@ import fedlocal.rounds.client_table
 from fedlocal.api import prepare, simulate
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.run_loop import Progress
+from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity

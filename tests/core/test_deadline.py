@@ -9,8 +9,8 @@ import pytest
 
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean

@@ -3,8 +3,8 @@ import pytest
 
 from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from tests.strategies_in_conf import composed
 
 

@@ -10,8 +10,8 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.data.clients import Clients
 from fedlocal.models import logistic
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.runs.checkpoints.fingerprint import identity_of
 from partitions.statistics import credit
 from partitions.storage import save_npz

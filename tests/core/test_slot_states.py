@@ -11,9 +11,10 @@ from torch import Tensor
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs

@@ -13,7 +13,8 @@ from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.tables.files.frames import read_frame
 from fedlocal.data.tables.public_file import read_public
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 
 KNOWN = {
     "columns": {

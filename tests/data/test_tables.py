@@ -13,7 +13,8 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import csv, read_table
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 
 
 @pytest.fixture

@@ -13,7 +13,8 @@ from fedlocal.data import imagenet, tiny_imagenet
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.pixels import standardise
 from fedlocal.objective.augment import CropFlip
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 from tests.strategies_in_conf import composed
 
 WNIDS = ("n01443537", "n01629819", "n02056570")

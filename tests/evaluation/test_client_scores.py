@@ -16,7 +16,8 @@ from fedlocal.objective.metrics import MacroF1
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.client_columns import tenth
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from strategies import choco_sgd, fedavg, local_sgd, vrl_sgd
 from tests.flower.rig import Rig

@@ -25,8 +25,9 @@ from fedlocal.objective.metrics import (
     TopK,
 )
 from fedlocal.rounds.evaluations.extra_metrics import value_of
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.results.result_files import last
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.inner.lr_schedules import step_rate
 from strategies import fedavg, local_sgd

@@ -7,9 +7,10 @@ import torch
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks.progress_bar import status
 from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.slot_trainer import run
 from fedlocal.slots.mixing import Median
 
 COMMON = "K=4 rounds=3 H=5 strategy=fedavg model.hidden=[8]"

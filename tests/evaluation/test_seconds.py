@@ -9,10 +9,10 @@ from torch.nn.functional import cross_entropy
 
 import fedlocal
 from fedlocal.report.show import time_spent
-from fedlocal.rounds import in_flight, receivers, run_loop, synchronous
+from fedlocal.rounds import in_flight, receivers, single_round, synchronous
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_due
-from fedlocal.rounds.run_loop import Progress
+from fedlocal.rounds.progress import Progress
 from fedlocal.runs.callbacks.progress_checks import Duration
 from fedlocal.utils import device
 from strategies import async_local_sgd, local_sgd
@@ -33,7 +33,7 @@ def simulate(strategy=None, **given):
 def test_seconds_are_those_of_what_takes_them(strategy, monkeypatch):
     """On a clock that stands still but for one second in each call of a metric or a loss."""
     now = [0.0]
-    for module in (device, run_loop, synchronous, in_flight):
+    for module in (device, single_round, synchronous, in_flight):
         monkeypatch.setattr(module, "perf_counter", lambda: now[0])
 
     def metric(outputs, targets):

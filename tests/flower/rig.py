@@ -15,9 +15,9 @@ from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_messages
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.runs.checkpoints.fingerprint import run_digest
 
 Carry = Callable[[Message], Iterable[Message]]

@@ -5,7 +5,8 @@ import pytest
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.diagnostics import NAMES
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 from strategies import anytime_minibatch, double_compression, local_sgd, overlap_local_sgd
 from tests.flower.rig import Rig
 from tests.ragged import simulation, with_options

@@ -18,12 +18,13 @@ from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.messages.payload import check_messages
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity, run_digest
 from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.trees import concatenate, leaves, take
 from strategies import async_local_sgd, double_compression, fedavg, local_sgd, mime

@@ -20,8 +20,9 @@ from fedlocal.flower.server_app import app as server_app
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.restarts import Restart, restarted
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
+from fedlocal.runs.slot_trainer import run
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.flower.test_own_data import COMMON, machines  # noqa: F401 - fixture
 from tests.gpu.test_named_devices import engine_in_process  # noqa: F401 - fixture

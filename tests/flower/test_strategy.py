@@ -21,9 +21,10 @@ from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.evaluations.evaluated_model import consensus
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import save_checkpoint
 from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.slot_trainer import run
 from tests.runs import MEASURED
 
 COMMON = "K=5 H=3 rounds=3 dtype=float64 partition=label_blocks model.hidden=[8] runtime=loop"

@@ -19,8 +19,8 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.models import gpt
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.fixed_widths import cover
 from fedlocal.runtime.tracing import layer_updates

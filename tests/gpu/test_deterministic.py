@@ -136,7 +136,7 @@ def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
     from fedlocal.config.build import build
     from fedlocal.config.compose import compose
     from fedlocal.jobs import run
-    from fedlocal.rounds.run_loop import initial_progress
+    from fedlocal.rounds.progress import initial_progress
 
     monkeypatch.setenv("RANK", "0")
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/met", rank=0, world_size=1)

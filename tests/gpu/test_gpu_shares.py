@@ -15,7 +15,7 @@ from fedlocal.flower import engine as engines
 from fedlocal.flower.engine import Engine
 from fedlocal.flower.gpu_shares import ALL_VISIBLE, placed
 from fedlocal.jobs import run
-from fedlocal.rounds.run_loop import initial_progress
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runtime import Distributed
 from fedlocal.runtime.distributed import DistributedRunner
 from fedlocal.runtime.group_size import budget
@@ -179,8 +179,8 @@ def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch):
     monkeypatch.setattr(run, "from_first", lambda _, value: sent.append(value) or sent[0])
     sim = ragged.simulation(strategy_of("scaffold"), rounds=2, device="gpu:0")
     resumed = initial_progress(sim)._replace(state=final(sim))
-    first = run._of_first_rank(Distributed, resumed, sim.start.device)
-    second = run._of_first_rank(Distributed, None, torch.device("gpu:1"))
+    first = run._share_progress(Distributed, resumed, sim.start.device)
+    second = run._share_progress(Distributed, None, torch.device("gpu:1"))
     for progress, device in ((sent[0], "cpu"), (first, "gpu:0"), (second, "gpu:1")):
         assert {str(t.device) for t in leaves(held(progress.state))} == {device}
 

@@ -15,8 +15,8 @@ from fedlocal.cli.check.cases import all_cases
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import QSGD
 from fedlocal.vectors.trees import leaves

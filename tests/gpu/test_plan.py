@@ -14,8 +14,8 @@ from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.objective import construction
 from fedlocal.objective.checks import trial_examples
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.runtime.tracing import backends, cuda_graphs
 from fedlocal.runtime.vmapped import VmappedRunner
 from tests import fake_cuda

@@ -6,7 +6,8 @@ import torch
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.objective.randomness.random_stream import Stream
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
 from tests import fake_cuda
 

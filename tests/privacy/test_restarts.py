@@ -20,12 +20,13 @@ from fedlocal.rounds.extensions.server_training import of_server
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.checks import why_not_resumed
 from fedlocal.rounds.privacy.restarts import Restart, can_restart, restarted
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints import private_resume
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
+from fedlocal.runs.slot_trainer import run
 from fedlocal.slots.mixing import PrivateMean, private
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS, SIMULATE_PRIVATE

@@ -7,7 +7,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal.slots import Correction
-from fedlocal.slots.compress import Identity
+from fedlocal.slots.compress import ErrorFeedback, Identity
 from fedlocal.slots.correction import Chain, NoCorrection, Proximal
 from fedlocal.slots.period import Epochs
 from strategies import d_pasgd, dynamic_averaging, fedavg, local_only
@@ -88,6 +88,18 @@ class Caches(nn.Linear):
         return nn.functional.linear(x, self.weight if self.training else self.cached, self.bias)
 
 
+class Wraps(Correction):
+    def __init__(self, *parts):
+        self.parts = list(parts)
+        self.itself = self
+
+    def init(self, x):
+        return self.parts[0].init(x)
+
+    def correct(self, grad, x, state, view):
+        return self.parts[0].correct(grad, x, state, view)
+
+
 def build_method(base=fedavg, **slots):
     return {"strategy": replace(base(0.1, 2), **slots)}
 
@@ -98,6 +110,7 @@ KEPT = {
     "gossip_gradients": lambda: build_method(d_pasgd, correction=Gathers()),
     "message_counts": lambda: build_method(dynamic_averaging, correction=Reports()),
     "chain": lambda: build_method(correction=Chain(Proximal(0.1), Doubles())),
+    "wrapped": lambda: build_method(correction=Wraps(Chain(Doubles()))),
     "uplink": lambda: build_method(uplink=Halves()),
     "downlink": lambda: build_method(downlink=Halves()),
     "field": lambda: build_method() | {"augment": FieldRotation(padding=1)},
@@ -107,7 +120,8 @@ KEPT = {
 CASES = KEPT | {
     "state_on_self": lambda: build_method(correction=Counts()),
     "cache": lambda: build_method() | {"layer": Caches},
-    "unaffected": lambda: build_method(correction=Reports()),
+    "invalid_chain": lambda: build_method(correction=Chain(Doubles(), Doubles())),
+    "unaffected": lambda: build_method(correction=Reports(), uplink=ErrorFeedback(Halves())),
 }
 
 

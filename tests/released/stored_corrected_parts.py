@@ -32,13 +32,16 @@ def store(target: Path, tree: Path) -> None:
         here = Path(place)
         shutil.copy(PARTS, here)
         _finish(_python(tree, here, PROGRAM))
-        _finish(_start(tree, here, *RUN, "hydra.run.dir=whole"))
+        _finish(_start(tree, here, "-m", *RUN, "seed=0,1", "hydra.sweep.dir=whole"))
         ends = json.loads((here / "ends.json").read_text())
-        ends["command"] = end_of(here / "whole", ENDS)
+        ends |= {f"sweep/{seed}": end_of(here / f"whole/{seed}", ENDS) for seed in (0, 1)}
         (here / "ends.json").write_text(json.dumps(ends, indent=1) + "\n")
-        _interrupt(_start(tree, here, *RUN, "hydra.run.dir=command"), here / "command")
+        sweep = _start(tree, here, "-m", *RUN, "seed=0,1", "hydra.sweep.dir=sweep")
+        _interrupt(sweep, here / "sweep/0")
         shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(here, target, ignore=shutil.ignore_patterns("whole", "*.py", "__pycache__"))
+        shutil.copytree(
+            here, target, ignore=shutil.ignore_patterns("whole", "*.py", "*.png", "__pycache__")
+        )
 
 
 if __name__ == "__main__":

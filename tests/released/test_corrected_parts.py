@@ -31,11 +31,19 @@ def test_a_run_ends_as_in_its_release_after_two_resumes(ends, caplog, case):
     assert train(case, 6, case) == ends[case]
 
 
-def test_the_command_keeps_the_behavior(ends, cli):  # noqa: F811
+def test_all_jobs_of_a_sweep_keep_the_behavior(ends, cli):  # noqa: F811
     shutil.copy(PARTS, ".")
-    done = cli("resume=command")
-    assert done.code == 0 and "the server skips the decode" in done.out + done.err, done
-    assert end_of(Path("command"), ENDS) == ends["command"]
+    assert not Path("sweep/1").exists()
+    done = cli("resume=sweep")
+    assert done.code == 0, done
+    for job in ("sweep/0", "sweep/1"):
+        assert f"{job} keeps a fault" in done.out + done.err
+        assert end_of(Path(job), ENDS) == ends[job]
+
+
+def test_a_chain_that_is_valid_only_without_its_subclasses_still_runs(ends):
+    with pytest.warns(UserWarning, match="leaves out its subclasses of NoCorrection.*same kind"):
+        assert train("invalid_chain", 6, "invalid_chain") == ends["invalid_chain"]
 
 
 def test_an_unaffected_run_gets_no_warning(ends, caplog):

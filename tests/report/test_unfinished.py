@@ -9,7 +9,7 @@ import pytest
 
 import fedlocal
 from fedlocal.report.command import main as report
-from fedlocal.rounds import run_loop
+from fedlocal.rounds import single_round
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.large_cohorts import as_if_large
 from tests.released.stored import TABLE, write_files
@@ -38,14 +38,14 @@ def name_of(path: Path) -> str:
 def stopped(cli, monkeypatch):  # noqa: F811
     """Run a command whose runs with seed 0 end with an error after three rounds."""
 
-    def advance(sim, state, _advance=run_loop.advance):
+    def advance(sim, state, _advance=single_round.advance):
         if state.round_index == 3 and sim.seed == 0:
             raise RuntimeError("stopped")
         return _advance(sim, state)
 
     def run(*arguments: str) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(run_loop, "advance", advance)
+            patch.setattr(single_round, "advance", advance)
             assert "RuntimeError: stopped" in cli(*arguments, "rounds=6").err
 
     return run

@@ -15,11 +15,12 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.privacy import ClientPrivacy
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.sum_readers import stack_readers
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.runs.callbacks import Callback
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK

@@ -13,9 +13,10 @@ from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.availability import Availability, Day, Markov
 from fedlocal.rounds.extensions.availability_trace import read_trace
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.sampling import Oort, PowerOfChoice, RoundRobin, Sampling, UniformSampling
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd

@@ -11,7 +11,8 @@ from omegaconf import OmegaConf
 from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.config.errors import instantiate_group
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Vmapped
 from tests.ragged import model_for, ragged_clients
 from tests.strategies_in_conf import CONF, NAMES, strategy_of

@@ -12,10 +12,11 @@ from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.messages.payload import check_messages
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Median
 from fedlocal.slots.sampling import (

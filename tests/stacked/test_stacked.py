@@ -9,7 +9,8 @@ import torch
 from torch import nn
 
 from fedlocal.objective.options import ModelOptions
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 from fedlocal.runtime.stacked.batcher import SweepBatcher

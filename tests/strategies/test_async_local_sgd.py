@@ -4,8 +4,8 @@ import pytest
 
 from fedlocal.rounds.asynchronous import InFlight
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner.sgd import Momentum

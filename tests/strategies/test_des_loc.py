@@ -6,8 +6,8 @@ from fedlocal.config.build import build
 from fedlocal.rounds.extensions.deadline import longest_messages
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.rounds.messages.payload import pack_broadcast
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots.inner import AdamW
 from fedlocal.slots.inner.desynced import Desynced

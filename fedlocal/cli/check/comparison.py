@@ -12,9 +12,10 @@ from fedlocal.cli.check.cases import Case
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.objective.precision import comparable
-from fedlocal.rounds.run_loop import initial_progress, run
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime.tracing.trace import in_a_line
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import has_float64

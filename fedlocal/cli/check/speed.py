@@ -14,8 +14,8 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Environment, Method, Observation, Problem
 from fedlocal.cli.check.peak_memory import peak_memory
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.run_loop import advance
 from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.single_round import advance
 from fedlocal.slots import Strategy
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.period import ConstantPeriod

@@ -32,7 +32,7 @@ from fedlocal.jobs.provenance import check_same, load_origin, origin_of
 from fedlocal.jobs.run import remove_checkpoint, run_job
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.ledger import RoundRecord, load_ledger
-from fedlocal.rounds.run_loop import with_whole_stacks
+from fedlocal.rounds.progress import with_whole_stacks
 from fedlocal.runs.checkpoints.checkpoint import (
     Checkpoint,
     has_checkpoint,

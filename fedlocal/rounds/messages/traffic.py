@@ -106,15 +106,15 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
     )
 
 
-def differs_from_legacy_count(sim: Simulation, state: RunState) -> bool:
-    """Return whether versions before 0.6 counted other bytes for the rounds after this state."""
+def differs_from_legacy_count(sim: Simulation) -> bool:
+    """Return whether versions before 0.6 counted other bytes for this run."""
     mixing = sim.strategy.mixing
     if sim.strategy.timing is Timing.ASYNCHRONOUS or measure_server_bytes(sim) == ServerBytes():
         return False
-    if mixing.message_counts(state.server.mixing, state.server.mixing) is not None:
+    first = mixing.init(sim.start, len(sim.clients))
+    if mixing.message_counts(first, first) is not None:
         return True
-    remaining = range(state.round_index, sim.rounds)
-    return any(mixing.links(index, len(sim.clients)) is not None for index in remaining)
+    return any(mixing.links(index, len(sim.clients)) is not None for index in range(sim.rounds))
 
 
 def with_count_of(sim: Simulation, state: RunState) -> Simulation:

@@ -7,11 +7,12 @@ from typing import Any
 
 from torch import nn
 
-from fedlocal.rounds.metrics import Row, is_evaluated
-from fedlocal.rounds.run_loop import Progress, is_finished, with_whole_stacks
+from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.progress import Progress, is_finished, with_whole_stacks
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.run_result import consensus_model, result_of
+from fedlocal.runs.slot_trainer import as_trainer
+from fedlocal.runs.trainer import Trainer
 
 METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
 
@@ -24,11 +25,13 @@ class Snapshot:
         rounds: Total number of rounds of the run.
     """
 
-    def __init__(self, sim: Simulation, progress: Progress) -> None:
-        self._sim, self._progress = sim, progress
-        self.round, self.rounds = progress.state.round_index, sim.rounds
+    def __init__(self, sim: Simulation | Trainer, progress: Progress) -> None:
+        self._trainer = as_trainer(sim)
+        self._progress = progress
+        self.round = progress.state.round_index
+        self.rounds = self._trainer.settings.rounds
         # The lists of a run grow while a snapshot is kept.
-        self._is_finished = is_finished(sim, progress)
+        self._is_finished = is_finished(self._trainer.settings, progress)
 
     @property
     def is_finished(self) -> bool:
@@ -58,12 +61,12 @@ class Snapshot:
     @cached_property
     def result(self) -> Result:
         """The result as if the run ended after this round; computed on first access."""
-        return result_of(self._sim, stored_progress(self))
+        return self._trainer.build_result(stored_progress(self))
 
     @property
     def model(self) -> nn.Module:
         """The global model in eval mode, or the mean model if the clients' models differ."""
-        return consensus_model(self._sim, self._progress.state)
+        return self._trainer.build_model(self._progress)
 
     def client_model(self, client: int) -> nn.Module:
         """Return one client's model in eval mode. See `Result.client_model`."""
@@ -111,8 +114,11 @@ class OnRound(Callback):
 class Callbacks:
     """Callbacks of one run. As a context it calls `on_start` and, in any case, `on_end`."""
 
-    def __init__(self, sim: Simulation, progress: Progress, callbacks: Iterable[Any]) -> None:
-        self._sim, self._progress = sim, progress
+    def __init__(
+        self, sim: Simulation | Trainer, progress: Progress, callbacks: Iterable[Any]
+    ) -> None:
+        self._trainer = as_trainer(sim)
+        self._progress = progress
         self._callbacks = [*callbacks]
 
     def __enter__(self) -> "Callbacks":
@@ -120,11 +126,11 @@ class Callbacks:
         return self
 
     def __exit__(self, *error: object) -> None:
-        snapshot = Snapshot(self._sim, self._progress)
+        snapshot = Snapshot(self._trainer, self._progress)
         with ExitStack() as stack:
-            # The first one last: a stack calls in reverse, and all of them although one fails.
+            # An exit stack calls every callback even if one fails, in reverse order of entry.
             for each in reversed(self._callbacks):
-                stack.callback(_method(each, "on_end"), snapshot)
+                stack.callback(_get_method(each, "on_end"), snapshot)
 
     @property
     def progress(self) -> Progress:
@@ -134,16 +140,17 @@ class Callbacks:
     def after_round(self, progress: Progress) -> None:
         """Call the callbacks that are due after this round."""
         self._progress = progress
-        done, last = progress.state.round_index, is_finished(self._sim, progress)
-        if is_evaluated(self._sim, progress.state):
+        done = progress.state.round_index
+        last = is_finished(self._trainer.settings, progress)
+        if self._trainer.settings.is_evaluated(progress.state):
             self._call("on_evaluate", self._callbacks)
         due = [each for each in self._callbacks if last or done % getattr(each, "every", 1) == 0]
         self._call("on_round", due)
 
     def _call(self, name: str, callbacks: Sequence[Any]) -> None:
-        snapshot = Snapshot(self._sim, self._progress)
+        snapshot = Snapshot(self._trainer, self._progress)
         for each in callbacks:
-            _method(each, name)(snapshot)
+            _get_method(each, name)(snapshot)
 
 
 def check_callbacks(callbacks: Any) -> list[Any]:
@@ -168,5 +175,5 @@ def check_callbacks(callbacks: Any) -> list[Any]:
     return given
 
 
-def _method(callback: Any, name: str) -> Callable[[Snapshot], None]:
+def _get_method(callback: Any, name: str) -> Callable[[Snapshot], None]:
     return getattr(callback, name, None) or getattr(Callback(), name)

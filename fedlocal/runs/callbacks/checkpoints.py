@@ -7,7 +7,9 @@ from pathlib import Path
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.base import Callback, Snapshot, stored_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import Identity, identity_of
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.slot_trainer import as_trainer
+from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.interrupt import Interrupted
 
 
@@ -15,7 +17,11 @@ class Checkpoints(Callback):
     """Saves the state of a run when it is due, and when the run ends at a signal."""
 
     def __init__(
-        self, folder: Path, schedule: Checkpointing, sim: Simulation, held: Sequence[int] = ()
+        self,
+        folder: Path,
+        schedule: Checkpointing,
+        sim: Simulation | Trainer,
+        held: Sequence[int] = (),
     ) -> None:
         """Save to `folder`.
 
@@ -26,7 +32,8 @@ class Checkpoints(Callback):
             held: Deferred signals.
         """
         self._folder, self._schedule = folder, schedule
-        self._sim, self._held = sim, held
+        self._trainer = as_trainer(sim)
+        self._held = held
 
     def on_round(self, run: Snapshot) -> None:
         if self._held or self._schedule.due(run.round):
@@ -34,7 +41,7 @@ class Checkpoints(Callback):
 
     @cached_property
     def _identity(self) -> Identity:
-        return identity_of(self._sim)
+        return self._trainer.identify()
 
 
 class StopAtSignal(Callback):

@@ -8,11 +8,12 @@ from typing import NamedTuple
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, stored_progress
+from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.changed_values import Changes
 
 # Seconds of a run that is long enough to be announced.
 LONG = 20.0
-# Seconds of rounds from which the others are estimated.
+# Seconds of measured rounds that an estimate needs.
 ENOUGH = 1.0
 # Longest wait for a first evaluation, in seconds; at most a tenth of all rounds.
 PATIENCE = 60.0
@@ -43,15 +44,15 @@ class LossCheck(Callback):
         if isfinite(loss) and loss <= self.limit * abs(first):
             return
         self._warned = True
-        mend = "a smaller lr usually helps"
+        advice = "a smaller lr usually helps"
         if EPSILON in run.row:
-            mend = (
+            advice = (
                 "privacy adds noise in every round; more clients in a round, a larger epsilon or a"
                 " smaller clip usually help, or a smaller lr"
             )
         print(
             f"fedlocal: round {run.round}: the clients' loss is {loss:.3g}, after"
-            f" {first:.3g} in the first round; {mend}",
+            f" {first:.3g} in the first round; {advice}",
             file=sys.stderr,
         )
 
@@ -194,7 +195,8 @@ class ChangeCheck(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         # A resumed run may have another runner than the run that was built.
-        self._changes.check(run._sim.cohort)
+        assert isinstance(run._trainer, SlotTrainer)
+        self._changes.check(run._trainer.runner)
 
 
 def snapshot_keepers(callbacks: Iterable[object]) -> list[str]:

@@ -22,7 +22,7 @@ from fedlocal._compat.import_hooks import present_name
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Mode, check_mode
 from fedlocal.rounds.ledger import pack_records, unpack_records
-from fedlocal.rounds.run_loop import Progress
+from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
@@ -31,6 +31,8 @@ from fedlocal.utils.run_layout import STATE
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map
 
+# Number of checkpoints of a run by default.
+CHECKPOINTS = 10
 PLAIN = (bool, int, float, str, Tensor)
 
 
@@ -89,7 +91,7 @@ def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
 
     The file is a zip archive with a checksum of every member, and holds plain values only.
     """
-    # Not its parents: a run whose folder was removed must end, not continue in a partial one.
+    # Parents are not created: a run whose folder was removed must end.
     folder.mkdir(exist_ok=True)
     identity, progress = checkpoint
     plain = {
@@ -126,15 +128,15 @@ def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
 def copy_progress(progress: Progress, device: torch.device) -> Progress:
     """Return the progress with copies of its states on a device."""
 
-    def placed(leaf: Any) -> Any:
+    def copy_leaf(leaf: Any) -> Any:
         if isinstance(leaf, ClientTable):
             return leaf.to(device)
         if isinstance(leaf, SharedRows):
-            return SharedRows(placed(leaf.distinct), placed(leaf.index))
+            return SharedRows(copy_leaf(leaf.distinct), copy_leaf(leaf.index))
         # A copy, so that the tensor is not mapped from the file.
         return leaf.to(device, copy=True) if isinstance(leaf, Tensor) else leaf
 
-    state, best = tree_map(placed, (progress.state, progress.best or ()))
+    state, best = tree_map(copy_leaf, (progress.state, progress.best or ()))
     return progress._replace(state=state, best=best or None)
 
 
@@ -164,7 +166,7 @@ def to_plain(value: Any) -> Any:
     ['tuple', [['array', tensor([1])], ['tuple', []]]]
     """
     if type(value) is Tensor and value.untyped_storage().nbytes() > 2 * value.nbytes:
-        # torch would save all that it is a view of: in a stacked sweep the states of all jobs.
+        # torch would save a view's whole storage: in a stacked sweep, the states of all jobs.
         return value.clone()
     if value is None or type(value) in PLAIN:
         return value
@@ -221,7 +223,7 @@ def _named_tuple(kind: str, parts: list[Any]) -> Any:
     for part in name.split("."):
         found = getattr(found, part, None)
     names = getattr(found, "_fields", None)
-    # Fields that a class has got since the file was written have defaults.
+    # Fields that a class has gained since the file was written have defaults.
     least = len(names or ()) - len(getattr(found, "_field_defaults", ()))
     if names is None or not least <= len(parts) <= len(names):
         raise ValueError(

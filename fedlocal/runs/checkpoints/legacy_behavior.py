@@ -1,26 +1,32 @@
-"""Keep the behavior that a stored run began with, where version 0.6 has corrected it.
+"""Keep the behavior that a stored run began with, where a later version has corrected it.
 
 These corrections have no setting, so `FORMER_SETTINGS` cannot undo them. The first resume records
 the affected ones in the run's state, because later checkpoints state the present version.
 """
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from copy import copy
-from dataclasses import replace
+from dataclasses import fields, replace
 from types import MethodType
 from typing import Any, NamedTuple
 
+from torch import nn
+
 from fedlocal._compat.later_fields import share_later_fields
+from fedlocal._compat.nested_parts import map_children, map_nested
 from fedlocal.objective.network.evaluation_state import CopyingObjective
 from fedlocal.rounds.messages.traffic import LEGACY_COUNT, differs_from_legacy_count
 from fedlocal.rounds.privacy.checks import is_on_nodes
+from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RunState
-from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.checkpoint import Checkpoint
-from fedlocal.slots import Compressor
+from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.slots import Compressor, Timing
+from fedlocal.slots.component import Component
 from fedlocal.slots.correction import Chain, NoCorrection
-from fedlocal.slots.custom import find_custom, map_fields
+from fedlocal.slots.custom import find_custom
+from fedlocal.slots.mixing.base import Mixing
+from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.formats import parse_release
 
 log = logging.getLogger(__name__)
@@ -33,6 +39,13 @@ def _drop_no_corrections(part: Any) -> Any:
         return part
     kept = [member for member in part.parts if not isinstance(member, NoCorrection)]
     return part if len(kept) == len(part.parts) else Chain(*kept)
+
+
+def _skip_decode(owner: Any) -> Any:
+    # A compressor that wraps another one has always called its `decode`.
+    return (
+        map_children(_inherit_decode_rows, owner) if isinstance(owner, Strategy | Mixing) else owner
+    )
 
 
 def _inherit_decode_rows(part: Any) -> Any:
@@ -67,7 +80,7 @@ _BEHAVIORS = {
         (0, 1), _drop_no_corrections, "a Chain leaves out subclasses of NoCorrection"
     ),
     "legacy decode": _Behavior(
-        (0, 1), _inherit_decode_rows, "the server skips the decode of a compressor's subclass"
+        (0, 1), _skip_decode, "the server skips the decode of a compressor's subclass"
     ),
     "legacy fields": _Behavior(
         (0, 5), share_later_fields, "CropFlip or Epochs takes a subclass's member as its own field"
@@ -75,55 +88,71 @@ _BEHAVIORS = {
 }
 
 
-def record_legacy_behavior(sim: Simulation, saved: Checkpoint) -> Checkpoint:
-    """Return the checkpoint with the legacy behaviors that affect its run, and warn of each."""
-    release = parse_release(saved.identity.version)
-    if release >= _CORRECTED_IN:
-        return saved
-    kept = {
+def keep_legacy_behavior(
+    sim: Simulation, state: RunState | None, version: str | None
+) -> tuple[Simulation, RunState, list[str]]:
+    """Return the run with its legacy behaviors, a state that records them, and warnings.
+
+    Args:
+        sim: The run as it was built.
+        state: State of its checkpoint; None for a run that starts.
+        version: Version that wrote the checkpoint or began the run's sweep, or None.
+    """
+    if version is None or parse_release(version) >= _CORRECTED_IN:
+        state = state or initial_state(sim)
+        return restore_legacy_behavior(sim, state.extensions), state, []
+    found = {
         key: behavior.description
         for key, behavior in _BEHAVIORS.items()
-        if release >= behavior.since and _map_components(sim, behavior.restore) is not sim
+        if parse_release(version) >= behavior.since
+        and _map_components(sim, behavior.restore) is not sim
     }
-    lost = [*_find_unrepeatable_behavior(sim)]
-    if is_on_nodes(sim):
-        # Nodes build their components themselves, and never see the checkpoint.
-        lost += kept.values()
-        kept = {}
-    state = saved.progress.state
-    if differs_from_legacy_count(sim, state):
+    # Nodes build their components themselves, and never see the checkpoint.
+    kept = {} if is_on_nodes(sim) else found
+    legacy = restore_legacy_behavior(sim, kept)
+    lost = [description for key, description in found.items() if key not in kept]
+    lost += _find_unrepeatable_behavior(legacy, is_stacked=hasattr(sim.runtime, "alone"))
+    change = f"changes after round {state.round_index}" if state else "differs from earlier jobs"
+    state = state or initial_state(legacy)
+    if differs_from_legacy_count(legacy):
         kept[LEGACY_COUNT] = "reports and broadcasts are not counted as messages of a server"
-    version = saved.identity.version
-    for description in kept.values():
-        log.warning(
-            "the resumed run keeps a fault of fedlocal %s: %s; start a new run for correct results",
-            version,
-            description,
-        )
-    for description in lost:
-        log.warning(
-            "the run changes after round %d, because it cannot keep a fault of fedlocal %s: %s;"
-            " start a new run for consistent results",
-            state.round_index,
-            version,
-            description,
-        )
     if kept:
         state = state._replace(extensions=dict(state.extensions) | dict.fromkeys(kept, ()))
-    return saved._replace(progress=saved.progress._replace(state=state))
+    fault = f"a fault of fedlocal {version}"
+    lines = [f"keeps {fault}: {description}" for description in kept.values()]
+    lines += [f"{change}, because it cannot keep {fault}: {description}" for description in lost]
+    return legacy, state, [f"{line}; run again in a new folder to correct it" for line in lines]
 
 
-def restore_legacy_behavior(sim: Simulation, state: RunState) -> Simulation:
-    """Return the run with the legacy behaviors of components that its state records."""
+def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation:
+    """Return the run whose components have the legacy behaviors with these keys."""
     for key, behavior in _BEHAVIORS.items():
-        if key in state.extensions:
+        if key in keys:
             sim = _map_components(sim, behavior.restore)
     return sim
 
 
+def restore_legacy_clock(sim: Simulation, progress: Progress) -> Simulation:
+    """Return the run with the clock that it began with, which may be that of an earlier version."""
+    if progress.state.present_clock:
+        return sim
+    before, waits = sim, sim.strategy.timing is Timing.BARRIER
+    if sim.clock.seconds_per_example is None and sim.timer is not sim.clock:
+        sim = replace(sim, clock=replace(sim.clock, seconds_per_example=0.0))
+    if waits and progress.records and progress.records[-1].overlapped:
+        sim = replace(sim, strategy=replace(sim.strategy, timing=Timing.OVERLAPPED))
+    if sim is not before:
+        log.warning(
+            "the resumed run keeps the timing rules of the earlier version that started it: steps"
+            " on larger mini-batches take no longer, and timing=overlapped hides the messages of"
+            " any method"
+        )
+    return sim
+
+
 def _map_components(sim: Simulation, function: Callable[[Any], Any]) -> Simulation:
-    strategy = map_fields(function, sim.strategy)
-    augment = map_fields(function, sim.objective.augment)
+    strategy = map_nested(function, sim.strategy)
+    augment = map_nested(function, sim.objective.augment)
     if strategy is sim.strategy and augment is sim.objective.augment:
         return sim
     # A stacked run would share the objective and the components of the other runs.
@@ -132,18 +161,24 @@ def _map_components(sim: Simulation, function: Callable[[Any], Any]) -> Simulati
     return replace(sim, strategy=strategy, objective=objective, runtime=runtime)
 
 
-def _find_unrepeatable_behavior(sim: Simulation) -> Iterator[str]:
+def _find_unrepeatable_behavior(sim: Simulation, is_stacked: bool) -> Iterator[str]:
     """Describe the legacy behaviors that depend on values which no checkpoint has stored."""
     if isinstance(sim.objective, CopyingObjective):
         yield "scores and the best round use values that the model cached in its first evaluation"
-    if not any(find_custom(component) for _, component in sim.strategy.components()):
+    custom = [part for _, component in sim.strategy.components() for part in find_custom(component)]
+    if not custom:
         return
     # The formats come from a trial of a client's round, which shows state on `self`.
     _ = sim.messages
     if sim.watch.reason:
         yield f"{sim.watch.reason}, which traced or batched steps do not follow"
-    if hasattr(sim.runtime, "alone"):
-        yield (
-            "stacked runs share a custom component, which matters only if their components differ"
-            " in a network or in an attribute that is not a dataclass field"
-        )
+    if is_stacked and any(map(_has_uncompared_values, custom)):
+        yield "stacked runs share a component even if its network or a plain attribute differs"
+
+
+def _has_uncompared_values(component: Component) -> bool:
+    """Return whether a component has values that earlier stacked sweeps did not compare."""
+    names = {field.name for field in fields(component)}
+    return any(
+        name not in names or isinstance(value, nn.Module) for name, value in vars(component).items()
+    )

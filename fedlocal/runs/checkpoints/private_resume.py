@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
 from fedlocal.rounds.privacy.restarts import Restart, restarted
-from fedlocal.rounds.run_loop import Progress
+from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import identity_of
@@ -35,8 +35,8 @@ def restarts_of(progress: Progress) -> list[Restart]:
 
 
 def as_resumed(sim: Simulation, progress: Progress) -> Simulation:
-    """Return the run with the random draws, accounting and length that follow from its restarts."""
-    sim = restore_legacy_behavior(sim, progress.state)
+    """Return the run with its legacy behaviors, and the draws and length after its restarts."""
+    sim = restore_legacy_behavior(sim, progress.state.extensions)
     resumed = restarted(sim, restarts_of(progress))
     # Callbacks and the final report hold the runner of the run as it was built.
     return sim if resumed is sim else resumed.with_runner_of(sim)
@@ -66,12 +66,12 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
         )
     # Plain tuples: a checkpoint opens without this module.
     extensions = {**dict(state.extensions), KEY: tuple(map(tuple, restarts))}
-    last = [_charged_row(resumed, progress)] if done else []
+    last = [_update_last_row(resumed, progress)] if done else []
     progress = progress._replace(
         state=state._replace(extensions=extensions), history=progress.history[:-1] + last
     )
     save_checkpoint(folder, Checkpoint(identity_of(sim), progress))
-    log.warning("%s: %s", folder.parent, _notice(resumed, restarts[-1], sim.rounds))
+    log.warning("%s: %s", folder.parent, _describe_restart(resumed, restarts[-1], sim.rounds))
     return progress
 
 
@@ -88,7 +88,7 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
             )
 
 
-def _charged_row(sim: Simulation, progress: Progress) -> Row:
+def _update_last_row(sim: Simulation, progress: Progress) -> Row:
     """Return the checkpoint's row with the new epsilon; evaluated if the run ends there."""
     assert sim.account is not None
     done, row = len(progress.history), progress.history[-1]
@@ -98,7 +98,7 @@ def _charged_row(sim: Simulation, progress: Progress) -> Row:
     return row | {EPSILON: sim.account.epsilon(done)}
 
 
-def _notice(sim: Simulation, restart: Restart, planned: int) -> str:
+def _describe_restart(sim: Simulation, restart: Restart, planned: int) -> str:
     done, until, _ = restart
     ending = f"; to stay within its privacy budget the run ends after round {sim.rounds}"
     return (

@@ -11,7 +11,7 @@ from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
 from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.run_loop import Progress, is_finished
+from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.own_models import kept_with_result

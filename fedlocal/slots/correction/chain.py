@@ -1,5 +1,6 @@
 """A correction that applies several corrections in sequence."""
 
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -46,7 +47,19 @@ class Chain(Correction, Delegates):
             one for part in parts for one in (part.parts if isinstance(part, Chain) else [part])
         ]
         object.__setattr__(self, "parts", tuple(p for p in flat if not _corrects_nothing(p)))
-        self._check()
+        try:
+            self._check()
+        except ValueError as error:
+            # Releases up to 0.5 left out subclasses of `NoCorrection`, and so accepted this chain.
+            others = tuple(part for part in self.parts if not isinstance(part, NoCorrection))
+            if len(others) == len(self.parts):
+                raise
+            object.__setattr__(self, "parts", others)
+            self._check()
+            warnings.warn(
+                f"the chain leaves out its subclasses of NoCorrection, because {error}",
+                stacklevel=2,
+            )
 
     @property
     def _resolved(self) -> list[Correction]:

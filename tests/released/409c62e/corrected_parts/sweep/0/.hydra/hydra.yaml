@@ -1,8 +1,8 @@
 hydra:
   run:
-    dir: command
+    dir: outputs/${now:%Y-%m-%d}/${now:%H-%M-%S-%f}${as_ending:${name}}
   sweep:
-    dir: multirun/${now:%Y-%m-%d}/${now:%H-%M-%S-%f}
+    dir: sweep
     subdir: ${hydra.job.num}
   launcher:
     _target_: hydra_plugins.fedlocal_sweeps.LocalLauncher
@@ -101,7 +101,7 @@ hydra:
       - console
     disable_existing_loggers: false
   env: {}
-  mode: RUN
+  mode: MULTIRUN
   searchpath: []
   callbacks:
     size:
@@ -114,8 +114,8 @@ hydra:
   output_subdir: ${records_folder:${hydra.runtime.output_dir}}
   overrides:
     hydra:
-    - hydra.run.dir=command
-    - hydra.mode=RUN
+    - hydra.sweep.dir=sweep
+    - hydra.mode=MULTIRUN
     task:
     - dataset=digits
     - model=logistic
@@ -127,12 +127,13 @@ hydra:
     - device=cpu
     - checkpoint.every=1
     - ++uplink._target_=corrected_parts.build_uplink
+    - seed=0
   job:
     name: main
     chdir: false
-    override_dirname: ++uplink._target_=corrected_parts.build_uplink,H=2,K=2,checkpoint.every=1,dataset=digits,device=cpu,dtype=float64,model=logistic,rounds=40,strategy=fedavg
-    id: ???
-    num: ???
+    override_dirname: ++uplink._target_=corrected_parts.build_uplink,H=2,K=2,checkpoint.every=1,dataset=digits,device=cpu,dtype=float64,model=logistic,rounds=40,seed=0,strategy=fedavg
+    id: '0'
+    num: 0
     config_name: config
     env_set: {}
     env_copy: []
@@ -144,7 +145,7 @@ hydra:
   runtime:
     version: 1.3.8
     version_base: '1.3'
-    cwd: /tmp/tmp_hh4l80n
+    cwd: /tmp/tmp_pcct0u_
     config_sources:
     - path: hydra.conf
       schema: pkg
@@ -155,7 +156,7 @@ hydra:
     - path: ''
       schema: structured
       provider: schema
-    output_dir: /tmp/tmp_hh4l80n/command
+    output_dir: /tmp/tmp_pcct0u_/sweep/0
     choices:
       experiment: null
       tracking: none

@@ -8,3 +8,4 @@
 - device=cpu
 - checkpoint.every=1
 - ++uplink._target_=corrected_parts.build_uplink
+- seed=0

@@ -1,0 +1,119 @@
+"""Decide whether a job starts, resumes or is finished, from the files in its folder."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedlocal.config.build import Job
+from fedlocal.config.errors import ConfigError
+from fedlocal.config.partitions_used import digest, load_npz
+from fedlocal.jobs.kept_settings import record_first_version
+from fedlocal.jobs.private_runs import as_finished, find_lost_attempt, list_round_bounds
+from fedlocal.jobs.provenance import Origin, check_same, load_origin
+from fedlocal.jobs.run_files import DATA
+from fedlocal.report.runs import read_rows
+from fedlocal.rounds.progress import Progress, has_all_rounds
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.changed_draws import changed_draws
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.results.result_files import read_divergence
+from fedlocal.runs.resume import ResumeRules, resume_run
+from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import ActiveRun
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.plurals import count_of
+from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, PARTITION, SUMMARY
+from fedlocal.utils.source_code import identify_code
+
+
+def resume_job(folder: Path, job: Job, origin: Origin, unread: Collection[str]) -> ActiveRun | None:
+    """Return the job's run at its start or at its checkpoint; None if it is finished.
+
+    Args:
+        folder: Folder of the run.
+        job: The job.
+        origin: Origin of the job.
+        unread: Top-level settings that the run does not read, which may differ.
+
+    Raises:
+        ConfigError: The folder holds another run, or a finished one that cannot be extended.
+    """
+    can_resume = has_checkpoint(folder / CHECKPOINT)
+    is_finished = (folder / SUMMARY).exists()
+    if can_resume or is_finished:
+        # Checked first: other code may be unable to read the checkpoint.
+        check_same(folder, load_origin(folder), origin, job.checkpoint.strict, unread)
+    if is_finished:
+        # The rows decide, because a kept checkpoint may be older than the last round.
+        rows = read_rows(folder)
+        if read_divergence(folder) or has_all_rounds(as_finished(folder, job), rows):
+            _check_data(folder, job)
+            return None
+        if not can_resume:
+            raise ConfigError(
+                f"{folder} holds this run, finished after {count_of(len(rows), 'round')}, and no"
+                " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
+            )
+    began = record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
+    return resume_run(SlotTrainer(job.simulation), _JobRules(folder, job, origin, unread), began)
+
+
+@dataclass(frozen=True)
+class _JobRules(ResumeRules):
+    """Rules for a folder with an origin, whose settings and code `check_same` has compared."""
+
+    job: Job
+    origin: Origin
+    unread: Collection[str]
+
+    def build_error(self, reason: str) -> ConfigError:
+        return ConfigError(f"{self.folder}: {reason}")
+
+    def explain_difference(self, difference: str, saved: Identity) -> ConfigError:
+        reader = ""
+        if saved.version != identify_code():
+            reader = f", or fedlocal {saved.version} read it differently"
+            if self.job.preparation is not None:
+                reader += f" (now {'; '.join(self.job.preparation.lines()[:2])})"
+        return ConfigError(
+            f"{self.folder} holds another run: settings and code are the same, and {difference}"
+            f" differ; an input file has changed{reader}. Restore that file, or run in another"
+            " folder"
+        )
+
+    def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
+        unknown = ""
+        if not saved.data:
+            unknown = "; whether both versions read the same examples is unknown"
+        elif not has_same_settings:
+            unknown = "; files that the model reads, if any, cannot be shown to be unchanged"
+        return (
+            f"{visible(str(self.folder))} was started with fedlocal {saved.version} and is resumed"
+            f" with {identify_code()}{unknown}{changed_draws(saved, self.job.simulation)}"
+        )
+
+    def check(self, saved: Checkpoint, has_same_settings: bool) -> None:
+        # The oldest checkpoints have no digest of the data.
+        if saved.identity.data:
+            return
+        if digest(load_npz(self.folder / PARTITION)) != digest(self.job.partition):
+            raise self.explain_difference("the partition", saved.identity)
+
+    def find_lost_attempt(self) -> str | None:
+        return find_lost_attempt(self.folder, self.job, self.origin, self.unread)
+
+    def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
+        before = load_origin(self.folder)
+        return max(list_round_bounds(self.folder, sim, before, self.origin, progress))
+
+
+def _check_data(folder: Path, job: Job) -> None:
+    """Raise ConfigError if the finished run in a folder says that it had other examples."""
+    before = read_json(folder / SUMMARY).get(DATA)
+    if before is not None and job.digest is not None and before != job.digest():
+        raise ConfigError(
+            f"{folder} holds a run on other data: an input file has changed."
+            " Restore that file, or run in another folder"
+        )

@@ -1,0 +1,71 @@
+"""The progress of a run: its state, and the metrics and ledger records of its rounds."""
+
+from typing import NamedTuple, Protocol
+
+from fedlocal.rounds.goal import Goal
+from fedlocal.rounds.ledger import RoundRecord
+from fedlocal.rounds.metrics import Row, columns_of
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.vectors.shared_rows import unshared
+
+
+class Best(NamedTuple):
+    """The best value of a metric so far, and the state of the run after that round."""
+
+    value: float
+    state: RunState
+
+
+class Progress(NamedTuple):
+    """Progress of a run; its lists grow with every round.
+
+    state: Current state. history: A row of metrics per round. records: A ledger record per round.
+    best: The best round so far, where the run keeps it. executor: `Runner.about` after the last
+        round; a process that resumes a run at its end trains no cohort.
+    """
+
+    state: RunState
+    history: list[Row]
+    records: list[RoundRecord]
+    best: Best | None = None
+    executor: str = ""
+
+
+class RunLength(Protocol):
+    """The settings that decide when a run ends."""
+
+    @property
+    def rounds(self) -> int: ...
+
+    @property
+    def goal(self) -> Goal: ...
+
+
+def initial_progress(sim: Simulation) -> Progress:
+    """Return the progress before the first round."""
+    return Progress(initial_state(sim), [], [])
+
+
+def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
+    """Return the progress of a checkpoint, with empty cells for new columns."""
+    columns = columns_of(sim)
+    return progress._replace(
+        history=[row | dict.fromkeys(columns.keys() - row.keys()) for row in progress.history]
+    )
+
+
+def is_finished(length: RunLength, progress: Progress) -> bool:
+    """Return whether a run has reached its end: the last round, its goal, or a divergence."""
+    return progress.state.divergence != "" or has_all_rounds(length, progress.history)
+
+
+def has_all_rounds(length: RunLength, history: list[Row]) -> bool:
+    """Return whether a run with these rows has no further round."""
+    return len(history) >= length.rounds or length.goal.met(history)
+
+
+def with_whole_stacks(progress: Progress) -> Progress:
+    """Return the progress without `SharedRows`, which a checkpoint may hold."""
+    state, best = unshared((progress.state, progress.best or ()))
+    return progress._replace(state=state, best=best or None)

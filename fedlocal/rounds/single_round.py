@@ -1,0 +1,84 @@
+"""Run one synchronous or asynchronous round, time it, and explain its memory errors."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from math import ceil
+from time import perf_counter
+
+from fedlocal.rounds.asynchronous import exchanges_round
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.ledger import RoundRecord
+from fedlocal.rounds.memory_needs import single_update_readers, trains_in_groups
+from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.synchronous import barrier_round
+from fedlocal.slots import Timing
+from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.trees import leaves
+
+ROUNDS = {
+    Timing.BARRIER: barrier_round,
+    Timing.OVERLAPPED: barrier_round,
+    Timing.ASYNCHRONOUS: exchanges_round,
+}
+
+
+def advance_progress(
+    sim: Simulation, progress: Progress, release: bool
+) -> tuple[RunState, Row, RoundRecord]:
+    """Run the round after a progress; with `release`, a large cohort frees its earlier states."""
+    with explain_memory_errors(sim), _release_clients(progress) if release else nullcontext():
+        return advance(sim, progress.state)
+
+
+def _release_clients(progress: Progress) -> AbstractContextManager[None]:
+    """Let a round release the clients' states before it, unless they are the best round's."""
+    table, best = progress.state.clients, progress.best
+    is_best = best is not None and best.state.clients is table
+    return table.expendable() if isinstance(table, ClientTable) and not is_best else nullcontext()
+
+
+def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
+    """Run one round; return the next state, its row of metrics, and its ledger record."""
+    began = perf_counter()
+    # Making the runner calls `init` of the components, which may set their attributes.
+    _ = sim.cohort
+    with sim.watch.observe():
+        after, row, record = ROUNDS[sim.strategy.timing](sim, state)
+    row["wall_seconds"] = state.wall_seconds + perf_counter() - began
+    return after._replace(wall_seconds=row["wall_seconds"]), row, record
+
+
+@contextmanager
+def explain_memory_errors(sim: Simulation) -> Iterator[None]:
+    """Add the sizes of a run to an error about memory, with the settings that change them."""
+    try:
+        yield
+    except Exception as error:
+        if is_out_of_memory(error):
+            error.add_note(memory_use(sim))
+        raise
+
+
+def memory_use(sim: Simulation) -> str:
+    """Return what takes memory in a round, as one sentence."""
+    from rich.filesize import decimal
+
+    clients = len(sim.clients)
+    members, batch = ceil(sim.participation * clients), sim.clients.widths(sim.batch_size).max()
+    state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    states = f", and a state of {decimal(state)} for each of {clients:,} (spill=FOLDER: on disk)"
+    model = f"a model of {decimal(sim.start.nbytes)}"
+    models = f"{model} for each of {members:,} clients (runtime=loop: trained one at a time)"
+    if is_large(members, len(sim.start)) and trains_in_groups(sim):
+        readers = ", ".join(single_update_readers(sim))
+        each = f", and more for each of {members:,} clients ({readers})" if readers else ""
+        models = f"some 20 copies of {model}{each}"
+    return (
+        f"a round takes {models}, batches of {batch:,} examples (batch_size),"
+        f" evaluations of {sim.evaluate.batch_size:,} (evaluate.batch_size)"
+        f"{states if state else ''}"
+    )

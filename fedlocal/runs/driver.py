@@ -1,0 +1,65 @@
+"""Assemble a run's callbacks and run its rounds, for the command, `simulate` and Flower."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
+from fedlocal.runs.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing
+from fedlocal.runs.loop import run_rounds
+from fedlocal.runs.results.result import Result
+from fedlocal.runs.trainer import ActiveRun
+from fedlocal.utils.run_layout import CHECKPOINT
+
+
+def drive_run(
+    run: ActiveRun,
+    callbacks: Sequence[Any],
+    *,
+    folder: Path | None = None,
+    checkpointing: Checkpointing | None = None,
+    recorders: Sequence[Callback] = (),
+    save_result: Callable[[Result], None] | None = None,
+    held: Sequence[int] = (),
+    label: str | None = None,
+    warns: bool = True,
+    estimates_duration: bool = False,
+) -> None:
+    """Run to the last round. `run.progress` has the completed rounds, also after an error.
+
+    Args:
+        run: The run.
+        callbacks: Callbacks of the user.
+        folder: Folder of the run; None saves no checkpoints.
+        checkpointing: Rounds at which a checkpoint is due.
+        recorders: Callbacks that write the metrics to files and trackers, and keep no snapshot.
+        save_result: Called after the last round, before the recorders end.
+        held: Deferred signals; the run ends after the round in which it finds one.
+        label: Name of the run in the progress display; None shows no progress.
+        warns: Whether to warn of a diverging loss and of clients that never reply.
+        estimates_duration: Whether to print the estimated duration of a long run.
+
+    Raises:
+        Interrupted: A signal arrived; a run with a folder has saved its checkpoint.
+    """
+    trainer = run.trainer
+    ordered = [*recorders, *callbacks]
+    if warns:
+        ordered += progress_checks(trainer.settings.guard.loss)
+    if label is not None:
+        # rich takes 50 ms to import.
+        from fedlocal.runs.callbacks.progress_bar import progress_display
+
+        ordered.append(progress_display(label))
+    if estimates_duration:
+        ordered.append(Duration(trainer.settings.evaluate))
+    if folder is not None:
+        # After the recorders, so that a kill in between repeats a round and does not lose it.
+        schedule = checkpointing or Checkpointing()
+        ordered.append(Checkpoints(folder / CHECKPOINT, schedule, trainer, held))
+    ordered.append(StopAtSignal(held, folder))
+    with Callbacks(trainer, run.progress, ordered) as active:
+        run_rounds(run, active.after_round, release=not snapshot_keepers(callbacks))
+        if save_result is not None:
+            save_result(trainer.build_result(run.progress))

@@ -1,0 +1,52 @@
+"""The loop over a run's rounds, which collects metrics and records and tracks the best round."""
+
+from collections.abc import Callable
+from math import isfinite
+
+from fedlocal.rounds.goal import KeepBest
+from fedlocal.rounds.ledger import append_record
+from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.progress import Best, Progress, is_finished
+from fedlocal.runs.trainer import ActiveRun, State
+from fedlocal.utils.memory import LARGEST_BLOCK, return_freed
+
+# Heap fragmentation grows slowly: by a tenth in some thousand rounds.
+ROUNDS_PER_TRIM = 500
+
+
+def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release: bool) -> None:
+    """Advance a run to its last round.
+
+    Args:
+        run: The run; its progress is replaced after each round, and its lists are extended.
+        after_round: Called with the progress after each round.
+        release: See `Trainer.step`.
+    """
+    settings = run.trainer.settings
+    while not is_finished(settings, run.progress):
+        state, row, record, executor = run.trainer.step(run.progress, release)
+        run.progress.history.append(row)
+        if settings.goal.met(run.progress.history) and not settings.is_evaluated(state):
+            # A goal on `local_loss` can end the run between two evaluations.
+            row |= {k: v for k, v in run.trainer.evaluate(state).items() if row.get(k) is None}
+        append_record(run.progress.records, record)
+        best = _choose_best(settings.keep_best, run.progress.best, state, row)
+        run.progress = run.progress._replace(state=state, best=best, executor=executor)
+        after_round(run.progress)
+        if state.round_index % ROUNDS_PER_TRIM == 0:
+            return_freed()
+    if settings.model_nbytes > LARGEST_BLOCK:
+        return_freed()
+
+
+def _choose_best(keep: KeepBest | None, best: Best | None, state: State, row: Row) -> Best | None:
+    """Return the better one of the best round so far and the one that has just finished.
+
+    On a tie the earlier round is kept. A round without a finite value is never the best.
+    """
+    value = None if keep is None else row[keep.column]
+    if keep is None or value is None or not isfinite(value):
+        return best
+    if best is not None and (value <= best.value if keep.mode == "max" else value >= best.value):
+        return best
+    return Best(value, state)

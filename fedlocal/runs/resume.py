@@ -1,0 +1,131 @@
+"""Resume a run from its folder, for the command, `simulate` and the Flower server."""
+
+import logging
+import sys
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from fedlocal.rounds.privacy.checks import is_on_nodes, why_not_resumed
+from fedlocal.rounds.privacy.restarts import can_restart
+from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.private_resume import as_resumed, restart
+from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import ActiveRun, Trainer
+from fedlocal.utils.run_layout import CHECKPOINT
+from fedlocal.utils.source_code import identify_code
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class ResumeRules(ABC):
+    """The parts of a resume that depend on what the caller stores next to the checkpoint.
+
+    Attributes:
+        folder: Folder of the run.
+    """
+
+    folder: Path
+
+    @abstractmethod
+    def build_error(self, reason: str) -> Exception:
+        """Return the error that refuses the folder for this reason."""
+
+    @abstractmethod
+    def explain_difference(self, difference: str, saved: Identity) -> Exception:
+        """Return the error for the checkpoint of another run; see `Identity.difference`."""
+
+    @abstractmethod
+    def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
+        """Return the notice that another version has written the checkpoint."""
+
+    @abstractmethod
+    def check(self, saved: Checkpoint, has_same_settings: bool) -> None:
+        """Raise an error if other records show that a matching checkpoint cannot be resumed."""
+
+    @abstractmethod
+    def find_lost_attempt(self) -> str | None:
+        """Return the code that computed private rounds without saving a checkpoint, or None.
+
+        The result equals `identify_code()` only if the present code computed them.
+        """
+
+    @abstractmethod
+    def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
+        """Return the last round that an interrupted private run may have computed.
+
+        Args:
+            sim: The run, without its restarts.
+            progress: Progress from which it continues.
+            saved: Identity of its checkpoint, if it has one.
+
+        Raises:
+            ValueError: There is no such bound.
+        """
+
+
+def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None = None) -> ActiveRun:
+    """Return the run at the folder's checkpoint, or at its start if there is none.
+
+    Sets torch's number of threads to that of the checkpoint. A private run that cannot repeat its
+    interrupted rounds exactly is charged for them, and continues with new noise.
+
+    Args:
+        trainer: Trainer of the run as it was built.
+        rules: The caller's checks, wording and bound on lost rounds.
+        sweep_version: Earlier version that began the run's sweep. A run without a checkpoint
+            behaves like the runs that this version began.
+    """
+    saved = load_checkpoint(rules.folder / CHECKPOINT, trainer.settings.device)
+    notice = ""
+    if saved is None:
+        code = rules.find_lost_attempt()
+        run = trainer.begin(None, sweep_version)
+    else:
+        code = saved.identity.version
+        run = trainer.begin(saved.progress, code)
+        notice = _compare_identities(run.trainer, saved, rules)
+        # The rounding of some products depends on the number of threads.
+        if saved.identity.threads != torch.get_num_threads():
+            torch.set_num_threads(saved.identity.threads)
+    if code is not None:
+        _charge_restart(run, code, saved and saved.identity, rules)
+    if notice:
+        print(f"fedlocal: {notice}", file=sys.stderr)
+    for warning in run.warnings:
+        log.warning("%s %s", rules.folder, warning)
+    return run
+
+
+def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> str:
+    """Refuse the checkpoint of another run; return the notice of an upgrade, or ""."""
+    now = trainer.identify(saved.identity)
+    if difference := saved.identity.difference(now):
+        raise rules.explain_difference(difference, saved.identity)
+    is_upgrade = saved.identity.version != now.version
+    has_same_settings = not is_upgrade or trainer.has_settings_of(saved.identity)
+    rules.check(saved, has_same_settings)
+    return rules.describe_upgrade(saved.identity, has_same_settings) if is_upgrade else ""
+
+
+def _charge_restart(run: ActiveRun, code: str, saved: Identity | None, rules: ResumeRules) -> None:
+    """Restart a private run if `code` or other nodes may have computed its rounds differently."""
+    # Only methods of slots can have a privacy guarantee.
+    if not isinstance(run.trainer, SlotTrainer) or run.trainer.sim.account is None:
+        return
+    sim = run.trainer.sim
+    if code != identify_code() or is_on_nodes(sim):
+        if reason := why_not_resumed(sim, code, identify_code(), can_restart(sim)):
+            raise rules.build_error(reason)
+        try:
+            until = rules.bound_lost_rounds(sim, run.progress, saved)
+            run.progress = restart(sim, run.progress, until, rules.folder / CHECKPOINT)
+        except ValueError as error:
+            raise rules.build_error(str(error)) from error
+    run.trainer = SlotTrainer(as_resumed(sim, run.progress))

@@ -1,0 +1,97 @@
+"""The trainer of methods that are composed of slots."""
+
+from collections.abc import Callable
+
+from torch import nn
+
+from fedlocal.rounds.extensions.guard import guard_of
+from fedlocal.rounds.memory_needs import stores_rows_once
+from fedlocal.rounds.messages.traffic import with_count_of
+from fedlocal.rounds.metrics import Row, model_metrics
+from fedlocal.rounds.progress import Progress, add_new_columns, with_whole_stacks
+from fedlocal.rounds.region_rows import with_shared_rows
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.runtime_interface import Runner
+from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.single_round import advance_progress
+from fedlocal.runs.checkpoints.fingerprint import Identity, has_same_settings, identity_of
+from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
+from fedlocal.runs.loop import run_rounds
+from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.run_result import consensus_model, result_of
+from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
+
+
+class SlotTrainer(Trainer):
+    """Computes the rounds of a `Simulation`."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+        self.settings = RunSettings(
+            rounds=sim.rounds,
+            device=sim.start.device,
+            evaluate=sim.evaluate,
+            goal=sim.goal,
+            keep_best=sim.keep_best,
+            guard=guard_of(sim),
+            model_nbytes=sim.start.nbytes,
+        )
+        # The run with the clock and the byte count that it began with; the first step sets it.
+        self._running: Simulation | None = None
+
+    def create_state(self) -> RunState:
+        return initial_state(self.sim)
+
+    def step(self, progress: Progress, release: bool) -> Step:
+        if self._running is None:
+            self._running = with_count_of(restore_legacy_clock(self.sim, progress), progress.state)
+            if release and stores_rows_once(self._running):
+                state = with_shared_rows(self._running.strategy, progress.state)
+                progress = progress._replace(state=state)
+            else:
+                progress = with_whole_stacks(progress)
+        return Step(*advance_progress(self._running, progress, release), self.runner.about)
+
+    def build_result(self, progress: Progress) -> Result:
+        return result_of(self.sim, progress)
+
+    def identify(self, saved: Identity | None = None) -> Identity:
+        return identity_of(self.sim, saved)
+
+    def build_model(self, progress: Progress) -> nn.Module:
+        return consensus_model(self.sim, progress.state)
+
+    def evaluate(self, state: RunState) -> Row:
+        return model_metrics(self.sim, state)
+
+    def has_settings_of(self, saved: Identity) -> bool:
+        return has_same_settings(saved, self.sim)
+
+    def begin(self, stored: Progress | None = None, version: str | None = None) -> ActiveRun:
+        sim, state, warnings = keep_legacy_behavior(self.sim, stored and stored.state, version)
+        progress = Progress(state, [], []) if stored is None else add_new_columns(sim, stored)
+        return ActiveRun(SlotTrainer(sim), progress._replace(state=state), warnings)
+
+    @property
+    def runner(self) -> Runner:
+        """The runner that trains the clients."""
+        return (self._running or self.sim).cohort
+
+
+def as_trainer(source: Simulation | Trainer) -> Trainer:
+    """Return the trainer for an argument that earlier releases took as a `Simulation`."""
+    return source if isinstance(source, Trainer) else SlotTrainer(source)
+
+
+def run(
+    sim: Simulation,
+    progress: Progress,
+    after_round: Callable[[Progress], None] = lambda progress: None,
+    release: bool = False,
+) -> Progress:
+    """Run a simulation to its last round without callbacks or files; see `run_rounds`."""
+    active = ActiveRun(SlotTrainer(sim), progress)
+    # The first state would stay in memory until the end.
+    del progress
+    run_rounds(active, after_round, release)
+    return active.progress

@@ -1,0 +1,126 @@
+"""The interface between a run's life cycle and the code that computes its rounds."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from fedlocal.rounds.evaluations.scoring import Evaluate
+from fedlocal.rounds.extensions.guard import Guard
+from fedlocal.rounds.goal import Goal, KeepBest
+from fedlocal.rounds.ledger import RoundRecord
+from fedlocal.rounds.metrics import Row, is_due
+from fedlocal.rounds.progress import Progress
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.results.result import Result
+
+# A named tuple of values that `checkpoint.to_plain` accepts. The life cycle reads only its fields
+# `round_index`, `divergence`, `wall_seconds` and `evaluation_seconds`; see `RunState`.
+State = Any
+
+
+@dataclass(frozen=True)
+class RunSettings:
+    """The settings of a run that its life cycle reads.
+
+    Attributes:
+        rounds: Maximum number of rounds.
+        device: Device to which a checkpoint is loaded.
+        evaluate: The rounds that have an evaluation.
+        goal: Early stopping; every row must have its column.
+        keep_best: Column whose best round is kept, or None.
+        guard: Gives the growth of the loss at which the run warns.
+        model_nbytes: Size of the model; a large model's freed memory is returned after the run.
+    """
+
+    rounds: int
+    device: torch.device
+    evaluate: Evaluate = field(default_factory=Evaluate)
+    goal: Goal = field(default_factory=Goal)
+    keep_best: KeepBest | None = None
+    guard: Guard = field(default_factory=Guard)
+    model_nbytes: int = 0
+
+    def is_evaluated(self, state: State) -> bool:
+        """Return whether the round that ended in this state has an evaluation."""
+        return state.divergence != "" or is_due(self.evaluate, state.round_index, self.rounds)
+
+
+class Step(NamedTuple):
+    """The outcome of one round.
+
+    state: State after the round. row: Its metrics, with the columns of `rounds/metrics.py`.
+    record: Its entry in the ledger. executor: Description of how the clients were trained.
+    """
+
+    state: State
+    row: Row
+    record: RoundRecord
+    executor: str = ""
+
+
+class Trainer(ABC):
+    """Computes the rounds of one run. It knows nothing of folders, callbacks or signals."""
+
+    settings: RunSettings
+
+    @abstractmethod
+    def create_state(self) -> State:
+        """Return the state before the first round."""
+
+    @abstractmethod
+    def step(self, progress: Progress, release: bool) -> Step:
+        """Compute the round after `progress.state`.
+
+        Args:
+            progress: Progress so far.
+            release: Whether the round may free the clients' earlier states, also if it fails.
+                The state of `progress.best` must stay intact.
+        """
+
+    @abstractmethod
+    def build_result(self, progress: Progress) -> Result:
+        """Return the result of a run that ends with this progress, with the models to save."""
+
+    @abstractmethod
+    def identify(self, saved: Identity | None = None) -> Identity:
+        """Return the digests of the settings and the data, in a form comparable with `saved`."""
+
+    def build_model(self, progress: Progress) -> nn.Module:
+        """Return the global model; override this if a whole result is expensive."""
+        return self.build_result(progress).model
+
+    def evaluate(self, state: State) -> Row:
+        """Return the model's metrics, for a run that stops early between two evaluations."""
+        return {}
+
+    def has_settings_of(self, saved: Identity) -> bool:
+        """Return whether a checkpoint of another version provably has this run's settings."""
+        return saved.run == self.identify(saved).run
+
+    def begin(self, stored: Progress | None = None, version: str | None = None) -> "ActiveRun":
+        """Return the run at its start or at a checkpoint; override this to migrate stored states.
+
+        Args:
+            stored: Progress of the checkpoint, if there is one.
+            version: Version of fedlocal that wrote the checkpoint, or that began the run's sweep.
+        """
+        return ActiveRun(self, stored or Progress(self.create_state(), [], []))
+
+
+@dataclass
+class ActiveRun:
+    """A trainer with its latest progress. Callers hold this object, so earlier states are freed.
+
+    Attributes:
+        trainer: The trainer.
+        progress: Progress after the last completed round.
+        warnings: Effects of an upgrade, which are logged once the checkpoint has been accepted.
+    """
+
+    trainer: Trainer
+    progress: Progress
+    warnings: Sequence[str] = ()
