@@ -23,7 +23,7 @@ from tuning import draw_ranking, ranks
 
 from fedlocal.report.analysis.series import COSTS, Series
 from fedlocal.report.figures.lines import Design
-from fedlocal.report.figures.panels import Curve, Plot, draw_panels, over_setting
+from fedlocal.report.figures.panels import Curve, Plot, draw_panels, join_points
 from fedlocal.report.printing import name_of
 from fedlocal.report.tabular.paper_table import paper_table
 
@@ -221,7 +221,7 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
         points = [
             (dict(row[keys]), row.x, row["mean"], row.deviation) for _, row in shown.iterrows()
         ]
-        curves = over_setting(points, x)
+        curves = join_points(points, x)
     plot = Plot(curves, label_of(x), name_of(metric), x not in AXIS, losses="loss" in metric)
     draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))
 

@@ -9,7 +9,7 @@ from findings import EXPERIMENTS
 from omegaconf import OmegaConf
 from tuning import at_best
 
-from fedlocal.report.analysis.series import AXES, COSTS, last, metrics_of, series
+from fedlocal.report.analysis.series import AXES, COSTS, metrics_of, series, summarize_last_values
 from fedlocal.report.runs import Group, read_runs
 from fedlocal.report.selection.groups import groups_of, varied_settings
 
@@ -48,7 +48,11 @@ def collect(folder: Path) -> pd.DataFrame:
                 kept = points[:: -(-len(points) // MOST)]
                 points = kept if kept[-1] == points[-1] else [*kept, points[-1]]
             end = points.pop()[0] if points else float(settings.get(experiment.x, nan))
-            value = to_target(group, metric) if metric in TO_TARGET else last(group, metric)
+            value = (
+                to_target(group, metric)
+                if metric in TO_TARGET
+                else summarize_last_values(group, metric)
+            )
             for point in [*points, (end, *value)]:
                 numbers = dict(zip(NUMBERS, (group.size, metric, *point), strict=True))
                 rows.append({**settings, **numbers})

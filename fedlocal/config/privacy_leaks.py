@@ -16,11 +16,11 @@ from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import SUMMARY
 
 OURS = "fedlocal.data."
-# Keys that name the files of our datasets.
+# Keys that locate the files of built-in datasets.
 FILES = ("_target_", "path", "root", "repo")
 
 
-def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:
+def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
     """Return which sets were split off the clients' examples; None if a loader does not say.
 
     Args:
@@ -30,13 +30,13 @@ def set_aside_of(dataset: Dataset, target: str) -> tuple[str, ...] | None:
     return dataset.set_aside if target.startswith(OURS) or dataset.set_aside else None
 
 
-def learnt_by_data(dataset: Dataset) -> Iterator[PrivacyCost]:
+def find_preprocessing_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
     """Yield the privacy cost of the preprocessing statistics of the clients' examples."""
     if dataset.learnt:
         yield non_private_cost(dataset.learnt)
 
 
-def learnt_by_weights(cfg: DictConfig) -> Iterator[PrivacyCost]:
+def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     """Yield the privacy cost of the run behind the initial weights, if it had the same examples."""
     if cfg.model.initial_weights is None:
         return
@@ -45,7 +45,7 @@ def learnt_by_weights(cfg: DictConfig) -> Iterator[PrivacyCost]:
         return
     summary = read_json(folder / SUMMARY)
     before = (summary.get("config") or {}).get("dataset")
-    if not isinstance(before, Mapping) or _source(before) != _source(cfg.dataset):
+    if not isinstance(before, Mapping) or _identify_source(before) != _identify_source(cfg.dataset):
         return
     report = summary.get("privacy") or {}
     epsilon = report.get("epsilon")
@@ -57,8 +57,8 @@ def learnt_by_weights(cfg: DictConfig) -> Iterator[PrivacyCost]:
     )
 
 
-def _source(dataset: Mapping[str, Any]) -> dict[str, str]:
-    """Return the settings by which a dataset finds its examples."""
+def _identify_source(dataset: Mapping[str, Any]) -> dict[str, str]:
+    """Return the settings that identify the source of a dataset's examples."""
     ours = str(dataset["_target_"]).startswith(OURS)
     keys = FILES if ours else sorted({*dataset} - {VALIDATION, *OF_EVERY_DATASET})
     return {key: str(dataset.get(key)) for key in keys}

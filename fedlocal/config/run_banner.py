@@ -35,8 +35,14 @@ def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
 
     `about` is the run's description, from `fedlocal.config.compose.describe_run`.
     """
-    choices = about["choices"] | {"model": _network(about["choices"], about["config"]["model"])}
-    notes = *_advise_on_split(job), *_evaluations(job, choices), *_memory(job, choices)
+    choices = about["choices"] | {
+        "model": _describe_model(about["choices"], about["config"]["model"])
+    }
+    notes = (
+        *_advise_on_split(job),
+        *_describe_evaluations(job, choices),
+        *_describe_memory(job, choices),
+    )
     for line in (*_describe_table(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
 
@@ -56,7 +62,7 @@ def _advise_on_split(job: Job) -> list[str]:
     return [job.split_advice] if job.split_advice else []
 
 
-def _network(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
+def _describe_model(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
     """Return the model's option, with the name and the weights of a library's network."""
     name = choices["model"]
     if name in ("timm", "torchvision"):
@@ -71,7 +77,7 @@ def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
     return () if job.preparation is None else (*job.preparation.lines(), *overview)
 
 
-def _evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
+def _describe_evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
     """Return a line on the evaluation size, for datasets that evaluate a subset by default."""
     sim = job.simulation
     if choices["dataset"] not in ("tokens", "instructions"):
@@ -87,7 +93,7 @@ def _evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
     )
 
 
-def _memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
+def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     """Yield lines on the parts of a large run that keep every update or old states in memory."""
     from rich.filesize import decimal
 
@@ -137,7 +143,7 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {count_of(len(sim.clients), 'client')} by {split} partition, {method},"
-        f" {_steps(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
+        f" {_describe_period(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
         f" {describe_devices(sim, job.engine)}"
     )
 
@@ -149,7 +155,7 @@ def _describe_attack(attack: Attack, choices: Mapping[str, str]) -> str:
     return f"{type(attack).__name__ if option == 'own' else option} by {attack.names}"
 
 
-def _steps(period: Period) -> str:
+def _describe_period(period: Period) -> str:
     """Return the number of local steps between two synchronizations, as text."""
     if isinstance(period, ConstantPeriod):
         return f"H={period.period}"
@@ -158,7 +164,7 @@ def _steps(period: Period) -> str:
         most = f" to {period.max_epochs}" if is_drawn else ""
         return f"{period.epochs:g}{most} local epoch{'s' * (period.epochs != 1 or bool(most))}"
     if isinstance(period, PeriodWrapper):
-        return f"{'' if isinstance(period, Grace) else 'up to '}{_steps(period.within)}"
+        return f"{'' if isinstance(period, Grace) else 'up to '}{_describe_period(period.within)}"
     if isinstance(period, Divided):
         return f"H={period.period} over {count_of(period.parts, 'round')}"
     if not isinstance(period, SwitchPeriod):

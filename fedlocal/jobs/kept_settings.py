@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 # Keys for the length of a run.
 LENGTH = ("rounds", "steps")
-# Keys whose null a run replaces by what its data and method give, and stores.
+# Keys for which a run replaces null by a value derived from its data and method, and stores it.
 CHOSEN = ("K", "evaluate.clients", "goal.metric")
 # Keys that the server of a deployment sets to what its nodes report at each start.
 REPORTED = ("dataset.sizes", "dataset.tested", "dataset.learnt")
@@ -53,13 +53,13 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     Args:
         cfg: Configuration of the run; changed in place.
         overrides: Its overrides.
-        folder: Folder of the run. If it holds none that was given the same settings, only the
-            clients and the reading of an earlier version or of its sweep are kept.
+        folder: Folder of the run. If it holds no run with the same overrides, only the clients
+            and the `dataset.reading` of an earlier version or of the run's sweep are kept.
 
     Raises:
         ConfigError: The origin of the run in the folder cannot be read.
     """
-    before = _origin(folder) if (folder / ORIGIN).is_file() else None
+    before = _read_origin(folder) if (folder / ORIGIN).is_file() else None
     is_job = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
     began = record_first_version(folder.parent) if is_job else None
     if before is None or not is_same_command(before, cfg, overrides):
@@ -69,9 +69,9 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     kept = {
         key: value
         for key, value in (
-            _defaults(before, overrides) | _complete_settings(before, cfg, overrides)
+            _select_stored_defaults(before, overrides) | _complete_settings(before, cfg, overrides)
         ).items()
-        if not has_value(cfg, key, value) and _is_own(cfg, key)
+        if not has_value(cfg, key, value) and _is_direct_key(cfg, key)
     }
     own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
     for key, value in kept.items():
@@ -86,7 +86,7 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
 def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> Path | None:
     """Return the file that records how a resumed run read its table; None if there is none.
 
-    A run that has no round yet reads the table anew, and so does one of format 3.
+    A run without a checkpoint reads the table from scratch, as does a run stored in format 3.
     """
     # Help and completion import this file, and need no torch.
     from fedlocal.data.tables.preparation import read_preparation
@@ -95,7 +95,7 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
     path = folder / PREPARATION
     if cfg.dataset.get(TARGET) != TABLE or not has_checkpoint(folder / CHECKPOINT):
         return None
-    if not path.is_file() or not is_same_command(_origin(folder), cfg, overrides):
+    if not path.is_file() or not is_same_command(_read_origin(folder), cfg, overrides):
         return None
     try:
         return path if read_preparation(path).layouts else None
@@ -110,15 +110,15 @@ def _keep_data(
 
     Args:
         cfg: Configuration of the run; changed in place.
-        overrides: Its overrides, whose settings stay.
+        overrides: The run's overrides, which take precedence.
         folder: Folder of the run.
         first: Origin of the run in the folder, or else of the first job of its sweep.
-        began: Version that began the sweep, if other code of fedlocal did.
+        began: Version that began the sweep; None unless its code differs from the current code.
     """
     if began is None and not _has_other_code(first):
         return []
     version = began or first.versions["fedlocal"]
-    is_former = _is_former(version) or _is_former(first.versions["fedlocal"])
+    is_former = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
     kept = [*(_keep_clients(cfg, {}) if is_former else ()), *_keep_added_keys(cfg, first)]
     reading = (
         None
@@ -149,11 +149,11 @@ def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
 
 
 def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
-    """Keep the data from deciding the partition and `K` again; return the same as overrides.
+    """Fix the partition and `K`, so that the data do not decide them again; return overrides.
 
     Args:
         cfg: Configuration of the run; changed in place.
-        stored: Settings that the run began with; none leaves the defaults, as up to version 0.4.
+        stored: Settings that the run began with; if empty, the defaults stay, as up to version 0.4.
     """
     keys, scheme, lines = take_open_settings(cfg), f"partition.{TARGET}", list[str]()
     if "K" in (stored if cfg.K is None else keys):
@@ -169,7 +169,7 @@ def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
 def former_version(sweep: Path) -> str | None:
     """Return the version that began a sweep if it is before 0.5; otherwise None."""
     version = record_first_version(sweep)
-    return version if version is not None and _is_former(version) else None
+    return version if version is not None and _is_legacy_version(version) else None
 
 
 def record_first_version(sweep: Path) -> str | None:
@@ -187,7 +187,7 @@ def record_first_version(sweep: Path) -> str | None:
     return version
 
 
-def _is_former(version: str) -> bool:
+def _is_legacy_version(version: str) -> bool:
     return parse_release(version) < (0, 5)
 
 
@@ -214,25 +214,25 @@ def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int |
         return None
     dataset = first.config.get("dataset", {})
     is_given = READING in map(override_key, first.overrides)
-    # Each dataset has its own numbers of readings.
+    # Each dataset numbers the versions of its `reading` separately.
     if is_given or not same_part("dataset", dataset.get(TARGET, ""), target):
         dataset = with_former_settings({TARGET: target, "reading": now}, version)
     return dataset.get("reading", now)
 
 
-def _origin(folder: Path) -> Origin:
+def _read_origin(folder: Path) -> Origin:
     try:
         return load_origin(folder)
     except ValueError as error:
         raise ConfigError(str(error)) from error
 
 
-def _defaults(before: Origin, overrides: Sequence[str]) -> dict[str, Any]:
-    """Return the settings of the run in the folder that neither command gives."""
+def _select_stored_defaults(before: Origin, overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the stored settings that neither the original nor the current command overrides."""
     keys = {*map(override_key, [*before.overrides, *overrides]), "checkpoint.keep", "baselines"}
     if before.config.get("dataset", {}).get(TARGET) == ON_NODES:
         keys |= {*REPORTED}
-    same_length = _length(before.overrides) == _length(overrides)
+    same_length = _select_length_overrides(before.overrides) == _select_length_overrides(overrides)
     return {
         key: value
         for key, value in flatten(before.config).items()
@@ -244,7 +244,7 @@ def _defaults(before: Origin, overrides: Sequence[str]) -> dict[str, Any]:
 def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the earlier behavior of each setting that an option has gained since a run began.
 
-    The run's version does not tell: the setting may have come with a later commit of that version.
+    The run's version is not enough: a later commit of that version may have added the setting.
     """
     if not _has_other_code(before):
         return {}
@@ -256,14 +256,14 @@ def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
     return flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
 
 
-def _length(overrides: Sequence[str]) -> dict[str, str]:
+def _select_length_overrides(overrides: Sequence[str]) -> dict[str, str]:
     return {override_key(one): one for one in overrides if override_key(one) in LENGTH}
 
 
-def _is_own(cfg: DictConfig, key: str) -> bool:
+def _is_direct_key(cfg: DictConfig, key: str) -> bool:
     """Return whether a key is in the configuration, and not in a group that it refers to.
 
-    A user's own option may lack a setting that a later version brought.
+    Settings added in a later version also count, although a user's option may lack them.
     """
     own = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")

@@ -66,7 +66,7 @@ def _names_legacy_recipe(origin: Origin) -> bool:
 
 
 def _with_override(arguments: list[str], override: str) -> list[str]:
-    """Add an override beside the others, since Hydra accepts no flag between overrides."""
+    """Insert an override after the others, since Hydra accepts no flag between overrides."""
     if override in arguments:
         return arguments
     places = [at for at, one in enumerate(arguments) if "=" in one and not one.startswith("-")]

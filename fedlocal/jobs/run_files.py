@@ -47,7 +47,7 @@ DATA = "data_sha256"
 def write_data(job: Job, folder: Path) -> None:
     """Write the files that describe a run's data, at the start of the run."""
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
-    # Machines with data of their own do not tell which examples they set aside.
+    # Nodes with local data do not report which examples they hold out.
     if job.simulation.client_test is not None and job.simulation.clients.here is None:
         write_atomically(folder / CLIENT_TEST, job.simulation.client_test.save)
     write_client_names(folder, job.simulation.clients.names)
@@ -66,14 +66,14 @@ def write_outcome(
 ) -> dict[str, Any]:
     """Write the files and return the summary.
 
-    Only a run that is `alone` has a figure: the jobs of a sweep share that of the sweep, which
-    takes as long to draw as a short job to run.
+    Only a single run (`alone`) gets a figure. The jobs of a sweep share the sweep's figure, because
+    drawing one takes as long as running a short job.
 
     The summary is written last and atomically: a folder that has one holds a finished run.
     """
     sim = job.simulation
     result.save_files(folder)
-    # A run that is made longer may diverge, and then has none.
+    # Remove stale predictions: an extended run may diverge, and then writes no new ones.
     (folder / PREDICTIONS).unlink(missing_ok=True)
     site = str(job.tested.client) if isinstance(job.tested, Site) else ""
     if (predictions := predictions_of(sim, result, site)) is not None:
@@ -85,7 +85,7 @@ def write_outcome(
         )
     elif job.terms and (rows := coefficients_of(sim.clients, job.terms)):
         write_atomically(folder / COEFFICIENTS, as_csv(rows))
-    summary = finite(_summary(job, result, origin)) | about
+    summary = finite(_build_summary(job, result, origin)) | about
     if PUBLISHED in about:
         tests = 0 if sim.test is None else len(sim.test.y)
         summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)
@@ -96,14 +96,14 @@ def write_outcome(
     return summary
 
 
-def _summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
+def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     sim = job.simulation
     return {
         "format": FORMAT,
         **result.summary(),
         **({"node_devices": [*devices]} if (devices := node_devices(sim)) else {}),
         "partition_sha256": digest(job.partition),
-        # Examples that several clients hold, and their copies beside the first of each.
+        # Number of examples that several clients hold, and of their copies beyond the first.
         "shared_examples": job.shared,
         "redundant_examples": job.copies,
         # Reason why the run cannot be retimed under another clock; "" if it can.
@@ -113,12 +113,16 @@ def _summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         "versions": origin.versions,
         **({} if job.digest is None else {DATA: job.digest()}),
         **({"held_out": str(job.tested.client)} if isinstance(job.tested, Site) else {}),
-        **({"cross_validation": _fold(job.tested, sim)} if isinstance(job.tested, Fold) else {}),
+        **(
+            {"cross_validation": _describe_fold(job.tested, sim)}
+            if isinstance(job.tested, Fold)
+            else {}
+        ),
         **sites_summary(sim, result.ledger),
     }
 
 
-def _fold(fold: Fold, sim: Simulation) -> dict[str, int]:
-    """Return the number of the fold, and of the examples to train and to test on."""
+def _describe_fold(fold: Fold, sim: Simulation) -> dict[str, int]:
+    """Return the fold's index and its numbers of training and test examples."""
     assert sim.test is not None
     return {"fold": fold.fold, "train": len(sim.clients.held), "test": len(sim.test.y)}

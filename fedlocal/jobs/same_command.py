@@ -23,7 +23,7 @@ def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -
         cfg: Configuration of the present command.
         overrides: Its overrides.
     """
-    old, new = _by_key(before), _by_key(before._replace(overrides=[*overrides]))
+    old, new = _index_overrides(before), _index_overrides(before._replace(overrides=[*overrides]))
     keys = {key for key in old | new if old.get(key) != new.get(key)}
     if not keys:
         return True
@@ -40,8 +40,8 @@ def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
     return repr(now) == repr(value) or (key.endswith(TARGET) and same_part(key, value, now))
 
 
-def _by_key(origin: Origin) -> dict[str, str]:
-    """Return the last override of each key that must stay, which is the one that counts."""
+def _index_overrides(origin: Origin) -> dict[str, str]:
+    """Return the last, and thus effective, override of each key that is fixed on resume."""
     return {
         override_key(one): one.lstrip("+")
         for one in select_bound_overrides(origin)

@@ -64,7 +64,7 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.selection.groups import select
     from fedlocal.report.selection.unfinished import read_all_runs
     from fedlocal.report.show import show, show_published, show_table
-    from fedlocal.report.tabular.for_paper import for_paper
+    from fedlocal.report.tabular.for_paper import build_paper_tables
     from fedlocal.report.write import outdated_notes, write_report
 
     try:
@@ -96,7 +96,7 @@ def main(arguments: list[str] | None = None) -> None:
         report = report_on(runs, chosen)
         # They may explain why a comparison is refused.
         _tell([*notes, *report.notes])
-        paper = for_paper(report, options.columns, options.across, options.against)
+        paper = build_paper_tables(report, options.columns, options.across, options.against)
         table = options.table and _inside(options.out, options.table)
         write_report(report, into, options.html)
         paper.write(into, table)

@@ -7,9 +7,13 @@ from typing import NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.analysis.by_client import by_client
-from fedlocal.report.analysis.comparable import comparable
-from fedlocal.report.analysis.comparison_keys import contest_of, in_all_rows, schedule_notes
+from fedlocal.report.analysis.by_client import split_by_client
+from fedlocal.report.analysis.comparable import drop_incomparable_metrics
+from fedlocal.report.analysis.comparison_keys import (
+    repeat_shared_groups,
+    schedule_notes,
+    split_comparison_keys,
+)
 from fedlocal.report.analysis.final_metrics import Finals
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
@@ -19,7 +23,7 @@ from fedlocal.report.analysis.target import (
     goal_of,
     tabulate_target,
 )
-from fedlocal.report.analysis.tuning import Tuned, at_best
+from fedlocal.report.analysis.tuning import Tuned, select_best_values
 from fedlocal.report.figures.heat_maps import default_metric, heat_keys, size_problem
 from fedlocal.report.figures.lines import USUAL, Design
 from fedlocal.report.overrides import flat_text, resolved_value, with_method_keys
@@ -29,10 +33,10 @@ from fedlocal.report.selection.groups import (
     choice_notes,
     data_notes,
     groups_of,
+    mark_data_versions,
     repeat_notes,
     select_finished,
     training_notes,
-    with_contents,
 )
 from fedlocal.report.selection.lengths import with_schedules, without_caps
 from fedlocal.report.tabular.published import Comparison, comparisons_of
@@ -53,7 +57,7 @@ class ReportOptions(NamedTuple):
         best: Settings of which each method takes its best values.
         by: Metric that chooses them; None for that of the validation set.
         labels: Names for print, each "NAME=TEXT".
-        compared: Settings that identify the compared methods; see `contest_of`.
+        compared: Settings that identify the compared methods; see `split_comparison_keys`.
     """
 
     heat: str | None = None
@@ -100,8 +104,8 @@ class Report:
 
     @cached_property
     def shown(self) -> list[Group]:
-        """The groups of tables and figures for a paper; see `in_all_rows`."""
-        return in_all_rows(self.groups)
+        """The groups of tables and figures for a paper; see `repeat_shared_groups`."""
+        return repeat_shared_groups(self.groups)
 
     @cached_property
     def published(self) -> list[Comparison]:
@@ -121,19 +125,21 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
         ValueError: An option does not fit the runs; names the values that would.
     """
     runs, notes = _timed(runs, options.clock)
-    runs, more = comparable(with_method_keys(runs))
+    runs, more = drop_incomparable_metrics(with_method_keys(runs))
     notes = notes + more
-    runs, more = with_contents(runs)
+    runs, more = mark_data_versions(runs)
     runs, compared, on_schedules = with_schedules(runs, options.compared)
     uncapped, on_caps = without_caps(runs)
     groups = groups_of(uncapped)
     notes = notes + more + on_schedules + on_caps + repeat_notes(groups)
     names = Names.of(options.labels, _nameable(groups)) if options.labels else PLAIN
-    tuned = at_best(groups, options.best, options.by) if options.best else None
+    tuned = select_best_values(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups, notes = tuned.groups, notes + tuned.notes
-    rows = [group.settings for group in in_all_rows(groups)]
-    notes += schedule_notes(rows, contest_of(rows, [key for key in compared if key in rows[0]]))
+    rows = [group.settings for group in repeat_shared_groups(groups)]
+    notes += schedule_notes(
+        rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
+    )
     heat = heat_keys(groups, options.heat)
     if heat is not None and (reason := size_problem(groups, heat, options.heat is None)):
         if options.heat is not None:
@@ -161,7 +167,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
 
 def _nameable(groups: list[Group]) -> set[str]:
     """Return all that a label may replace: keys, values, metrics and axes."""
-    rows = [group.settings for group in (*groups, *by_client(groups))]
+    rows = [group.settings for group in (*groups, *split_by_client(groups))]
     keys = {name for key in rows[-1] for name in (key, key.rpartition(".")[2])}
     values = {value for row in rows for value in row.values()}
     return {*keys, *values, *Finals(groups, 1.0).metrics, *(axis.key for axis in AXES)}

@@ -73,9 +73,9 @@ def show(report: "Report", folder: Path) -> None:
     ):
         print(visible(head))
     if means:
-        from fedlocal.report.tabular.for_paper import for_paper
+        from fedlocal.report.tabular.for_paper import build_paper_tables
 
-        show_table(for_paper(report).results)
+        show_table(build_paper_tables(report).results)
     else:
         print_rows(table, varied_keys(texts))
     show_published(report.published, report.design.names)

@@ -20,7 +20,7 @@ from fedlocal.config.model import load_weights, model_maker
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import read_sheet
 from fedlocal.data.tables.preparation import Preparation, read_preparation
-from fedlocal.data.tables.schema_check import say_losses
+from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import located
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.checkpoint_model import export_checkpoint
@@ -124,7 +124,7 @@ def _predict(
     sheet = preparation.adopted(sheet)
     with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preparation.encoded(sheet.frame))
-    say_losses(sheet, preparation)
+    log_schema_warnings(sheet, preparation)
     model = _model(files / insert_suffix(MODEL, suffix), cfg, preparation)
     # Folders of earlier versions do not say what clients have of their own.
     if number is not None or summary.get("own_models") != "beside":

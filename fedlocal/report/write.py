@@ -2,17 +2,22 @@
 
 from pathlib import Path
 
-from fedlocal.report.analysis.by_client import by_client, predicted_metrics
+from fedlocal.report.analysis.by_client import predicted_metrics, split_by_client
 from fedlocal.report.analysis.final_metrics import direction
 from fedlocal.report.figures.client_curves import draw_clients, has_clients
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.figures.heat_maps import draw_heat, heat_maps
 from fedlocal.report.figures.lines import save_picture
-from fedlocal.report.figures.panels import OF_CLASSIFIER, classifier_plot, figure_of, with_clients
+from fedlocal.report.figures.panels import (
+    OF_CLASSIFIER,
+    add_client_panels,
+    classifier_plot,
+    figure_of,
+)
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.published import write_published
-from fedlocal.report.tabular.tables import for_reading, short, write_table
+from fedlocal.report.tabular.tables import format_cell, format_table, write_table
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.run_layout import CURVES, SUMMARY
 
@@ -39,22 +44,22 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     for name in SOMETIMES:
         # Of an earlier report here.
         (into / name).unlink(missing_ok=True)
-    write_table(report.run_table, report.run_table.map(short), into / "summary")
+    write_table(report.run_table, report.run_table.map(format_cell), into / "summary")
     with (into / "summary.md").open("a", encoding="utf-8") as table:
         table.writelines(f"\n{remark}\n" for remark in report.below)
-    write_table(report.group_table, for_reading(report.group_table), into / "groups")
+    write_table(report.group_table, format_table(report.group_table), into / "groups")
     if report.target_table is not None:
-        write_table(report.target_table, for_reading(report.target_table), into / "target")
+        write_table(report.target_table, format_table(report.target_table), into / "target")
     if report.published:
         write_published(report.published, report.design.names, into)
     draw(report.shown, into / CURVES, report.design)
     if has_clients(report.groups):
         draw_clients(report.groups, into / "clients.png", report.design.names)
-    if parts := by_client(report.shown):
+    if parts := split_by_client(report.shown):
         write_client_table(parts, report.design.names, into)
     for kind in OF_CLASSIFIER if "auc" in predicted_metrics(report.groups) else ():
         plot = classifier_plot(report.shown, kind)
-        save_picture(figure_of(plot, with_clients(plot, report.design)), into / f"{kind}.png")
+        save_picture(figure_of(plot, add_client_panels(plot, report.design)), into / f"{kind}.png")
     if report.heat is not None:
         maps = heat_maps(report.groups, report.heat, report.metric)
         sign = direction(report.metric, report.groups)

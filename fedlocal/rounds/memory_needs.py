@@ -41,21 +41,21 @@ READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
 
 
 def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
-    """Return the class of the run's runner if it hands over its results in this process."""
+    """Return the runner's class if it delivers results group by group in this process."""
     is_here = type(sim.population) is InProcess and has_cohorts(sim)
     return opted_in(sim.cohort, "run", TrainsInGroups) if is_here else None
 
 
 def single_update_readers(sim: Simulation) -> list[str]:
     """Return the names of the components and extensions that read the update of each client."""
-    names = (_name(sim, each) for each in sim.extensions if _reads_updates(each))
+    names = (_describe_extension(sim, each) for each in sim.extensions if _reads_updates(each))
     return [*dict.fromkeys([*stack_readers(sim.strategy), *names])]
 
 
 def old_state_readers(sim: Simulation) -> list[str]:
     """Return the names of the extensions that read client states from before a round."""
     harmless = READ_NEITHER + READ_UPDATES
-    return [_name(sim, each) for each in sim.extensions if type(each) not in harmless]
+    return [_describe_extension(sim, each) for each in sim.extensions if type(each) not in harmless]
 
 
 def stores_rows_once(sim: Simulation) -> bool:
@@ -68,13 +68,13 @@ def _reads_updates(extension: Extension) -> bool:
     if type(extension) is WithinDeadline:
         return extension.options.late == "next_round"
     if type(extension) is Diagnostics:
-        # The others hold a gradient or a model of every client, if not its update.
+        # The other diagnostics hold an update, a gradient or a model of every client.
         return {*extension.names} != {"staleness"}
-    # `EnoughUpdates` only counts them.
+    # `EnoughUpdates` only counts the updates.
     return type(extension) not in (*READ_NEITHER, EnoughUpdates)
 
 
-def _name(sim: Simulation, extension: Extension) -> str:
+def _describe_extension(sim: Simulation, extension: Extension) -> str:
     """Return the setting that enables a built-in extension; else the extension's class name."""
     if type(extension) is SkipBadUpdates:
         return f"guard={extension.options.mode}"

@@ -23,7 +23,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import View
 from fedlocal.vectors.trees import Tree, leaves
 
-# Number of examples of the probe, standard deviation of its perturbation, and its key.
+# The probe's number of examples, the standard deviation of its perturbation, and its random seed.
 PROBED = 8
 MOVED = 0.1
 KEY = 20_261_130
@@ -90,7 +90,7 @@ class Changes:
 
     def _present(self) -> Objective:
         """Return the objective with the loss that a run would begin with now."""
-        # A run copies modules alone.
+        # A run copies the loss only if it is a module.
         return self._begun() if isinstance(self._loss, nn.Module) else self._same
 
     @cached_property

@@ -7,7 +7,7 @@ import pytest
 
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.report.analysis.comparison_keys import contest_of
+from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
 from fedlocal.utils.reading import read_json
@@ -63,7 +63,7 @@ def test_reports_compare_methods_with_their_own_schedules_and_periods(cli, here)
     outcome = cli("-m", *SMALL, *grid, *own, "hydra.sweep.dir=s")
     assert outcome.code == 0 and "are not compared" not in outcome.err
     groups = report_on(read_runs([here / "s"]), ReportOptions()).groups
-    contest = contest_of([group.settings for group in groups])
+    contest = split_comparison_keys([group.settings for group in groups])
     assert {*contest.contenders} == {"strategy", "rate", "rate.factor", "H"}
     assert contest.conditions == ["participation"]
 
@@ -90,7 +90,7 @@ def test_the_settings_of_a_recipe_belong_to_their_method(cli, here, recipe):
     assert outcome.code == 0 and "are not compared" not in outcome.err
     assert [run["config"]["lr"] for run in summaries(here / "s")] == [0.2, 0.05]
     groups = report_on(read_runs([here / "s"]), ReportOptions()).groups
-    assert contest_of([group.settings for group in groups]) == (["strategy"], [])
+    assert split_comparison_keys([group.settings for group in groups]) == (["strategy"], [])
     assert "(finished before)" in cli("resume=s/1").out
 
 

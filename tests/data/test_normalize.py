@@ -13,7 +13,7 @@ from fedlocal import data as loaders
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import dataset_of
-from fedlocal.config.privacy_leaks import learnt_by_data
+from fedlocal.config.privacy_leaks import find_preprocessing_costs
 from fedlocal.data.loaders.vision import torchvision_sets
 from fedlocal.data.loaders.vision.scaling import scaling_of
 
@@ -145,7 +145,7 @@ def test_names_and_constants_override_each_other(tmp_path):
 
 
 def test_measured_constants_have_a_privacy_cost(tmp_path):
-    (cost,) = learnt_by_data(loaders.npz(saved(tmp_path), normalize="standard"))
+    (cost,) = find_preprocessing_costs(loaders.npz(saved(tmp_path), normalize="standard"))
     assert cost.epsilon == np.inf and cost.instead.startswith("dataset.normalize=unit")
 
 

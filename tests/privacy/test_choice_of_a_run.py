@@ -49,8 +49,8 @@ def test_the_line_stands_under_the_table(tmp_path):
 
 @pytest.mark.parametrize("kind", ["md", "tex"])
 def test_a_table_for_a_paper_has_the_line(tmp_path, kind):
-    from fedlocal.report.tabular.for_paper import for_paper
+    from fedlocal.report.tabular.for_paper import build_paper_tables
 
     report = report_on([run(2.5, 0), run(3.25, 1)], ReportOptions())
-    for_paper(report, ["epsilon"]).write(tmp_path, tmp_path / f"t.{kind}")
+    build_paper_tables(report, ["epsilon"]).write(tmp_path, tmp_path / f"t.{kind}")
     assert "an epsilon of 5.75" in (tmp_path / f"t.{kind}").read_text()

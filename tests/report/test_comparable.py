@@ -6,7 +6,7 @@ import subprocess
 import pandas as pd
 import pytest
 
-from fedlocal.report.analysis.comparable import accuracy_of, comparable
+from fedlocal.report.analysis.comparable import accuracy_of, drop_incomparable_metrics
 from fedlocal.report.command import main as report
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
@@ -101,7 +101,7 @@ MEASURED = clients(0.6, 0.9)
 def test_a_run_without_the_clients_accuracies_is_named(tmp_path, given, accuracies, notes):
     for number, (config, columns) in enumerate(given):
         run_folder(tmp_path / f"{number}", accuracies=(0.5, 0.9), columns=columns, config=config)
-    runs, found = comparable(read_runs([tmp_path]))
+    runs, found = drop_incomparable_metrics(read_runs([tmp_path]))
     assert [run.summary["test_accuracy"] for run in runs] == accuracies
     assert len(found) == notes
     if notes > 1:

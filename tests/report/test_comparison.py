@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from fedlocal.report.analysis.comparison_keys import contest_of
+from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.analysis.uncertainty import (
     Sample,
     compare_paired,
@@ -156,7 +156,7 @@ def test_without_common_seeds_the_interval_is_welchs():
 )  # fmt: skip
 def test_contenders_and_conditions(rows, contenders, conditions):
     settings = [dict(one.split("=") for one in row.split()) for row in rows.split(", ")]
-    assert contest_of(settings) == (contenders.split(), conditions.split())
+    assert split_comparison_keys(settings) == (contenders.split(), conditions.split())
 
 
 def test_a_method_without_h_is_compared_at_each(tmp_path):

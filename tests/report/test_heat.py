@@ -8,7 +8,7 @@ from fedlocal.report.figures.heat_maps import HeatMap, draw_heat, heat_keys, hea
 from fedlocal.report.report import ReportOptions, report_on
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import groups_of
-from fedlocal.report.tabular.for_paper import for_paper
+from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.utils.reading import read_json
 from tests.report.folders import run_folder
 
@@ -111,5 +111,5 @@ def test_the_path_of_an_option_is_no_further_key(tmp_path):
     assert found.heat is not None and not found.notes
     (heat,) = heat_maps(found.groups, found.heat, "test_accuracy")
     assert (heat.title, len(heat.rows) * len(heat.columns)) == ("", 6)
-    table = for_paper(found, ["test_accuracy"], ["loss"]).results.texts
+    table = build_paper_tables(found, ["test_accuracy"], ["loss"]).results.texts
     assert [*table] == ["H", "loss = mse", "loss = mae", "loss = own"] and len(table) == 2

@@ -1,6 +1,6 @@
 import pytest
 
-from fedlocal.report.analysis.series import AXES, last, metrics_of, series
+from fedlocal.report.analysis.series import AXES, metrics_of, series, summarize_last_values
 from fedlocal.report.command import main
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
@@ -136,7 +136,9 @@ def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch):
     row = tabulate_groups([group]).iloc[0]
     assert row["test_accuracy"] == pytest.approx(one.mean[-1])
     assert row["test_accuracy_std"] == pytest.approx(one.deviation[-1], abs=1e-6)
-    assert last(group, "test_accuracy") == pytest.approx((one.mean[-1], one.deviation[-1]))
+    assert summarize_last_values(group, "test_accuracy") == pytest.approx(
+        (one.mean[-1], one.deviation[-1])
+    )
     # A longer run sends 0.008 MB a round.
     sent = series(group, "test_accuracy", BY_KEY["bytes"]).x
     assert sent == pytest.approx([0.008, 0.024, 0.032, 0.04])

@@ -10,7 +10,7 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import groups_of
 from fedlocal.report.show import print_rows, show_rounds
 from fedlocal.report.tabular.tables import (
-    for_reading,
+    format_table,
     means,
     tabulate,
     tabulate_groups,
@@ -21,7 +21,7 @@ from tests.report.folders import run_folder
 
 
 def read_groups(folder):
-    return for_reading(tabulate_groups(groups_of(read_runs([folder])))).to_dict("records")
+    return format_table(tabulate_groups(groups_of(read_runs([folder])))).to_dict("records")
 
 
 def test_groups_have_means_deviations_and_their_seeds(tmp_path):

@@ -29,7 +29,7 @@ from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public
-from fedlocal.data.tables.schema_check import losses
+from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.target import Target
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray
@@ -156,7 +156,7 @@ def _by_public(tables: list[FloatArray], known: Preparation, indicators: bool) -
 
     table = np.concatenate(tables)
     frame = pd.DataFrame(table, columns=[*COLUMNS])
-    for line in losses(known.sheet_of(frame), known):
+    for line in find_schema_warnings(known.sheet_of(frame), known):
         log.warning("heart_disease: %s", line)
     parts = [known.encoded(frame), *([_missing(table)] if indicators else [])]
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))

@@ -12,7 +12,7 @@ from fedlocal.data.tables.inputs import Category, Kind, Range
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.rows import Rows
-from fedlocal.data.tables.schema_check import losses
+from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.sheets import located
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
@@ -126,7 +126,7 @@ class Public:
         whole = rows.sheets[0]._replace(path=path, frame=frame, units=units)
         try:
             with located(rows.sheets):
-                lost = losses(whole, made)
+                lost = find_schema_warnings(whole, made)
                 made.target.encode(frame[made.target.name])
         except ValueError as error:
             raise ValueError(f"{error}; correct {self.name}, or these rows") from error

@@ -15,11 +15,11 @@ from fedlocal.data.tables.units import common_unit
 
 log = logging.getLogger(__name__)
 
-# Standard deviations from which a few values are far from the training examples.
+# Distance from the training mean, in standard deviations, beyond which a value is an outlier.
 FAR = 4
 
 
-def losses(sheet: Sheet, made: Preparation) -> list[str]:
+def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
     """Return warnings about what preprocessing loses or may distort in another table's rows.
 
     Raises:
@@ -40,11 +40,13 @@ def losses(sheet: Sheet, made: Preparation) -> list[str]:
         if isinstance(column, Number) and place < COLUMNS:
             if column.usual and name in sheet.units and name not in made.notation.units:
                 lines.append(f"{name} is in {sheet.units[name]}, and has no unit in {TRAINED}")
-            ranges[name] = _apart(sheet, column, made.notation.units.get(name, ""))
+            ranges[name] = _describe_disjoint_ranges(
+                sheet, column, made.notation.units.get(name, "")
+            )
     return [*lines, *mismatch_warnings(ranges, {})]
 
 
-def _apart(sheet: Sheet, column: Number, unit: str) -> str:
+def _describe_disjoint_ranges(sheet: Sheet, column: Number, unit: str) -> str:
     """Return the ranges of a table's numbers and of the training examples if they are disjoint."""
     values, here = numbers_of(sheet.frame[column.name]), str(sheet.path)
     spans = {TRAINED: column.usual, here: span_of(values)}
@@ -57,10 +59,10 @@ def _apart(sheet: Sheet, column: Number, unit: str) -> str:
     return apart(spans)
 
 
-def say_losses(sheet: Sheet, made: Preparation) -> None:
-    """Log the `losses` of a table, rows left out, and values that may be missing-value codes."""
+def log_schema_warnings(sheet: Sheet, made: Preparation) -> None:
+    """Log the schema warnings of a table, its omitted rows, and suspected missing-value codes."""
     with located([sheet]):
-        lines = losses(sheet, made)
+        lines = find_schema_warnings(sheet, made)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
     for line in (*lines, *say_codes(sheet.frame, [column.name for column in made.columns])):
         log.warning("%s: %s", sheet.path, line)

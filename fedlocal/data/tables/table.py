@@ -18,7 +18,7 @@ from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation, read_preparation
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.rows import Roles, Rows
-from fedlocal.data.tables.schema_check import say_losses
+from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import located
 from fedlocal.data.tables.source import Source
 from fedlocal.data.tables.splits import at_random, by_date, ties_of
@@ -253,7 +253,7 @@ def csv(
     ).prepared(np.arange(len(train)))
     assert data.preparation is not None
     for sheet in () if tests is None else tests.sheets:
-        say_losses(sheet, data.preparation)
+        log_schema_warnings(sheet, data.preparation)
     return data
 
 

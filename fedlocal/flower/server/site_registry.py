@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 NO_NODE = 0
 # Seconds for which a run that could start still waits for its other sites.
 GRACE_SECONDS = 15.0
-# Longest pause in seconds between two looks for nodes, and between two handshakes with a node that
+# Longest pause in seconds between two polls for nodes, and between two handshakes with a node that
 # was left out.
 LONGEST_PAUSE, LONGEST_RETRY = 4.0, 60.0
 
@@ -41,7 +41,7 @@ class _LeftOut:
 
 @dataclass(eq=False)
 class SiteRegistry:
-    """The sites of a run and their present nodes.
+    """The sites of a run and their current nodes.
 
     Attributes:
         grid: Flower's access to its nodes.
@@ -162,7 +162,7 @@ class SiteRegistry:
             save_sites(self.folder, self.sites)
 
     def missing_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
-        """Return the error of a run whose patience with these sites has ended."""
+        """Return the error for a run that timed out while waiting for these sites."""
         refusals = f"; it is refused by {self._refusals()}" if self._lasting() else ""
         return NodesMissing(
             f"the run needs {count_of(needed, 'site')}, and has had no usable answer from"
@@ -171,7 +171,7 @@ class SiteRegistry:
         )
 
     def _is_folder_free(self) -> bool:
-        """Return whether the folder holds neither a finished run nor one that is going on."""
+        """Return whether the folder holds neither a finished nor an active run."""
         folder = self.folder
         return folder is not None and not (folder / SUMMARY).exists() and not is_in_use(folder)
 
@@ -217,7 +217,7 @@ class SiteRegistry:
                 self._leave_out(greeting.machine.node, objection)
 
     def _resize(self, count: int) -> None:
-        """Begin again with another number of sites."""
+        """Reset the registry if the number of sites has changed."""
         if count != len(self.sites):
             names = self.names if len(self.names) == count else map(str, range(count))
             self.sites, self.greetings, self._left_out = [*map(Site, names)], {}, {}
@@ -234,7 +234,7 @@ class SiteRegistry:
     def _leave_out(self, node: int, objection: Objection) -> None:
         before = self._left_out.get(node)
         if before is None or before.objection != objection:
-            log.warning("%s is left out: %s", _name(node, objection), objection.reason)
+            log.warning("%s is left out: %s", _describe_node(node, objection), objection.reason)
         pause = 1.0 if before is None else min(2 * before.pause, LONGEST_RETRY)
         self._left_out[node] = _LeftOut(objection, pause, monotonic() + pause)
         for partition, site in enumerate(self.sites):
@@ -248,9 +248,9 @@ class SiteRegistry:
     def _refusals(self) -> str:
         names: dict[str, list[str]] = {}
         for node, objection in self._lasting().items():
-            names.setdefault(objection.reason, []).append(_name(node, objection))
+            names.setdefault(objection.reason, []).append(_describe_node(node, objection))
         return "; and by ".join(f"{', '.join(who)}: {reason}" for reason, who in names.items())
 
 
-def _name(node: int, objection: Objection) -> str:
+def _describe_node(node: int, objection: Objection) -> str:
     return f"site {objection.site}" if objection.site else f"node {node}"

@@ -25,7 +25,7 @@ from fedlocal.runs.results.predictions_file import MOST_CLIENTS, Predictions, lo
 from fedlocal.utils.run_layout import PREDICTIONS
 
 CLIENT, ALL = "client", "all"
-# Key in a summary of the part that counts: the owner of the model, and the client; None for all.
+# Summary key that selects predictions: (owner of the model, client or None for all clients).
 PART = "predictions of"
 NORMAL = NormalDist().inv_cdf(0.975)
 
@@ -33,47 +33,47 @@ NORMAL = NormalDist().inv_cdf(0.975)
 def predictions_of(run: FinishedRun) -> Predictions | None:
     """Return the stored predictions of a run; None if it has none."""
     path = run.folder / PREDICTIONS
-    # An unfinished run may hold those of the shorter run that it extends.
+    # An unfinished run may still hold the predictions of the shorter run that it extends.
     if not path.exists() or run.diverged or is_unfinished(run):
         return None
-    return _loaded(path, path.stat().st_mtime_ns)
+    return _load_cached_predictions(path, path.stat().st_mtime_ns)
 
 
 @lru_cache(256)
-def _loaded(path: Path, written: int) -> Predictions:
+def _load_cached_predictions(path: Path, written: int) -> Predictions:
     return load_predictions(path)
 
 
 def predicted_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
-    """Return the scores that the predictions of some run give."""
-    stored = [one for group in groups if (one := _first(group)) is not None]
+    """Return the names of the scores that can be computed from some run's predictions."""
+    stored = [one for group in groups if (one := _find_first_predictions(group)) is not None]
     return SCORES if any(len(one.logit) for one in stored) else ("accuracy",) * bool(stored)
 
 
 def predicted_value(run: FinishedRun, metric: str) -> float:
     """Return a score of a run; nan if it has none."""
-    return _tested([run]).score(metric)
+    return _pool_predictions([run]).score(metric)
 
 
-def by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
-    """Return a group for each client and for all, with the further setting `client`.
+def split_by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
+    """Split each group into one per client and one for all clients, adding the setting `client`.
 
     Args:
         groups: The groups of runs; groups without predictions are left out.
-        alone: Whether each client that trains alone is a method too, which all clients test.
+        alone: Whether each client's local-only model counts as a method, tested on all clients.
     """
-    parts = [part for group in groups for part in _parts(group, alone)]
+    parts = [part for group in groups for part in _split_group(group, alone)]
     if not holds_out([run for group in groups for run in group.runs]):
         return parts
-    # The client says it.
+    # The setting `client` already names the held-out client.
     return [
         part._replace(settings={k: v for k, v in part.settings.items() if k != "dataset.held_out"})
         for part in parts
     ]
 
 
-def _parts(group: Group, alone: bool) -> Iterator[Group]:
-    if (stored := _first(group)) is None:
+def _split_group(group: Group, alone: bool) -> Iterator[Group]:
+    if (stored := _find_first_predictions(group)) is None:
         return
     names = stored.names.tolist()
     places = {name: name for name in names if len(names) <= MOST_CLIENTS}
@@ -86,7 +86,7 @@ def _parts(group: Group, alone: bool) -> Iterator[Group]:
             method |= dict.fromkeys(called, f"{owner} alone")
         for label, client in places.items():
             runs = tuple(_part_of(run, owner, client) for run in group.runs)
-            if _tested(runs[:1]).is_defined or any(run.diverged for run in runs):
+            if _pool_predictions(runs[:1]).is_defined or any(run.diverged for run in runs):
                 yield Group(f"{group.label} {label}", method | {CLIENT: label}, runs)
 
 
@@ -98,12 +98,12 @@ def _part_of(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
     return run._replace(history=[], summary=kept)
 
 
-def _first(group: Group) -> Predictions | None:
+def _find_first_predictions(group: Group) -> Predictions | None:
     return next(filter(None, map(predictions_of, group.runs)), None)
 
 
-def _tested(runs: Sequence[FinishedRun]) -> Tested:
-    """Return the predictions of these runs together; none if a run lacks them."""
+def _pool_predictions(runs: Sequence[FinishedRun]) -> Tested:
+    """Concatenate the predictions of these runs; the result is empty if a run has none."""
     parts = list[Tested]()
     for run in runs:
         stored, (owner, client) = predictions_of(run), run.summary.get(PART, ("", None))
@@ -116,15 +116,15 @@ def _tested(runs: Sequence[FinishedRun]) -> Tested:
     return Tested(*map(np.concatenate, zip(*parts, strict=True)))
 
 
-def of_seeds(group: Group) -> list[Tested]:
+def pool_folds_by_seed(group: Group) -> list[Tested]:
     """Return the predictions of each seed, pooled over the folds."""
     seeds = dict.fromkeys(run.seed for run in group.runs)
-    return [_tested([run for run in group.runs if run.seed == seed]) for seed in seeds]
+    return [_pool_predictions([run for run in group.runs if run.seed == seed]) for seed in seeds]
 
 
 def scores_of(group: Group) -> dict[str, Any]:
     """Return the scores of a group, each a mean over its seeds, with the interval of the AUC."""
-    each = of_seeds(group)
+    each = pool_folds_by_seed(group)
     row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in each]))}
     for name in ("accuracy", *OF_TWO_CLASSES):
         row[name] = float(np.mean([one.score(name) for one in each]))
@@ -137,11 +137,11 @@ def scores_of(group: Group) -> dict[str, Any]:
 
 def curve_of(group: Group, kind: str) -> Series:
     """Return the mean over the seeds of the "roc" or "calibration" curves; empty without any."""
-    each = of_seeds(group)
+    each = pool_folds_by_seed(group)
     if not all(one.has_both for one in each):
         return Series([], [], [])
     if kind == "roc":
-        # Each begins at the origin.
+        # Every ROC curve starts at the origin.
         points = np.array([[np.r_[0, RATES], np.r_[0, one.roc()]] for one in each])
     else:
         bins = max(2, min(BINS, min(len(one.target) for one in each) // IN_A_BIN))

@@ -17,12 +17,12 @@ OF_TWO_CLASSES = ("auc", "sensitivity", "specificity", "brier", "calibration_slo
 SCORES = ("accuracy", *OF_TWO_CLASSES)
 # Values of 1 - specificity at which curves are averaged.
 RATES = np.linspace(0, 1, 201)
-# Points of a calibration curve at most, and examples of each at least.
+# Maximum number of bins of a calibration curve, and minimum number of examples per bin.
 BINS, IN_A_BIN = 10, 25
 
 
 class Tested(NamedTuple):
-    """True and predicted classes [n], and logits of class 1, [n]; [0] for over two classes."""
+    """True and predicted classes, [n], and logits of class 1, [n] (empty unless binary)."""
 
     target: IntArray
     predicted: IntArray
@@ -30,12 +30,12 @@ class Tested(NamedTuple):
 
     @property
     def is_defined(self) -> bool:
-        """True if there are examples, and the model predicts each."""
+        """True if there are examples, and every example has a prediction."""
         return len(self.target) > 0 and bool((self.predicted != NO_CLASS).all())
 
     @property
     def has_both(self) -> bool:
-        """True if it is defined, and both of two classes occur."""
+        """True if the predictions are defined, the task is binary and both classes occur."""
         return self.is_defined and len(self.logit) > 0 and 0 < self.target.mean() < 1
 
     def score(self, name: str) -> float:
@@ -84,6 +84,6 @@ class Tested(NamedTuple):
 
 
 def _share_below(ordered: FloatArray, values: FloatArray) -> FloatArray:
-    """Return the share of sorted numbers below each value; equal ones count half."""
+    """Return the fraction of `ordered` below each value; ties count half."""
     ends = ordered.searchsorted(values, "left") + ordered.searchsorted(values, "right")
     return ends / (2 * len(ordered))

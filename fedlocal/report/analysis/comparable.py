@@ -15,12 +15,12 @@ from fedlocal.utils.run_layout import PERSONAL
 
 ON_ALL_DATA = re.compile("(best_)?(test|validation)_.*")
 OF_CLIENTS = "client_accuracy_mean"
-# Key in a summary of its metrics of the validation set, where these are not shown.
+# Summary key that holds a run's validation metrics when the report hides them.
 LEFT_OUT = "left out"
 
 
 def accuracy_of(groups: list[Group]) -> str:
-    """Return the accuracy that compares most of these runs: `test_accuracy`, or the clients'."""
+    """Return `test_accuracy` or the mean client accuracy, whichever compares more of the runs."""
     runs = [run for group in groups for run in group.runs]
     if holds_out(runs):
         return "test_accuracy"
@@ -36,12 +36,12 @@ def holds_out(runs: Sequence[FinishedRun]) -> bool:
     return all(isinstance(run.summary.get("held_out"), str) for run in runs)
 
 
-def comparable(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
+def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
     """Return the runs without metrics that mislead in a comparison, and notes that say so.
 
     Where all runs have personal parameters, these metrics stay.
     """
-    runs = [_with_own_models(run, runs) if is_unfinished(run) else run for run in runs]
+    runs = [_infer_personalization(run, runs) if is_unfinished(run) else run for run in runs]
     # A run with personalized models may also have a global model, which is comparable.
     personal = [_has_personal(run) and "companion" not in run.summary for run in runs]
     if len(runs) == 1 or not any(personal):
@@ -65,11 +65,11 @@ def comparable(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
         notes.append(f"{which}; evaluate.clients=true measures it")
     if left_out:
         found = zip(runs, personal, strict=True)
-        runs = [_without_shared(run) if own else run for run, own in found]
+        runs = [_hide_global_metrics(run) if own else run for run, own in found]
     return runs, notes
 
 
-def _with_own_models(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
+def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
     """Return an unfinished run with the personalization entries of a finished, similar run."""
 
     def method(one: FinishedRun) -> list[str]:
@@ -89,7 +89,7 @@ def _has_personal(run: FinishedRun) -> bool:
     kept = (run.folder / PERSONAL).exists()
     kept = "own_models" in run.summary if is_unfinished(run) else kept
     if "companion" not in run.summary and run.summary.get("own_models") == "beside":
-        # Whole models, as of gossip, whose mean is the result of the run.
+        # The clients keep full models, as in gossip, and their mean is the run's result.
         kept = False
     return kept or bool(given.get("personal")) or given.get("buffers") == "personal"
 
@@ -98,9 +98,9 @@ def _has_client_accuracy(run: FinishedRun) -> bool:
     return any(row.get(OF_CLIENTS) is not None for row in run.history)
 
 
-def _without_shared(run: FinishedRun) -> FinishedRun:
+def _hide_global_metrics(run: FinishedRun) -> FinishedRun:
     rows: Sequence[dict[str, Any]] = [*run.history, run.summary]
-    # With `local_only`, this too is that of a model that no client uses.
+    # With `local_only`, the training loss also belongs to a model that no client uses.
     also = "train_loss" if run.summary.get("own_models") == "instead" else ""
     *history, summary = (
         {
@@ -109,6 +109,6 @@ def _without_shared(run: FinishedRun) -> FinishedRun:
         }
         for row in rows
     )
-    # They may still choose among the runs of one method.
+    # Tuning may still use the validation metrics to choose among the runs of one method.
     summary[LEFT_OUT] = {key: run.summary[key] for key in summary if key.startswith("validation_")}
     return run._replace(history=history, summary=summary)

@@ -24,14 +24,14 @@ from fedlocal.report.runs import Group
 
 Settings = dict[str, str]
 
-# Groups and keys that say who holds which examples.
+# Config groups and keys that determine which client holds which examples.
 OF_DATA = ("dataset", "partition", "K", "client")
 # Further conditions, unless the name of a run or `--compare` makes one a part of the method.
 CONDITIONS = (
     *("H", "steps", "rounds", "participation", "model", "loss", "attack", "faults"),
     *("availability", "clock", "deadline", "privacy", "repeat", *ADDED),
 )
-# Groups of schedules that only some methods have. `rate` is that of every method.
+# Config groups of schedules that only some methods have. Every method has `rate`.
 OF_SOME_METHODS = ("outer_rate", "period")
 
 
@@ -56,7 +56,7 @@ class ComparisonKeys(NamedTuple):
         return [places[values] for values in order]
 
 
-def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> ComparisonKeys:
+def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()) -> ComparisonKeys:
     """Split the varying keys into those of the compared methods and those of the conditions.
 
     A compared method is identified by the compared keys, the keys inside them, and what follows
@@ -70,7 +70,7 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Compar
     Raises:
         ValueError: A compared key does not vary.
 
-    >>> contest_of([{"strategy": s, "H": h} for s in "ab" for h in "15"])
+    >>> split_comparison_keys([{"strategy": s, "H": h} for s in "ab" for h in "15"])
     ComparisonKeys(contenders=['strategy'], conditions=['H'])
     """
     unnamed = varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
@@ -84,12 +84,17 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Compar
     if not compared:
         names = [NAME] if NAME in named and all(row[NAME] for row in rows) else []
         free = [key for key in unnamed if _root(key) not in (*OF_DATA, *CONDITIONS)]
-        compared = [*names, *_among(["strategy"], free), *free, *_among(["H"], unnamed)][:1]
+        compared = [
+            *names,
+            *_intersect_keys(["strategy"], free),
+            *free,
+            *_intersect_keys(["H"], unnamed),
+        ][:1]
     if NAME in compared:
-        # A name stands for all that it determines, but for the data.
-        keys = [key for key in rows[0] if key in named or (is_of_data(key) and key in unnamed)]
+        # A run's name replaces every key that it determines, except for keys of the data.
+        keys = [key for key in rows[0] if key in named or (is_data_key(key) and key in unnamed)]
     else:
-        keys = [*_among([NAME], named), *unnamed]
+        keys = [*_intersect_keys([NAME], named), *unnamed]
 
     def contends(key: str) -> bool:
         if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared):
@@ -111,13 +116,13 @@ def contest_of(rows: Sequence[Settings], compared: Sequence[str] = ()) -> Compar
     return ComparisonKeys(contenders, [key for key in keys if key not in contenders])
 
 
-def own_keys(rows: Sequence[Settings]) -> list[str]:
-    """Return the keys that are no dimension of a sweep, since each method has its own values.
+def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
+    """Return the keys that are not dimensions of the sweep, since their values are per method.
 
-    >>> own_keys([{"strategy": s, "lr": s + h, "H": h} for s in "12" for h in "15"])
+    >>> find_per_method_keys([{"strategy": s, "lr": s + h, "H": h} for s in "12" for h in "15"])
     ['lr']
     """
-    contenders, conditions = contest_of(rows)
+    contenders, conditions = split_comparison_keys(rows)
     keys, own = [*contenders, *conditions], list[str]()
     for key in reversed(contenders[1:]) if contenders[:1] in (["strategy"], [NAME]) else ():
         others = [one for one in keys if one not in (key, *own)]
@@ -133,14 +138,14 @@ def follows_from(rows: Sequence[Settings], key: str, others: Sequence[str]) -> b
 
 
 def is_schedule(rows: Sequence[Settings], key: str) -> bool:
-    """Return whether a key gives the rows different schedules, and not only one to some methods."""
+    """Return whether a key selects different schedules; merely lacking one does not count."""
     if _root(key) in OF_SOME_METHODS:
         return not _is_learning_rate(key) and len({row[key] for row in rows} - {""}) > 1
     return _root(key) == "rate" and not _is_learning_rate(key)
 
 
 def schedule_notes(rows: Sequence[Settings], contest: ComparisonKeys) -> list[str]:
-    """Say if methods are not compared because they were given different schedules."""
+    """Return a note if methods are not compared because their schedules differ."""
     for key in (key for key in contest.conditions if is_schedule(rows, key)):
         others = [one for one in contest.conditions if not is_schedule(rows, one)]
         if not _is_crossed(rows, ComparisonKeys(contest.contenders, others), [key]):
@@ -153,9 +158,9 @@ def schedule_notes(rows: Sequence[Settings], contest: ComparisonKeys) -> list[st
 
 
 def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
-    """Return whether methods set a key, or its group, themselves. Data are never of a method."""
+    """Return whether a key or its group is set per strategy; never true for keys of the data."""
     own = rows[0].get(PER_STRATEGY, "").split(",")
-    return not is_of_data(key) and any(f"{key}.".startswith(f"{one}.") for one in own)
+    return not is_data_key(key) and any(f"{key}.".startswith(f"{one}.") for one in own)
 
 
 def _is_learning_rate(key: str) -> bool:
@@ -167,7 +172,7 @@ def _is_crossed(rows: Sequence[Settings], contest: ComparisonKeys, keys: Sequenc
 
     They do if in each condition one method ran with all values that any of them has.
     """
-    # An unfinished run is a part of its grid.
+    # Unfinished runs count as part of the grid.
     conditions = [key for key in contest.conditions if key != UNFINISHED]
     for block in ComparisonKeys(contest.contenders, conditions).blocks(rows):
         tried: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
@@ -183,17 +188,17 @@ def values_of(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
     return tuple(row[key] for key in keys)
 
 
-def is_of_data(key: str) -> bool:
+def is_data_key(key: str) -> bool:
     """Return whether a key determines which client holds which examples."""
     return _root(key) in OF_DATA
 
 
-def in_all_rows(groups: list[Group]) -> list[Group]:
+def repeat_shared_groups(groups: list[Group]) -> list[Group]:
     """Return the groups, repeating a group for each value of a key that does not affect it.
 
     These are the runs of a method that does not read H, and baselines in a sweep over attacks etc.
     """
-    open_keys = [_open_keys(group) for group in groups]
+    open_keys = [_find_unread_keys(group) for group in groups]
     served: dict[tuple[str, ...], Group] = {}
     for group, keys in zip(groups, open_keys, strict=True):
         others = (one for one, its in zip(groups, open_keys, strict=True) if not {*its} & {*keys})
@@ -201,14 +206,14 @@ def in_all_rows(groups: list[Group]) -> list[Group]:
         for each in values or [values_of(group.settings, keys)]:
             settings = group.settings | dict(zip(keys, each, strict=True))
             if served.setdefault((*settings.values(),), group).runs is not group.runs:
-                # It differs in a key that is none of the settings.
+                # Another group has these settings, and differs only in a key that is not listed.
                 settings = group.settings
             served[(*settings.values(),)] = group._replace(settings=settings)
     return [*served.values()]
 
 
-def served_notes(groups: list[Group], names: Names) -> list[str]:
-    """Return notes on the methods whose runs appear in several rows of `in_all_rows`."""
+def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
+    """Return notes on the methods whose runs appear in several rows of `repeat_shared_groups`."""
     first: dict[int, Settings] = {}
     notes = dict[str, None]()
     for group in groups:
@@ -220,18 +225,18 @@ def served_notes(groups: list[Group], names: Names) -> list[str]:
     return [*notes]
 
 
-def _open_keys(group: Group) -> list[str]:
+def _find_unread_keys(group: Group) -> list[str]:
     run = group.runs[0]
-    unread = _among(["H"], run.summary.get("used", ()))
+    unread = _intersect_keys(["H"], run.summary.get("used", ()))
     if resolved_value(run, "strategy") in BASELINES:
         left_out = (key for key in group.settings if key not in overrides(run))
-        # A baseline with one optimizer does not stand for that with another.
+        # A baseline run with one optimizer cannot represent the baseline with another.
         left_out = (key for key in left_out if not is_of_optimizer(key))
         unread += [k for k in left_out if is_of_method(k) and _root(k) not in ("strategy", NAME)]
-    return _among(unread, group.settings)
+    return _intersect_keys(unread, group.settings)
 
 
-def _among(keys: Iterable[str], others: Iterable[str]) -> list[str]:
+def _intersect_keys(keys: Iterable[str], others: Iterable[str]) -> list[str]:
     return [key for key in keys if key in others]
 
 

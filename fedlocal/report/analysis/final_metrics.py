@@ -25,7 +25,7 @@ class Finals(NamedTuple):
     """Results of all groups.
 
     Attributes:
-        groups: Runs that differ in seed and fold alone.
+        groups: Groups of runs that differ only in seed and fold.
         target: Target whose costs are the columns of `TO_TARGET`; None without any.
     """
 
@@ -40,7 +40,7 @@ class Finals(NamedTuple):
 
     @property
     def scores(self) -> list[str]:
-        """The usual columns on the model: its accuracies, or else a loss."""
+        """The default columns for model quality: the accuracies, or else a loss."""
         metrics = finals_of(self.groups)
         away = holds_out([run for group in self.groups for run in group.runs])
         accuracies = dict.fromkeys([accuracy_of(self.groups), *(() if away else OF_CLIENTS)])
@@ -48,7 +48,7 @@ class Finals(NamedTuple):
         return [key for key in accuracies if key in metrics] or losses[:1]
 
     def is_cost(self, metric: str) -> bool:
-        """Return whether a column is a cost of the target; one of the runs' own comes first."""
+        """Return whether a column is a cost to the target, and not a run metric of that name."""
         return metric in TO_TARGET and metric not in finals_of(self.groups)
 
     def of(self, metric: str, option: str = "--columns") -> list[Sample]:
@@ -101,13 +101,13 @@ def _sample(group: Group, values: Sequence[float]) -> Sample:
         deviation,
         group.size,
         {run.repeat: value for run, value in zip(group.runs, values, strict=True)},
-        _overlap(group.runs),
+        _compute_test_train_ratio(group.runs),
         text="diverged" if diverged and isnan(middle) else "",
         contends=not diverged and not is_unfinished(group.runs[0]),
     )
 
 
-def _overlap(runs: Sequence[FinishedRun]) -> float:
+def _compute_test_train_ratio(runs: Sequence[FinishedRun]) -> float:
     if len({run.repeat.fold for run in runs}) < 2 or is_unfinished(runs[0]):
         return 0.0
     test, train = (

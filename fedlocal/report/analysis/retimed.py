@@ -22,7 +22,7 @@ from fedlocal.utils.reading import check_npz
 from fedlocal.utils.run_layout import LEDGER
 
 GROUP = "clock."
-# Allowed difference of the kept seconds from those of the kept ledger under the run's own clock.
+# Relative tolerance between the stored seconds and a replay of the ledger with the original clock.
 TOLERANCE = 1e-6
 CLOCKS = {f"{clocks.__name__}.{name}" for name in clocks.__all__}
 
@@ -53,12 +53,13 @@ def retime(runs: list[FinishedRun], changes: dict[str, Numbers]) -> RetimedRuns:
         ValueError: The clock is invalid, or no run can be timed again; names the reasons.
     """
     replace(RegionClock(), **changes)
-    reasons = {run.label: _reason(run, changes) for run in runs}
+    reasons = {run.label: _find_retiming_obstacle(run, changes) for run in runs}
     left_out = {label: reason for label, reason in reasons.items() if reason}
     if len(left_out) == len(runs):
         raise ValueError(f"no run can be timed under another clock: {describe_reasons(left_out)}")
     return RetimedRuns(
-        [_untimed(run) if reasons[run.label] else _retimed(run, changes) for run in runs], left_out
+        [_clear_seconds(run) if reasons[run.label] else _retime_run(run, changes) for run in runs],
+        left_out,
     )
 
 
@@ -70,7 +71,7 @@ def describe_reasons(left_out: dict[str, str]) -> str:
     return "; ".join(f"{reason} (in {', '.join(names)})" for reason, names in labels.items())
 
 
-def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
+def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Numbers]) -> str:
     """Return the reason why a run cannot be timed again; "" if it can."""
     reason = run.summary.get("clock_decided")
     if is_unfinished(run):
@@ -80,7 +81,7 @@ def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
     if reason:
         return reason
     try:
-        again = _seconds(run, _clock(run, {}))
+        again = _replay_ledger(run, _build_clock(run, {}))
     except Exception as error:
         # A trace's file may be missing, or a class may not be installed here.
         return f"the clock cannot be built again: {one_line(error)}"
@@ -94,25 +95,25 @@ def _reason(run: FinishedRun, changes: dict[str, Numbers]) -> str:
     return ""
 
 
-def _retimed(run: FinishedRun, changes: dict[str, Numbers]) -> FinishedRun:
-    times = _seconds(run, _clock(run, changes)).tolist()
+def _retime_run(run: FinishedRun, changes: dict[str, Numbers]) -> FinishedRun:
+    times = _replay_ledger(run, _build_clock(run, changes)).tolist()
     rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
     config = run.summary["config"]
     summary = run.summary | {
         "sim_seconds": times[-1],
         "config": config | {"clock": config["clock"] | changes},
-        "overrides": _overrides(run, changes),
+        "overrides": _merge_overrides(run, changes),
     }
     return run._replace(history=rows, summary=summary)
 
 
-def _untimed(run: FinishedRun) -> FinishedRun:
+def _clear_seconds(run: FinishedRun) -> FinishedRun:
     rows = [row | {"sim_seconds": None} for row in run.history]
     return run._replace(history=rows, summary=run.summary | {"sim_seconds": None})
 
 
-def _overrides(run: FinishedRun, changes: dict[str, Numbers]) -> list[str]:
-    """Return the run's overrides with the changes among them, so that tables name these."""
+def _merge_overrides(run: FinishedRun, changes: dict[str, Numbers]) -> list[str]:
+    """Return the run's overrides with the clock changes merged in, so that tables show them."""
     kept = [
         one
         for one in run.summary.get("overrides", [])
@@ -121,33 +122,33 @@ def _overrides(run: FinishedRun, changes: dict[str, Numbers]) -> list[str]:
     return kept + [f"{GROUP}{key}={value}" for key, value in flat_text(changes).items()]
 
 
-def _seconds(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
+def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
     path = run.folder / LEDGER
     check_npz(path)
     check_unchanged(path)
     return replay(load_ledger(path), clock, run.summary["seed"])
 
 
-def _clock(run: FinishedRun, changes: dict[str, Numbers]) -> Clock:
+def _build_clock(run: FinishedRun, changes: dict[str, Numbers]) -> Clock:
     clock = with_present_targets(run.summary["config"]["clock"]) | changes
     if clock.get("_target_") == f"{clocks.__name__}.Clock":
-        # The same, and it takes the links of regions as well.
+        # `RegionClock` is equivalent, and also accepts the settings of the regions' links.
         clock["_target_"] = f"{clocks.__name__}.RegionClock"
-    others = [name for name in _targets(clock) if name not in CLOCKS]
+    others = [name for name in _find_targets(clock) if name not in CLOCKS]
     if others:
-        # A folder may come from others.
+        # The run folder may be untrusted.
         raise ValueError(
             f"it needs {others[0]}, and a report never runs code that a run folder names"
         )
     return clock_of(DictConfig({"clock": clock}))
 
 
-def _targets(value: Any) -> Iterator[Any]:
-    """Yield every `_target_` of a resolved configuration, and what might still become one."""
+def _find_targets(value: Any) -> Iterator[Any]:
+    """Yield every `_target_` of a configuration, and interpolations that could produce one."""
     if isinstance(value, str) and "${" in value:
         yield value
     if isinstance(value, dict):
         yield from (each for key, each in value.items() if key == "_target_")
     if isinstance(value, dict | list):
         for each in value.values() if isinstance(value, dict) else value:
-            yield from _targets(each)
+            yield from _find_targets(each)

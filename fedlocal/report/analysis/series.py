@@ -24,7 +24,7 @@ class Axis(NamedTuple):
     Attributes:
         key: Name in files.
         label: Name in figures, with the unit.
-        position: Function from a row to its place on the axis; None where it has none.
+        position: Function from a row to its coordinate on the axis; None if it has none.
     """
 
     key: str
@@ -32,7 +32,7 @@ class Axis(NamedTuple):
     position: Callable[[Row], float | None]
 
 
-def _of_regions(row: Row) -> float | None:
+def _sum_region_megabytes(row: Row) -> float | None:
     up, down = (row.get(key) for key in REGION_COSTS)
     return None if up is None or down is None else (up + down) / 1e6
 
@@ -47,12 +47,12 @@ AXES = (
     ),
     Axis("seconds", "simulated seconds", lambda row: row["sim_seconds"]),
 )
-# What figures can also have on their axis.
+# Additional x axes that a figure can use.
 OTHER_AXES = (
     Axis("epsilon", "epsilon", lambda row: row.get("epsilon")),
     Axis("tokens", "tokens", lambda row: row.get("tokens")),
     Axis("uplink", "megabytes sent by clients", lambda row: row["uplink_bytes"] / 1e6),
-    Axis("region_bytes", "megabytes of the regions, both ways", _of_regions),
+    Axis("region_bytes", "megabytes of the regions, both ways", _sum_region_megabytes),
 )
 METRICS = {
     "test_accuracy": "test accuracy",
@@ -70,7 +70,7 @@ COSTS = {
     "downlink_bytes": "bytes down",
     "sim_seconds": "simulated seconds",
 }
-# Those that only runs with regions have.
+# Costs that only runs with regions have.
 REGION_COSTS = {
     "region_uplink_bytes": "regions' bytes up",
     "region_downlink_bytes": "regions' bytes down",
@@ -78,7 +78,7 @@ REGION_COSTS = {
 NO_METRIC = (*COSTS, *REGION_COSTS, "wall_seconds", "tokens")
 
 
-# Metrics of evaluations that tables show: of the clients mean, deviation and tenths.
+# Evaluation metrics that tables show. Client metrics appear as mean, deviation and deciles.
 EVALUATED = re.compile(
     "(best_)?(test|validation)_.*|attack_success|epsilon|client_.*_(mean|std|p10|p90|worst10|best10)"
 )
@@ -100,8 +100,8 @@ class Series(NamedTuple):
     means of the tables.
 
     Attributes:
-        x: Mean positions: seeds may need different bytes or seconds for a round. Where some have
-            ended, it moves on as the others do.
+        x: Mean positions: seeds may need different bytes or seconds for a round. After some seeds
+            have ended, x advances by the mean increment of the remaining seeds.
         mean: Means over the seeds.
         deviation: Sample standard deviations; empty for a single seed.
     """
@@ -128,10 +128,10 @@ def series(group: Group, metric: str, axis: Axis) -> Series:
     with np.errstate(invalid="ignore"):
         mean = values[:, :, 1].mean(axis=0)
         deviation = values[:, :, 1].std(axis=0, ddof=1).tolist() if group.size > 1 else []
-    return Series(_places(values[:, :, 0], lasts), mean.tolist(), deviation)
+    return Series(_average_positions(values[:, :, 0], lasts), mean.tolist(), deviation)
 
 
-def _places(x: FloatArray, lasts: NDArray[np.bool_]) -> list[float]:
+def _average_positions(x: FloatArray, lasts: NDArray[np.bool_]) -> list[float]:
     """Return the mean position in each round.
 
     Args:
@@ -158,7 +158,7 @@ def last_value(run: FinishedRun, metric: str) -> float:
     return next((row[metric] for row in rows if row.get(metric) is not None), nan)
 
 
-def last(group: Group, metric: str) -> tuple[float, float]:
+def summarize_last_values(group: Group, metric: str) -> tuple[float, float]:
     """Return the mean and standard deviation of `last_value`; the latter is 0 for one run."""
     ends = [last_value(run, metric) for run in group.runs]
     with np.errstate(invalid="ignore"):
@@ -179,7 +179,7 @@ def repeats_of(groups: Sequence[Group]) -> str:
 
 
 def band_note(groups: Sequence[Group]) -> str:
-    """Return what the lines and bands of these groups are; "" for single runs."""
+    """Return a caption that explains the lines and bands; "" for single finished runs."""
     repeats, kept = repeats_of(groups), f"; {KEPT}" * ended_early(groups)
     bands = repeats and f"lines: means over {repeats}; bands: ± one standard deviation{kept}"
     # If there are also finished runs, the labels mark the unfinished runs.
@@ -209,7 +209,7 @@ def metrics_of(groups: list[Group]) -> dict[str, str]:
 
 
 def finals_of(groups: list[Group]) -> dict[str, str]:
-    """Return the names of all that `last` gives: metrics, costs, and the best evaluations."""
+    """Return the names of all final values: metrics, costs, and the best evaluations."""
     ends = (item for group in groups for run in group.runs for item in run.summary.items())
     best = [k for k, value in ends if (is_evaluation(k) or k == "tokens") and value is not None]
     return {key: key.replace("_", " ") for key in best} | metrics_of(groups) | costs_of(groups)

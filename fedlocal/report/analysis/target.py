@@ -23,7 +23,7 @@ COSTS = {axis.key: axis.position for axis in AXES} | {
 
 
 class MetricTarget(float):
-    """A target value of another metric than the accuracy.
+    """A target value for a metric other than accuracy.
 
     Attributes:
         metric: Its column.
@@ -52,7 +52,7 @@ def automatic_target(groups: list[Group], share: float = 0.5) -> float | None:
     It is rounded down to a whole percent, unless that is 0; None without an accuracy.
     """
     accuracy = accuracy_of(groups)
-    found = (_best(group, accuracy) for group in groups)
+    found = (_find_best_accuracy(group, accuracy) for group in groups)
     reached = sorted((best for best in found if best is not None), reverse=True)
     if not reached:
         return None
@@ -70,7 +70,7 @@ def goal_of(groups: list[Group]) -> float | None:
     if not target or metric == accuracy_of(groups):
         return float(target) if target else None
     declared = runs[0].summary.get(DECLARED, {}).get(metric, direction_by_name(metric) > 0)
-    # A goal on epsilon is a budget, which a run spends and does not strive for.
+    # A goal on epsilon is a privacy budget, not a target to reach.
     if goals or metric == "epsilon" or not all(metric in run.history[0] for run in runs):
         return None
     is_larger = {"max": True, "min": False}.get(mode, declared)
@@ -100,7 +100,7 @@ def tabulate_target(groups: list[Group], target: float) -> pd.DataFrame:
 
 def _row(group: Group, metric: str, target: float) -> Row:
     rows = [row for run in group.runs if (row := first_row(run, metric, target)) is not None]
-    # A mean over the seeds that get there would flatter a method that often does not.
+    # Averaging only the seeds that reach the target would favor a method that often misses it.
     counted = rows if len(rows) == group.size else []
     costs = means({key: [cost(row) for row in counted] for key, cost in COSTS.items()})
     # The number of rounds may be a setting, too.
@@ -121,7 +121,7 @@ def first_row(run: FinishedRun, metric: str, target: float) -> Row | None:
     return next((row for row in evaluated if sign * row[metric] >= sign * target), None)
 
 
-def _best(group: Group, accuracy: str) -> float | None:
+def _find_best_accuracy(group: Group, accuracy: str) -> float | None:
     """Return the accuracy that every seed reaches in some round; None if one diverged."""
     if any(run.diverged for run in group.runs):
         return None

@@ -22,7 +22,7 @@ class Tuned(NamedTuple):
     """Groups at their best values.
 
     Attributes:
-        groups: Without the chosen keys in their settings.
+        groups: The selected groups, without the tuned keys in their settings.
         chosen: The values of these keys for each group; several where folds chose differently.
         by: Metric that chose them.
         notes: Remarks on the choice.
@@ -40,7 +40,7 @@ class Tuned(NamedTuple):
         return [group._replace(settings=group.settings | chosen) for group, chosen in pairs]
 
 
-def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> Tuned:
+def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None = None) -> Tuned:
     """Choose the values of some keys for each combination of all others, by the mean over seeds.
 
     Each fold selects separately, since its test examples are validation examples of other folds. A
@@ -57,7 +57,7 @@ def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> 
         raise ValueError(
             f"--best must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    by = _metric(groups, by)
+    by = _choose_metric(groups, by)
     others = [key for key in groups[0].settings if key not in keys]
     rivals: dict[tuple[str, ...], list[Group]] = {}
     for group in groups:
@@ -66,32 +66,34 @@ def at_best(groups: list[Group], keys: Sequence[str], by: str | None = None) -> 
     tuned, edges = Tuned([], [], by, notes), list[str]()
     for label, row, some in zip(labels(rows), rows, rivals.values(), strict=True):
         folds = sorted({run.repeat.fold for group in some for run in group.runs})
-        best = {fold: _best(some, fold, by) for fold in folds}
-        runs = [run for fold, group in best.items() for run in _of_fold(group, fold)]
+        best = {fold: _select_best_group(some, fold, by) for fold in folds}
+        runs = [run for fold, group in best.items() for run in _select_fold(group, fold)]
         tuned.groups.append(Group(label, row, (*sorted(runs, key=lambda run: run.repeat),)))
         values = {key: dict.fromkeys(one.settings[key] for one in best.values()) for key in keys}
         tuned.chosen.append({key: " or ".join(each) for key, each in values.items()})
         edges += [
-            f"{label}: {key}={end}" for key in keys if (end := _end(some, key, [*values[key]]))
+            f"{label}: {key}={end}"
+            for key in keys
+            if (end := _find_edge_value(some, key, [*values[key]]))
         ]
     if edges:
         edges[3:] = [f"and {len(edges) - 3} more"] * (len(edges) > 3)
         tuned.notes.append(
             f"the best value is at the edge of the searched range for {'; '.join(edges)}"
         )
-    if is_of_test(by):
+    if is_test_metric(by):
         tuned.notes.append(
             f"--by {by} selects on test examples, so the test results are optimistically biased"
         )
     return tuned
 
 
-def is_of_test(metric: str) -> bool:
+def is_test_metric(metric: str) -> bool:
     """Return whether a metric is measured on test examples."""
     return "test_" in metric or "client_" in metric
 
 
-def _metric(groups: list[Group], by: str | None) -> str:
+def _choose_metric(groups: list[Group], by: str | None) -> str:
     metrics = finals_of(groups)
     by = by or next((key for key in USUAL if key in metrics), USUAL[0])
     lacking = [
@@ -114,9 +116,9 @@ def _metric(groups: list[Group], by: str | None) -> str:
     return by
 
 
-def _best(groups: list[Group], fold: int, by: str) -> Group:
-    """Return the best of the groups in one fold, by the seeds that all of them have."""
-    rivals = [(group, runs) for group in groups if (runs := _of_fold(group, fold))]
+def _select_best_group(groups: list[Group], fold: int, by: str) -> Group:
+    """Return the best group in one fold, judged on the seeds that all groups share, if any."""
+    rivals = [(group, runs) for group in groups if (runs := _select_fold(group, fold))]
     common = set.intersection(*({run.seed for run in runs} for _, runs in rivals))
 
     def score(runs: list[FinishedRun]) -> tuple[bool, float]:
@@ -133,11 +135,11 @@ def _value(run: FinishedRun, by: str) -> float:
     return last_value(run, by) if hidden is None else hidden
 
 
-def _of_fold(group: Group, fold: int) -> list[FinishedRun]:
+def _select_fold(group: Group, fold: int) -> list[FinishedRun]:
     return [run for run in group.runs if run.repeat.fold == fold]
 
 
-def _end(groups: list[Group], key: str, chosen: list[str]) -> str:
+def _find_edge_value(groups: list[Group], key: str, chosen: list[str]) -> str:
     """Return the chosen value if it is the least or the largest of several numbers; else ""."""
     tried = {group.settings[key] for group in groups}
     if len(tried) < 2 or len(chosen) > 1 or not all(map(is_number, tried)):

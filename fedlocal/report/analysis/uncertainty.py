@@ -15,9 +15,9 @@ from fedlocal.report.runs import Repeat
 from fedlocal.utils.arrays import FloatArray
 
 LEVEL = 0.05
-# With fewer pairs no p of sign flips is below the level.
+# With fewer pairs, the p-value of the sign-flip test cannot fall below `LEVEL`.
 FEWEST = 6
-# Flips of more than 16 pairs are drawn.
+# Number of random sign flips for more than 16 pairs; up to 16, the test is exact.
 DRAWN = 99_999
 
 
@@ -25,11 +25,11 @@ class Sample(NamedTuple):
     """Results of the runs of one configuration.
 
     Attributes:
-        mean: Over the runs; nan where one has no value.
+        mean: Mean over the runs; nan if a run has no value.
         deviation: Their sample standard deviation; 0 for a single run.
         size: Number of runs.
-        values: That of each run, by seed and fold; empty where the moments alone are known.
-        overlap: Test examples for each training example where the runs are folds; else 0.
+        values: Value of each run, by seed and fold; empty if only the moments are known.
+        overlap: Ratio of test to training examples if the runs are folds; else 0.
         text: What a table shows in place of the mean, if anything.
         contends: Whether the result can be the best; False for diverged or unfinished runs, whose
             cost is misleadingly low.
@@ -45,7 +45,7 @@ class Sample(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """Mean of paired differences, with the ends of its interval; nan for what is undefined."""
+    """Mean of paired differences and its confidence bounds; undefined values are nan."""
 
     pairs: int
     difference: float
@@ -57,7 +57,7 @@ def differences(a: Sample, b: Sample) -> FloatArray:
     """Return a - b for each seed that both have; over folds, its mean in each fold."""
     by_pair: dict[int | None, list[float]] = {}
     for repeat in sorted(a.values.keys() & b.values.keys()):
-        # Seeds on one fold share all examples, and are no further evidence on other data.
+        # Seeds on one fold share all examples, so they are not independent samples of the data.
         pair = repeat.fold if a.overlap else repeat.seed
         by_pair.setdefault(pair, []).append(a.values[repeat] - b.values[repeat])
     return np.array([np.mean(some) for some in by_pair.values()], dtype=np.float64)
@@ -101,7 +101,7 @@ def sign_flips(each: FloatArray) -> float:
 
     if len(each) < FEWEST or not np.isfinite(each).all():
         return nan
-    # SciPy takes all flips where there are no more than these.
+    # SciPy enumerates all sign flips if there are at most `n_resamples`.
     test = permutation_test(
         (each,), np.mean, permutation_type="samples", n_resamples=DRAWN, batch=10_000, rng=0
     )

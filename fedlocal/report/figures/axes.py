@@ -9,7 +9,7 @@ from fedlocal.report.analysis.series import Series
 
 # Ratio of the last loss to the smallest first loss that counts as divergence, as in `guard.loss`.
 TOO_HIGH = 100
-# Inches that the label of a tick takes along each axis, with the space beside it.
+# Inches that a tick label needs along each axis, including spacing.
 ROOM = {"x": 0.55, "y": 0.3}
 
 
@@ -54,8 +54,8 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
     Args:
         plot: Plot with its lines.
         name: "x" or "y".
-        values: Values that count; those out of view do not.
-        wide: Least ratio of the largest to the smallest for a logarithmic scale.
+        values: Values that decide the scale; values above the view are ignored.
+        wide: Minimum ratio of the largest to the smallest value for a logarithmic scale.
         inches: Length of the axis.
     """
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter

@@ -16,7 +16,7 @@ from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.reading import parsing, read_text
 from fedlocal.utils.run_layout import CLIENT_SCORES
 
-# The first column that any client has a value of is drawn; with fine-tuning, both of its curves.
+# The first of these columns with any value is drawn, both before and after any fine-tuning.
 DRAWN = ("accuracy", "loss")
 TUNED = "tuned_"
 TENTH = 0.1
@@ -37,13 +37,13 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     if len(groups) > 1:
         labels = names.labels([group.settings for group in groups])
         groups = [one._replace(label=label) for one, label in zip(groups, labels, strict=True)]
-    tables = [(group, _clients(group)) for group in groups]
+    tables = [(group, _read_group_scores(group)) for group in groups]
     tables = [(group, table) for group, table in tables if len(table)]
     drawn = (name for name in DRAWN if any(len(_values(t, name)) for _, t in tables))
     column = next(drawn, DRAWN[0])
     figure = Figure(figsize=(6.0, 4.0), layout="constrained")
     plot: Any = figure.subplots()
-    # With fine-tuning, a group's second line has its color and other dashes.
+    # A group's fine-tuned line has the same color and a different dash pattern.
     second = COLOURS * ceil(len(tables) / COLOURS)
     lines: dict[str, Any] = {}
     for number, (group, table) in enumerate(tables):
@@ -79,13 +79,13 @@ def _values(table: pd.DataFrame, column: str) -> FloatArray:
     return values[~np.isnan(values)]
 
 
-def _clients(group: Group) -> pd.DataFrame:
+def _read_group_scores(group: Group) -> pd.DataFrame:
     files = [run.folder / CLIENT_SCORES for run in group.runs]
-    found = [_read(file) for file in files if file.exists()]
+    found = [_read_scores(file) for file in files if file.exists()]
     return pd.concat(found) if found else pd.DataFrame()
 
 
-def _read(file: Path) -> pd.DataFrame:
+def _read_scores(file: Path) -> pd.DataFrame:
     text = io.StringIO(read_text(file))
     with parsing(file, "a table of numbers"):
         return pd.read_csv(text, usecols=lambda column: column not in ("name", "site"), dtype=float)

@@ -10,12 +10,12 @@ from fedlocal.report.figures.lines import USUAL, Design, Styles, add_key, save_p
 from fedlocal.report.figures.panels import figure_of, plot_of
 from fedlocal.report.runs import Group
 
-# Inches of a plot.
+# Width and height of a plot in inches.
 WIDE, HIGH = 3.8, 3.0
 
 
 def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
-    """Draw all groups into one figure; if they need panels, the accuracy by local steps alone."""
+    """Draw all groups in one figure; if they need panels, only accuracy against local steps."""
     from matplotlib.figure import Figure
 
     known = metrics_of(groups)
@@ -43,7 +43,7 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
 
 
 def _margins(figure: Any, **inches: float) -> dict[str, float]:
-    """Return the plots' edges as shares of the figure; tick labels have room for six characters.
+    """Return the plots' edges as fractions of the figure, with room for 6-character tick labels.
 
     A layout engine would take half a second to find them.
     """
@@ -65,7 +65,7 @@ def _plot(plot: Any, groups: list[Group], styles: Styles, key: str, axis: Axis) 
         plot.plot(one.x, one.mean, **{"marker": "." if len(one.x) < 20 else ""} | look)
         plot.fill_between(one.x, *band(one), color=look["color"], alpha=0.2, linewidth=0)
     plot.grid(alpha=0.3)
-    # Where the shortest run would otherwise be squeezed against the edge.
+    # Use a logarithmic scale if the shortest run would otherwise be squeezed against the edge.
     set_scale(plot, "x", [one.x[-1] for one in drawn if one.x], 8, WIDE - 0.6)
     if "loss" in key:
         limit_losses(plot, drawn)

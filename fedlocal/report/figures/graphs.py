@@ -9,7 +9,7 @@ from fedlocal.config.errors import one_line
 from fedlocal.report.runs import Group
 from fedlocal.slots.mixing import Graph, as_graph, describe
 
-# More cannot be told apart.
+# A drawing with more nodes is unreadable.
 MAX_NODES = 100
 
 
@@ -23,7 +23,7 @@ class GraphPicture(NamedTuple):
             pair once.
         directed: Whether some link goes one way only.
         auxiliary: Number of nodes, the last ones, that are not clients.
-        note: Statement of the rounds whose links are shown; "" if there is one.
+        note: Caption on the rounds whose links are shown; "" for a static graph.
         groups: Labels of the groups that use the graph.
     """
 
@@ -58,7 +58,7 @@ def graphs_of(groups: list[Group]) -> Graphs:
         if not isinstance(strategy, dict) or "graph" not in strategy:
             continue
         try:
-            # Not the strategy: a folder may come from others, and its class would run their code.
+            # Build only the graph: instantiating the strategy could run an untrusted folder's code.
             graph, auxiliary = as_graph(strategy["graph"]), strategy.get("auxiliary", 0)
             nodes = config["K"] + auxiliary
             _check_nodes(graph, nodes)

@@ -6,22 +6,22 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.report.analysis.comparable import accuracy_of
-from fedlocal.report.analysis.comparison_keys import own_keys
+from fedlocal.report.analysis.comparison_keys import find_per_method_keys
 from fedlocal.report.figures.lines import save_picture, wrap_label
 from fedlocal.report.overrides import labels, short_names
 from fedlocal.report.runs import Group
 from fedlocal.report.selection.groups import varied_settings
 from fedlocal.report.tabular.tables import means, result
 
-# Of two keys that vary, these make the map's rows and columns.
+# Default keys of the rows and columns, if both vary.
 USUAL = ("K", "H")
-# A search over real numbers has a cell or a map for each run, which cannot be read.
+# Size limits: a search over real numbers would give an unreadable cell or map per run.
 MAX_SIDE = 40
 MAX_MAPS = 40
 IN_A_ROW = 4
-# Characters of a line in the names of rows and columns.
+# Maximum characters per line in row and column labels.
 ROW, COLUMN = 50, 12
-# Inches of a character, and of a line.
+# Character width and line height in inches.
 WIDE, HIGH = 0.09, 0.18
 
 
@@ -69,12 +69,12 @@ def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
         its own value, such as a tuned learning rate, does not count.
 
     Raises:
-        ValueError: The given ones are not two of those that vary.
+        ValueError: `given` does not name two keys that vary.
     """
     keys = varied_settings(groups)
     if given is not None:
         return _parse_keys(given, keys)
-    own = _own(groups, ())
+    own = _find_per_cell_keys(groups, ())
     keys = [key for key in keys if key not in own]
     if len(keys) < 2:
         return None
@@ -88,10 +88,10 @@ def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
 
 def heat_maps(groups: list[Group], keys: tuple[str, str], metric: str) -> list[HeatMap]:
     """Make a map for each setting of the other keys."""
-    titles = labels(_others(groups, keys))
-    rows, columns = (_in_order([group.settings[key] for group in groups]) for key in keys)
+    titles = labels(_select_other_settings(groups, keys))
+    rows, columns = (_sort_values([group.settings[key] for group in groups]) for key in keys)
     name = short_names(list(keys))
-    own = ", ".join(short_names(_own(groups, keys)).values())
+    own = ", ".join(short_names(_find_per_cell_keys(groups, keys)).values())
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
         some = [group for group, other in zip(groups, titles, strict=True) if other == title]
@@ -107,11 +107,11 @@ def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> st
 
     Args:
         groups: All groups of a report.
-        keys: Those of rows and columns.
+        keys: Keys of the rows and columns.
         filled: Whether half of the cells must have a run, as in a sweep.
     """
     rows, columns = (len({group.settings[key] for group in groups}) for key in keys)
-    others = {str(one) for one in _others(groups, keys)}
+    others = {str(one) for one in _select_other_settings(groups, keys)}
     if max(rows, columns) <= MAX_SIDE and len(others) <= MAX_MAPS:
         cells = rows * columns * len(others)
         if not filled or 2 * len(groups) >= cells:
@@ -127,16 +127,18 @@ def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> st
     )
 
 
-def _others(groups: list[Group], keys: tuple[str, str]) -> list[dict[str, str]]:
-    """Return each group's values of the other keys that vary, which have a map for each."""
-    left_out = (*keys, *_own(groups, keys))
+def _select_other_settings(groups: list[Group], keys: tuple[str, str]) -> list[dict[str, str]]:
+    """Return each group's values of the other varying keys; each combination gets a map."""
+    left_out = (*keys, *_find_per_cell_keys(groups, keys))
     varied = [key for key in varied_settings(groups) if key not in left_out]
     return [{key: group.settings[key] for key in varied} for group in groups]
 
 
-def _own(groups: list[Group], axes: Sequence[str]) -> list[str]:
-    """Return the keys that differ between the cells of one map; see `own_keys`."""
-    return [key for key in own_keys([group.settings for group in groups]) if key not in axes]
+def _find_per_cell_keys(groups: list[Group], axes: Sequence[str]) -> list[str]:
+    """Return the keys that differ between the cells of one map; see `find_per_method_keys`."""
+    return [
+        key for key in find_per_method_keys([group.settings for group in groups]) if key not in axes
+    ]
 
 
 def default_metric(groups: list[Group]) -> str:
@@ -172,8 +174,8 @@ def _cell(group: Group, metric: str) -> Cell | None:
     return Cell(value, "diverged" if isnan(value) else f"{value:#.3g}".rstrip("."))
 
 
-def _in_order(values: list[str]) -> list[str]:
-    """Sort numbers by size, with an empty value first; keeps the order of anything else."""
+def _sort_values(values: list[str]) -> list[str]:
+    """Return the distinct values: numbers sorted, with "" first; other texts in given order."""
     distinct = list(dict.fromkeys(values))
     try:
         return sorted(distinct, key=lambda value: float(value or "-inf"))
@@ -208,7 +210,9 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
     low, high = (min(values), max(values)) if values else (0.0, 1.0)
     for plot in grid.flat[len(maps) :]:
         plot.axis("off")
-    images = [_map(plot, one, low, high, sign) for plot, one in zip(grid.flat, maps, strict=False)]
+    images = [
+        _draw_map(plot, one, low, high, sign) for plot, one in zip(grid.flat, maps, strict=False)
+    ]
     for plot, title in zip(grid.flat, titles, strict=False):
         plot.set_title(title, fontsize="small")
     figure.colorbar(images[0], ax=grid, label=metric, shrink=0.8)
@@ -216,12 +220,12 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
 
 
 def _extent(texts: list[str]) -> tuple[float, float]:
-    """Return width and height of the largest texts in inches, about."""
+    """Estimate the maximum width and height of the texts in inches."""
     lines = [text.split("\n") for text in texts]
     return WIDE * max(len(one) for some in lines for one in some), HIGH * max(map(len, lines))
 
 
-def _map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
+def _draw_map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
     values = [[cell.value if cell else float("nan") for cell in row] for row in one.cells]
     image = plot.imshow(values, cmap=color_map(sign), vmin=low, vmax=high, aspect="auto")
     plot.set_xticks(range(len(one.columns)), [wrap_label(name, COLUMN) for name in one.columns])

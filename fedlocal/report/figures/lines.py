@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
-    contest_of,
-    is_of_data,
+    is_data_key,
+    split_comparison_keys,
     values_of,
 )
 from fedlocal.report.overrides import unless_named
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.utils import escaping
 
-# They stay apart under the common deficiencies of color vision.
+# These colors remain distinguishable under the common color vision deficiencies.
 # Petroff. Accessible Color Sequences for Data Visualization. 2021. https://arxiv.org/abs/2107.02681
 PALETTE = (
     *("#3f90da", "#ffa90e", "#bd1f01", "#832db6", "#94a4a2"),
@@ -25,18 +25,18 @@ PALETTE = (
 )
 COLOURS = len(PALETTE)
 DASHES = ("-", "--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
-# Beyond so many colors each has a marker as well.
+# With more colors than this, each color also gets a marker.
 PLAIN_COLOURS = 3
 MARKERS = "osv^D<>PXh"
-# More lines in a plot get panels, unless these would be more than can be read.
+# A plot with more than `LINES` lines is split into at most `PANELS` panels.
 LINES, PANELS = 10, 24
-# Addition to the name of a line of which nothing is seen.
+# Suffix for the label of a line that is entirely out of view.
 DIVERGED = " (diverged)"
 # Characters of a line in a legend; longer labels wrap to the next line.
 LONGEST = 90
 # Characters in an inch at a font size of one point.
 PER_INCH = 130
-# Characters that the sample of a line takes, with the space between columns.
+# Width in characters of a legend handle plus the space between columns.
 BESIDE = 10
 PAD = 0.1
 DPI = 110
@@ -51,7 +51,7 @@ class Design(NamedTuple):
         panels: Settings with a panel for each value; further ones get panels where needed.
         width: In inches.
         names: Display names.
-        compared: Settings that colors stand for; see `contest_of`.
+        compared: Settings that colors stand for; see `split_comparison_keys`.
     """
 
     panels: Sequence[str] = ()
@@ -64,7 +64,7 @@ USUAL = Design()
 
 
 class Style(NamedTuple):
-    """Numbers of a line's color and dashes, and the title of its panel."""
+    """Indices of a line's color and dash pattern, and the title of its panel."""
 
     colour: int
     dashes: int = 0
@@ -75,12 +75,12 @@ class Styles(NamedTuple):
     """Styles of all lines.
 
     Attributes:
-        each: That of each line.
+        each: Style of each line.
         colours: What each color stands for; beyond `COLOURS` they repeat with other dashes.
-        dashes: What each kind of dashes stands for; [""] if it is nothing.
+        dashes: Label of each dash pattern; [""] if dashes encode no setting.
         panels: Titles of the panels.
-        columns: Panels in a row, where two settings or more have panels; else 0.
-        usual: A line on the values that the names leave out; "" for none.
+        columns: Panels per row if two or more settings have panels; else 0.
+        usual: Legend note on the values that the labels omit; "" for none.
     """
 
     each: list[Style]
@@ -118,12 +118,12 @@ def line_style(number: int) -> dict[str, Any]:
 def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANELS) -> Styles:
     """Return the style of each line: colors for the method, dashes and panels for the rest.
 
-    Where there are too few kinds of these, each line of a panel has the next color.
+    If there are too few colors or dash patterns for that, each line of a panel gets the next color.
 
     Args:
         rows: Settings of each line.
         design: Choices of the user.
-        most: Panels that may be added to those of the design.
+        most: Maximum number of panels when panels are added to those of the design.
 
     Raises:
         ValueError: A setting of the panels does not vary.
@@ -131,7 +131,9 @@ def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANE
     >>> styles_of([{"strategy": s, "H": h} for s in ("fedavg", "mine") for h in "15"])[1:3]
     (['FedAvg', 'mine'], ['H = 1', 'H = 5'])
     """
-    contenders, conditions = contest_of(rows, [k for k in design.compared if k in rows[0]])
+    contenders, conditions = split_comparison_keys(
+        rows, [k for k in design.compared if k in rows[0]]
+    )
     if unknown := [key for key in design.panels if key not in contenders + conditions]:
         varied = ", ".join(contenders + conditions)
         raise ValueError(f"--panel must be settings that vary ({varied}); got {unknown[0]}")
@@ -139,15 +141,25 @@ def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANE
     first, rest = ([key for key in keys if key not in panels] for keys in (contenders, conditions))
     if not first:
         first, rest = rest[:1], rest[1:]
-    for key in sorted(reversed(rest), key=lambda key: not is_of_data(key)):
-        crowded = _count(rows, first + rest) > LINES or _count(rows, rest) > len(DASHES)
-        # Runs that are no grid would have a panel each.
-        if crowded and _count(rows, [*panels, key]) <= min(most, len(rows) // 2):
+    for key in sorted(reversed(rest), key=lambda key: not is_data_key(key)):
+        crowded = _count_combinations(rows, first + rest) > LINES or _count_combinations(
+            rows, rest
+        ) > len(DASHES)
+        # Runs that do not form a grid would get one panel each.
+        if crowded and _count_combinations(rows, [*panels, key]) <= min(most, len(rows) // 2):
             panels, rest = [*panels, key], [one for one in rest if one != key]
-    grid = 2 * _count(rows, first + rest) > _count(rows, first) * _count(rows, rest)
-    if _count(rows, first) > COLOURS or _count(rows, rest) > len(DASHES) or not grid:
+    grid = 2 * _count_combinations(rows, first + rest) > _count_combinations(
+        rows, first
+    ) * _count_combinations(rows, rest)
+    if (
+        _count_combinations(rows, first) > COLOURS
+        or _count_combinations(rows, rest) > len(DASHES)
+        or not grid
+    ):
         first, rest = first + rest, []
-    (colours, of_colours), (dashes, of_dashes) = (_kinds(rows, keys) for keys in (first, rest))
+    (colours, of_colours), (dashes, of_dashes) = (
+        _index_combinations(rows, keys) for keys in (first, rest)
+    )
     each = [
         Style(colour, kind, names.title(row, panels))
         for colour, kind, row in zip(colours, dashes, rows, strict=True)
@@ -157,17 +169,19 @@ def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANE
         names.labels(of_colours) if first else [""],
         [names.title(row, rest) for row in of_dashes],
         [each[block[0]].panel for block in ComparisonKeys([], panels).blocks(rows)],
-        _count(rows, panels[-1:]) if len(panels) > 1 else 0,
+        _count_combinations(rows, panels[-1:]) if len(panels) > 1 else 0,
         unless_named(of_colours),
     )
 
 
-def _count(rows: Sequence[Settings], keys: Sequence[str]) -> int:
+def _count_combinations(rows: Sequence[Settings], keys: Sequence[str]) -> int:
     return len({values_of(row, keys) for row in rows})
 
 
-def _kinds(rows: Sequence[Settings], keys: Sequence[str]) -> tuple[list[int], list[Settings]]:
-    """Return the number of each row's values of some keys, and the settings of each number."""
+def _index_combinations(
+    rows: Sequence[Settings], keys: Sequence[str]
+) -> tuple[list[int], list[Settings]]:
+    """Index the distinct values of some keys; return each row's index and the settings of each."""
     numbers: dict[tuple[str, ...], int] = {}
     each = [numbers.setdefault(values_of(row, keys), len(numbers)) for row in rows]
     return each, [dict(zip(keys, values, strict=True)) for values in numbers]
@@ -178,9 +192,9 @@ def add_key(figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str =
 
     Args:
         figure: See `add_legend`.
-        styles: Those of all lines.
-        seen: Whether anything is in view of each line that has been drawn.
-        note: What lines and bands are.
+        styles: Styles of all lines.
+        seen: For each drawn line, whether any part of it is in view.
+        note: Caption that explains the lines and bands.
 
     Returns:
         See `add_legend`.

@@ -5,8 +5,8 @@ from math import ceil, inf, isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedlocal.report.analysis.by_client import CLIENT, by_client, curve_of, predicted_metrics
-from fedlocal.report.analysis.comparison_keys import follows_from, own_keys
+from fedlocal.report.analysis.by_client import CLIENT, curve_of, predicted_metrics, split_by_client
+from fedlocal.report.analysis.comparison_keys import find_per_method_keys, follows_from
 from fedlocal.report.analysis.series import (
     AXES,
     OTHER_AXES,
@@ -14,10 +14,10 @@ from fedlocal.report.analysis.series import (
     band_note,
     costs_of,
     finals_of,
-    last,
     metrics_of,
     repeats_of,
     series,
+    summarize_last_values,
 )
 from fedlocal.report.figures.axes import band, is_unseen, limit_losses, mark_values, set_scale
 from fedlocal.report.figures.lines import LINES, USUAL, Design, add_key, styles_of, wrap_label
@@ -34,9 +34,9 @@ OF_CLASSIFIER = {
     "roc": ("1 - specificity", "sensitivity"),
     "calibration": ("predicted probability", "observed share"),
 }
-# Inches: the narrowest panel, and what the labels of the vertical axis take.
+# Minimum panel width, and width of the y-axis labels, in inches.
 NARROWEST, MARGIN = 1.3, 0.6
-# Points of the text in a figure as wide as a page, and in one for a column.
+# Font sizes in points for page-wide and column-wide figures.
 LARGE, SMALL = 9, 8
 
 
@@ -55,8 +55,8 @@ class Plot(NamedTuple):
         x_label: Name of the axis, with its unit.
         y_label: Name of the metric.
         markers: Whether each point is marked, as the values of a setting are.
-        note: What lines and bands are.
-        shares: Whether both axes are shares, whose diagonal is drawn.
+        note: Caption that explains the lines and bands.
+        shares: Whether both axes are fractions in [0, 1]; if so, the diagonal is drawn.
         losses: Whether lines that diverge may leave the view.
     """
 
@@ -82,7 +82,7 @@ def draw_groups(
     """
     if metric in OF_CLASSIFIER and metric not in metrics_of(groups):
         plot, needed = classifier_plot(groups, metric), "curve (it needs examples of both classes)"
-        design = with_clients(plot, design)
+        design = add_client_panels(plot, design)
     else:
         plot = plot_of(groups, metric, axis, design.names)
         needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
@@ -98,14 +98,14 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     """Return the curves of a metric.
 
     Args:
-        groups: Runs that differ in seed and fold alone.
+        groups: Groups of runs that differ only in seed and fold.
         metric: Column of the metrics.
         x: Key of an axis, or a setting that varies and is a number. A curve over a setting has the
             last value of each run.
         names: Display names.
 
     Raises:
-        ValueError: No run has the metric, or x is neither.
+        ValueError: No run has the metric, or x is neither an axis nor a varying numeric setting.
     """
     axes = {axis.key: axis for axis in (*AXES, *OTHER_AXES)}
     metrics = metrics_of(groups) | costs_of(groups) if x in axes else finals_of(groups)
@@ -123,34 +123,37 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
             f" {x}=VALUE" * (x in varied)
         )
         raise ValueError(f"--x must be one of {', '.join([*axes, *numbers])}, got {x}{why}")
-    tuned = _tuned_along([group.settings for group in groups], x)
+    tuned = _find_tuned_keys([group.settings for group in groups], x)
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
     each = zip(lines, groups, strict=True)
-    rows = [(settings, float(settings[x]), *last(group, metric)) for settings, group in each]
+    rows = [
+        (settings, float(settings[x]), *summarize_last_values(group, metric))
+        for settings, group in each
+    ]
     own = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
     note = "; ".join(filter(None, [note, own]))
-    return Plot(over_setting(rows, x), names.keys([x])[x], y_label, True, note, losses=losses)
+    return Plot(join_points(rows, x), names.keys([x])[x], y_label, True, note, losses=losses)
 
 
-def _tuned_along(rows: list[dict[str, str]], x: str) -> list[str]:
-    """Return the methods' own settings that change along x, such as a tuned learning rate."""
-    own = [key for key in own_keys(rows) if key != x]
+def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
+    """Return the per-method settings that change along x, such as a tuned learning rate."""
+    own = [key for key in find_per_method_keys(rows) if key != x]
     of_line = [key for key in varied_keys(rows) if key not in (x, *own)]
     return [key for key in own if not follows_from(rows, key, of_line)]
 
 
 def classifier_plot(groups: list[Group], kind: str) -> Plot:
-    """Return the curves of `OF_CLASSIFIER`, in each client where the groups are few.
+    """Return ROC or calibration curves; also per client if there are at most `LINES` groups.
 
     Raises:
         ValueError: No run has predictions of two classes.
     """
     if "auc" not in predicted_metrics(groups):
         raise ValueError(f"--y {kind} needs runs on two classes with a predictions.npz")
-    parts = by_client(groups, alone=False)
+    parts = split_by_client(groups, alone=False)
     if len(groups) > LINES:
         # The last part of each group has all of its clients.
-        parts = [part for group in groups for part in by_client([group], alone=False)[-1:]]
+        parts = [part for group in groups for part in split_by_client([group], alone=False)[-1:]]
     curves = [Curve(part.settings, curve_of(part, kind)) for part in parts]
     seeds = [group._replace(runs=(*{r.seed: r for r in group.runs}.values(),)) for group in groups]
     note = "the test examples of the folds together" * ("folds" in repeats_of(groups))
@@ -158,13 +161,13 @@ def classifier_plot(groups: list[Group], kind: str) -> Plot:
     return Plot(curves, *OF_CLASSIFIER[kind], kind != "roc", note, shares=True)
 
 
-def with_clients(plot: Plot, design: Design) -> Design:
+def add_client_panels(plot: Plot, design: Design) -> Design:
     """Return a design in which the clients of a `classifier_plot` have panels."""
     several = len({curve.settings[CLIENT] for curve in plot.curves}) > 1
     return design._replace(panels=[*dict.fromkeys([*design.panels, *[CLIENT] * several])])
 
 
-def over_setting(rows: list[tuple[dict[str, str], float, float, float]], key: str) -> list[Curve]:
+def join_points(rows: list[tuple[dict[str, str], float, float, float]], key: str) -> list[Curve]:
     """Join points whose settings differ in one key alone.
 
     Args:
@@ -192,14 +195,14 @@ def draw_panels(plot: Plot, path: Path, design: Design = USUAL) -> None:
     """Draw a figure into a file that ends in .svg, .pdf or .png.
 
     Raises:
-        ValueError: Another kind of file, or a setting of the panels does not vary.
+        ValueError: The file type is unsupported, or a setting of the panels does not vary.
     """
     from matplotlib import rc_context
 
     if path.suffix[1:] not in FORMATS:
         raise ValueError(f"a figure is a file ending in {', '.join(FORMATS)}, got {path.name}")
     figure = figure_of(plot, design)
-    # The same curves give the same file. Publishers refuse the fonts of type 3.
+    # Make the file reproducible, and avoid Type 3 fonts, which publishers reject.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none", "pdf.fonttype": 42}):
         dated = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(path.suffix[1:])
         figure.savefig(path, dpi=200, metadata=dated)
@@ -253,7 +256,7 @@ def _figure(plot: Plot, design: Design) -> "Figure":
 
 
 def columns_of(panels: int, of_grid: int, most: int) -> int:
-    """Return the panels in a row: those of a grid of settings if they fit, else even rows.
+    """Return the panels per row: the width of the settings' grid if it fits, else balance rows.
 
     >>> columns_of(12, 3, 4), columns_of(5, 0, 4), columns_of(12, 3, 2)
     (3, 3, 2)
@@ -262,7 +265,7 @@ def columns_of(panels: int, of_grid: int, most: int) -> int:
 
 
 def _set_axes(panels: Sequence[Any], plot: Plot, wide: float, high: float) -> None:
-    """Set the limits and scales that all panels share; `wide` and `high` are inches of one."""
+    """Set the limits and scales that all panels share; a panel is `wide` by `high` inches."""
     from matplotlib.transforms import Bbox
 
     runs = [curve.series for curve in plot.curves]

@@ -20,7 +20,7 @@ from fedlocal.utils.checks import did_you_mean
 # Neither the destination of metrics nor checkpoints change a run's numbers.
 IRRELEVANT = ("seed", "tracking", "checkpoint", "baselines")
 FOLD = "dataset.fold"
-# A different value of these gives other examples, whose losses and accuracies do not compare.
+# Runs that differ in these keys use different examples, so their metrics are not comparable.
 OF_DATA = ("dataset", "dataset._target_", "dataset.path")
 
 
@@ -32,7 +32,7 @@ def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
         wanted: Each "KEY=VALUE", as on the command line of a run; repeated keys mean "or".
 
     Raises:
-        ValueError: No KEY=VALUE, or no run with it; names the values that there are.
+        ValueError: An entry is not KEY=VALUE, or matches no run; then lists the available values.
     """
     values: dict[str, list[str]] = {}
     for setting in wanted:
@@ -97,7 +97,7 @@ def choice_notes(runs: list[FinishedRun]) -> list[str]:
         if report.get("epsilon") is not None:
             data = *(resolved_value(run, key) for key in OF_DATA), report["neighbours"]
             compared.setdefault(data, []).append(run)
-    return [_price_of_choice(group) for group in compared.values() if len(group) > 1]
+    return [_describe_selection_cost(group) for group in compared.values() if len(group) > 1]
 
 
 def _with_privacy_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
@@ -111,7 +111,7 @@ def _with_privacy_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedR
     return run._replace(summary=run.summary | {"privacy": report | cost})
 
 
-def _price_of_choice(runs: list[FinishedRun]) -> str:
+def _describe_selection_cost(runs: list[FinishedRun]) -> str:
     epsilon, delta = (
         sum(run.summary["privacy"][key] for run in runs) for key in ("epsilon", "delta")
     )
@@ -124,7 +124,7 @@ def _price_of_choice(runs: list[FinishedRun]) -> str:
     )
 
 
-def with_contents(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
+def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
     """Return the runs and a note; add `dataset.contents` if a data file changed between runs.
 
     That setting numbers the versions of the data in the order of the runs.
@@ -154,7 +154,7 @@ def with_contents(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]
 
 
 def repeat_notes(groups: list[Group]) -> list[str]:
-    """Say where folds are missing, or the groups have different seeds."""
+    """Return notes if folds are missing or the groups have different seeds."""
     notes, groups = list[str](), select_finished(groups)
     for group in groups:
         folds = {run.repeat.fold for run in group.runs}
@@ -174,7 +174,7 @@ def groups_of(runs: list[FinishedRun]) -> list[Group]:
     repetitions form further groups, distinguished by a setting `repeat`. Runs that differ in
     settings that they do not read, and in nothing else, count once.
     """
-    runs = _of_other_settings(runs)
+    runs = _drop_duplicate_runs(runs)
     numbers = _group_numbers(runs)
     members = [
         tuple(sorted((runs[at] for at in rows), key=lambda run: run.repeat))
@@ -197,7 +197,7 @@ def varied_settings(groups: list[Group]) -> list[str]:
     return varied_keys([group.settings for group in groups])
 
 
-def _of_other_settings(runs: list[FinishedRun]) -> list[FinishedRun]:
+def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Return the runs without duplicates that differ only in settings that they do not read."""
     first: dict[tuple[str, ...], dict[str, str]] = {}
     kept = list[FinishedRun]()
@@ -205,7 +205,11 @@ def _of_other_settings(runs: list[FinishedRun]) -> list[FinishedRun]:
         unread = {
             key: text for key, text in overrides(run).items() if key in run.summary.get("used", ())
         }
-        same = str(run.repeat), str(run.summary.get("params_sha256")), str(_relevant(run))
+        same = (
+            str(run.repeat),
+            str(run.summary.get("params_sha256")),
+            str(_select_relevant_settings(run)),
+        )
         if first.setdefault(same, unread) == unread:
             kept.append(run)
     return kept
@@ -214,59 +218,66 @@ def _of_other_settings(runs: list[FinishedRun]) -> list[FinishedRun]:
 def _group_numbers(runs: list[FinishedRun]) -> pd.Series:
     """Return the number of each run's group."""
     seeds = pd.Series([run.seed for run in runs])
-    configs = pd.DataFrame([_relevant(run) for run in runs], index=seeds.index)
+    configs = pd.DataFrame([_select_relevant_settings(run) for run in runs], index=seeds.index)
     of_parts = [key for key in configs if key.split(".")[-1] == "seed"]
     shared = configs.drop(columns=of_parts)
-    # A seed of the data, or of a part, that equals the run's own does not distinguish groups.
-    own = configs[of_parts].ne(seeds.astype(str), axis=0).groupby(_numbers(shared)).transform("any")
-    kind = _numbers(shared.join(configs[of_parts].where(own, "")))
+    # A data or component seed that equals the run's seed does not distinguish groups.
+    own = (
+        configs[of_parts]
+        .ne(seeds.astype(str), axis=0)
+        .groupby(_number_rows(shared))
+        .transform("any")
+    )
+    kind = _number_rows(shared.join(configs[of_parts].where(own, "")))
     repeat = seeds.groupby([kind, seeds, pd.Series([run.repeat.fold for run in runs])]).cumcount()
-    return _numbers(pd.DataFrame({"kind": kind, "repeat": repeat}))
+    return _number_rows(pd.DataFrame({"kind": kind, "repeat": repeat}))
 
 
 def _group_settings(runs: list[FinishedRun], numbers: pd.Series) -> list[dict[str, str]]:
-    """Return each group's overridden settings, and further ones where groups agree in these."""
+    """Return each group's overridden settings, plus any needed to tell the groups apart."""
     keys = [key for key in override_keys(runs) if all(_is_relevant(key, run) for run in runs)]
     given = [{key: resolved_value(run, key) for key in keys} for run in runs]
-    settings = _common(pd.DataFrame(given, index=numbers.index), numbers)
-    if _distinct(settings) < len(settings):
-        configs = pd.DataFrame([_relevant(run) for run in runs], index=numbers.index).fillna("")
-        settings = _distinguished(settings, _common(configs, numbers))
-    if _distinct(settings) < len(settings):
-        same = _numbers(settings)
+    settings = _select_common_columns(pd.DataFrame(given, index=numbers.index), numbers)
+    if _count_distinct_rows(settings) < len(settings):
+        configs = pd.DataFrame(
+            [_select_relevant_settings(run) for run in runs], index=numbers.index
+        ).fillna("")
+        settings = _add_distinguishing_columns(settings, _select_common_columns(configs, numbers))
+    if _count_distinct_rows(settings) < len(settings):
+        same = _number_rows(settings)
         settings = settings.assign(repeat=(same.groupby(same).cumcount() + 1).astype(str))
-    # pandas 2 has no records of a frame without columns.
+    # In pandas 2, `to_dict("records")` is empty for a frame without columns.
     return [row.to_dict() for _, row in settings.iterrows()]
 
 
-def _common(values: pd.DataFrame, numbers: pd.Series) -> pd.DataFrame:
+def _select_common_columns(values: pd.DataFrame, numbers: pd.Series) -> pd.DataFrame:
     """Return the columns in which the runs of every group agree, with a row for each group."""
     first = values[~numbers.duplicated()].reset_index(drop=True)
     agree = (values == first.loc[numbers].set_index(values.index)).all()
     return first.loc[:, [key for key in first if agree[key]]]
 
 
-def _distinguished(rows: pd.DataFrame, others: pd.DataFrame) -> pd.DataFrame:
-    """Return the rows with those columns of others that distinguish more of them."""
+def _add_distinguishing_columns(rows: pd.DataFrame, others: pd.DataFrame) -> pd.DataFrame:
+    """Add each column of `others` that increases the number of distinct rows."""
     for key in others.columns[others.nunique() > 1]:
         joined = rows.assign(**{key: others[key]})
-        if _distinct(joined) > _distinct(rows):
+        if _count_distinct_rows(joined) > _count_distinct_rows(rows):
             rows = joined
     return rows
 
 
-def _distinct(rows: pd.DataFrame) -> int:
-    return _numbers(rows).nunique()
+def _count_distinct_rows(rows: pd.DataFrame) -> int:
+    return _number_rows(rows).nunique()
 
 
-def _numbers(rows: pd.DataFrame) -> pd.Series:
+def _number_rows(rows: pd.DataFrame) -> pd.Series:
     """Number the distinct rows in order of their appearance."""
     # A frame without columns has one distinct row.
     keys = [pd.Series(0, index=rows.index), *(rows[key] for key in rows)]
     return rows.groupby(keys, sort=False, dropna=False).ngroup()
 
 
-def _relevant(run: FinishedRun) -> dict[str, str]:
+def _select_relevant_settings(run: FinishedRun) -> dict[str, str]:
     values = flat_text(run.summary["config"]) if "config" in run.summary else overrides(run)
     return {key: value for key, value in values.items() if _is_relevant(key, run)}
 
@@ -274,5 +285,5 @@ def _relevant(run: FinishedRun) -> dict[str, str]:
 def _is_relevant(key: str, run: FinishedRun) -> bool:
     if has_no_effect(run, key):
         return False
-    # A loader of the user's may have a fold of its own.
+    # A user's loader may have a `fold` setting unrelated to fedlocal's cross-validation.
     return key.split(".")[0] not in IRRELEVANT and (key != FOLD or run.repeat.fold < 0)

@@ -1,6 +1,6 @@
-"""Give the runs of earlier code the settings that were added since, so that they group alike.
+"""Fill in settings added after a run was stored, so that old and new runs group together.
 
-The default of an added setting is what runs did without it. The exceptions are `FORMER_SETTINGS`.
+An added setting's default is the earlier behavior. The exceptions are `FORMER_SETTINGS`.
 """
 
 from collections.abc import Mapping

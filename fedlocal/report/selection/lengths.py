@@ -50,7 +50,7 @@ def with_schedules(
     """
     schedules = [_kept_schedule(run) for run in runs]
     kept = {key for one in schedules for key in one.settings}
-    # The schedule of a method is no comparison of methods.
+    # Comparing strategies does not imply comparing the schedules inside them.
     groups = tuple(f"{key}." for key in compared if key != "strategy")
     lengths = [
         one.length if any(not key.startswith(groups) for key in one.settings) else ""
@@ -81,10 +81,10 @@ def without_caps(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]
         return runs, []
     caps = {_given_length(run): run for run in runs if not _stopped_at_goal(run)}
     within = all(_ends_within(run, other) for run in stopped for other in caps.values())
-    uncapped = [_uncapped(run) for run in runs]
+    uncapped = [_remove_cap(run) for run in runs]
     if len(caps) > 1 or not within or _count_distinct(uncapped) < _count_distinct(runs):
         return runs, []
-    if keys := [key for run in stopped for key in _following_length(run)]:
+    if keys := [key for run in stopped for key in _find_length_formulas(run)]:
         return runs, [
             "runs that stopped at their goal under different limits on their length are kept"
             f" apart, since {keys[0]} depends on that limit"
@@ -99,7 +99,7 @@ def without_caps(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]
 
 
 def _kept_schedule(run: FinishedRun) -> Schedule:
-    """Return the settings that follow from the length that a run began with, if it has another."""
+    """Return the settings derived from a run's original length, if its length has changed."""
     first = read_record(run.folder, "overrides")
     if first is not None:
         began = _given_length(run._replace(summary={"overrides": first}))
@@ -109,7 +109,7 @@ def _kept_schedule(run: FinishedRun) -> Schedule:
     rounds = resolved_value(run, "rounds")
     settings = {
         key: value
-        for key, formula in _following_length(run).items()
+        for key, formula in _find_length_formulas(run).items()
         if (value := resolved_value(run, key)) and (formula != _OF_ROUNDS or value != rounds)
     }
     if not settings or not rounds:
@@ -122,7 +122,7 @@ def _kept_schedule(run: FinishedRun) -> Schedule:
     return Schedule(settings, f"{length} {unit}" if length.isdecimal() else "the default length")
 
 
-def _following_length(run: FinishedRun) -> dict[str, str]:
+def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
     """Return the settings of a run's training that follow from its length, with their formulas."""
     formulas = _formulas(run.folder)
     if formulas is None:
@@ -132,7 +132,7 @@ def _following_length(run: FinishedRun) -> dict[str, str]:
 
 
 def has_no_effect(run: FinishedRun, key: str) -> bool:
-    """Return whether a key is `privacy.rounds` in a run whose noise follows from no epsilon."""
+    """Return whether a key is `privacy.rounds` in a run without a target epsilon."""
     return key == "privacy.rounds" and not resolved_value(run, "privacy.epsilon")
 
 
@@ -166,7 +166,7 @@ def _ends_within(run: FinishedRun, other: FinishedRun) -> bool:
     return cap.isdecimal() and run.history[-1][column] <= int(cap)
 
 
-def _uncapped(run: FinishedRun) -> FinishedRun:
+def _remove_cap(run: FinishedRun) -> FinishedRun:
     """Return a run without its length, and without the default interval of its evaluations."""
     config: dict[str, Any] = run.summary.get("config", {})
     config = {key: value for key, value in config.items() if key not in LENGTHS}

@@ -34,7 +34,7 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     without_rounds, notes = list[Path](), list[str]()
     for folder in (one for one in found if not (one / SUMMARY).exists()):
         try:
-            if (run := _read(folder)) is None:
+            if (run := _read_unfinished_run(folder)) is None:
                 without_rounds.append(folder)
             else:
                 unfinished[folder] = run
@@ -59,7 +59,7 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     return runs, [note, *notes]
 
 
-def _read(folder: Path) -> FinishedRun | None:
+def _read_unfinished_run(folder: Path) -> FinishedRun | None:
     """Read an unfinished run; None if it has no round."""
     path = folder / METRICS_CSV
     text = read_text(path) if path.exists() else ""
@@ -76,7 +76,7 @@ def _read(folder: Path) -> FinishedRun | None:
 
 
 def _description(folder: Path) -> dict[str, Any]:
-    """Return what a summary says of the settings of a run, from the files of its start."""
+    """Rebuild the settings part of a run's summary from the files written at its start."""
     origin = read_json(folder / ORIGIN)
     check_format(folder / ORIGIN, origin.get("format", 0))
     config, given = origin["config"], [*map(str, origin["overrides"])]

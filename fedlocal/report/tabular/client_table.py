@@ -7,7 +7,7 @@ import pandas as pd
 
 from fedlocal.report.analysis.by_client import scores_of
 from fedlocal.report.analysis.classifier import SCORES
-from fedlocal.report.analysis.comparison_keys import contest_of
+from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 from fedlocal.report.tabular.paper_table import Column, setting_columns, table_of
@@ -22,9 +22,9 @@ NOTES = (
 
 
 def write_client_table(parts: list[Group], names: Names, into: Path) -> None:
-    """Write the scores of the groups of `by_client`."""
+    """Write the scores of the groups of `split_by_client`."""
     rows = [part.settings for part in parts]
-    contest = contest_of(rows)
+    contest = split_comparison_keys(rows)
     blocks, keys = contest.blocks(rows), [*contest.conditions, *contest.contenders]
     order = [at for block in blocks for at in block]
     rows, scores = [rows[at] for at in order], [scores_of(parts[at]) for at in order]

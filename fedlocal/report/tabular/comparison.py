@@ -10,7 +10,7 @@ import pandas as pd
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
-    served_notes,
+    describe_shared_groups,
     values_of,
 )
 from fedlocal.report.analysis.final_metrics import Finals, direction
@@ -85,7 +85,7 @@ def compare(
     rows = [group.settings for group in finals.groups]
     blocks = [block for block in contest.blocks(rows) if len(block) > 1]
     if not blocks:
-        raise ValueError(_why_none(rows, contest))
+        raise ValueError(_explain_no_pairs(rows, contest))
     comparisons: list[Comparison] = []
     for metric in metrics:
         results, sign = finals.of(metric), direction(metric, finals.groups)
@@ -96,11 +96,11 @@ def compare(
             else:
                 baseline = _baseline(against, block, rows, contest)
                 pairs = [(at, baseline) for at in block if at != baseline]
-            comparisons += _within(metric, pairs, rows, results)
+            comparisons += _compare_pairs(metric, pairs, rows, results)
     return comparisons
 
 
-def _why_none(rows: list[Settings], contest: ComparisonKeys) -> str:
+def _explain_no_pairs(rows: list[Settings], contest: ComparisonKeys) -> str:
     """Return the message for a comparison in which no two methods share a condition."""
     contenders = ", ".join(contest.contenders)
     conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
@@ -114,7 +114,7 @@ def _why_none(rows: list[Settings], contest: ComparisonKeys) -> str:
 
 
 def _baseline(against: str, block: list[int], rows: list[Settings], contest: ComparisonKeys) -> int:
-    """Return the method of a condition that has this whole name, or else this first value."""
+    """Return the baseline's row index in a condition, matched by full name or else first value."""
     names = {at: _name(rows[at], contest) for at in block}
     found = [at for at in block if names[at] == against]
     found = found or [at for at in block if rows[at][contest.contenders[0]] == against]
@@ -130,13 +130,13 @@ def _baseline(against: str, block: list[int], rows: list[Settings], contest: Com
     return found[0]
 
 
-def _within(
+def _compare_pairs(
     metric: str, pairs: list[tuple[int, int]], rows: list[Settings], results: list[Sample]
 ) -> list[Comparison]:
-    """Return the comparisons of one condition, given the places of a and b in each."""
+    """Return the comparisons of one condition, given the row indices of each pair (a, b)."""
 
     def sample(at: int) -> Sample:
-        # The costs of a diverged run say nothing.
+        # The costs of a diverged run are meaningless.
         one = results[at]
         return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
 
@@ -177,9 +177,9 @@ def comparison_table(
     notes += [OF_SEEDS if comparisons[0].needed else OF_FOLDS]
     notes += ["Bold: the interval does not include 0."] * any(clear)
     if not all(isnan(one.p) for one in comparisons):
-        columns.append(Column("p", [_p(one.p) for one in comparisons], plain))
+        columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], plain))
         notes.append(OF_P)
-    notes += _shortfalls(comparisons) + served_notes(finals.groups, names)
+    notes += _describe_limitations(comparisons) + describe_shared_groups(finals.groups, names)
     return table_of(columns)._replace(notes=notes)
 
 
@@ -209,11 +209,11 @@ def _row(one: Comparison, contest: ComparisonKeys) -> dict[str, Any]:
     } | fixed
 
 
-def _p(value: float) -> str:
+def _format_p_value(value: float) -> str:
     return "-" if isnan(value) else f"{value:.3f}" if value >= 0.001 else "< 0.001"
 
 
-def _shortfalls(comparisons: Sequence[Comparison]) -> list[str]:
+def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
     notes = list[str]()
     if few := [one.needed for one in comparisons if one.interval.pairs < one.needed]:
         notes.append(f"A p below {LEVEL} needs {max(few)} seeds or more.")

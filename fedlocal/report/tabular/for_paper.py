@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.report.analysis.by_client import CLIENT, by_client, predicted_metrics
-from fedlocal.report.analysis.comparison_keys import ComparisonKeys, contest_of
+from fedlocal.report.analysis.by_client import CLIENT, predicted_metrics, split_by_client
+from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
 from fedlocal.report.analysis.final_metrics import Finals
 from fedlocal.report.analysis.series import REGION_COSTS, costs_of
-from fedlocal.report.analysis.tuning import is_of_test
+from fedlocal.report.analysis.tuning import is_test_metric
 from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
@@ -25,7 +25,7 @@ COSTS = ("uplink_bytes", "downlink_bytes", "sim_seconds")
 
 
 class Paper(NamedTuple):
-    """Table of the results; the differences with their table, or none."""
+    """The table of results and, optionally, the differences and their table."""
 
     results: PaperTable
     contest: ComparisonKeys
@@ -41,7 +41,7 @@ class Paper(NamedTuple):
             write_comparison(self.differences, self.contest, self.comparison, into)
 
 
-def for_paper(
+def build_paper_tables(
     report: Report,
     columns: Sequence[str] = (),
     across: Sequence[str] = (),
@@ -50,7 +50,7 @@ def for_paper(
     """Return the tables.
 
     Args:
-        report: With the compared settings and the names for print.
+        report: The report, with the compared settings and the display names.
         columns: Metrics; by default the accuracies, or else a loss, and what the runs cost; the
             first of these with `across`.
         across: Settings with a column for each of their values, and `client`.
@@ -62,10 +62,10 @@ def for_paper(
     groups, design, tuned = report.shown, report.design, report.tuned
     scores = Finals(groups).scores
     if CLIENT in across and CLIENT not in groups[0].settings:
-        groups = _by_client(groups, columns)
+        groups = _build_client_groups(groups, columns)
         scores = ["auc" if "auc" in predicted_metrics(groups) else "accuracy"]
     finals, rows = Finals(groups, report.target), [group.settings for group in groups]
-    contest = contest_of(rows, design.compared)
+    contest = split_comparison_keys(rows, design.compared)
     of_regions = [key for key in REGION_COSTS if key in costs_of(groups)]
     metrics = columns or (scores[:1] if across else [*scores, *COSTS, *of_regions])
     shown = finals, metrics, contest
@@ -84,7 +84,7 @@ def for_paper(
         keys = " and ".join(design.names.keys([*tuned.chosen[0]]).values())
         notes.append(f"Each result uses the {keys} with the best {design.names.metric(tuned.by)}.")
         biased = "This selection used test examples, so the results are optimistically biased."
-        notes += [biased] * is_of_test(tuned.by)
+        notes += [biased] * is_test_metric(tuned.by)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes += report.below
     paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
@@ -112,8 +112,8 @@ def _length_notes(groups: list[Group], contest: ComparisonKeys) -> list[str]:
     return []
 
 
-def _by_client(groups: list[Group], columns: Sequence[str]) -> list[Group]:
-    parts, scores = by_client(groups), predicted_metrics(groups)
+def _build_client_groups(groups: list[Group], columns: Sequence[str]) -> list[Group]:
+    parts, scores = split_by_client(groups), predicted_metrics(groups)
     if len({part.settings[CLIENT] for part in parts}) < 2:
         raise ValueError(
             "--across client needs classification runs that are tested on each of 2 to 20 clients"

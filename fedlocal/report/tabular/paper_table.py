@@ -10,8 +10,8 @@ import pandas as pd
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
-    contest_of,
-    served_notes,
+    describe_shared_groups,
+    split_comparison_keys,
     values_of,
 )
 from fedlocal.report.analysis.final_metrics import Finals, direction
@@ -22,7 +22,7 @@ from fedlocal.report.printing import PLAIN, VARIANT, Names, column
 from fedlocal.report.tabular.tables import to_latex, to_markdown
 from fedlocal.utils.escaping import markdown, visible
 
-# Units with their sizes; a column takes the first one of which its largest value has enough.
+# (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
 OF_BYTES = (("GB", 1e9, 1), ("MB", 1e6, 1), ("kB", 1e3, 1), ("B", 1.0, 0))
 OF_TIME = (("hours", 3600.0, 3), ("minutes", 60.0, 5), ("seconds", 1.0, 0))
 UNITS = {
@@ -34,7 +34,7 @@ UNITS = {
     "sim_seconds": ("simulated {}", OF_TIME),
 }
 OF_TARGET = {"bytes": ("{}", OF_BYTES), "seconds": ("simulated {}", OF_TIME)}
-# More columns have narrow spaces between them in LaTeX.
+# LaTeX tables with more columns than this get narrower column spacing.
 ROOMY = 8
 BOLD = "Bold: the best mean{}, and all means down to the worst one whose difference from the best"
 BOLD += " has a 95% interval that includes 0."
@@ -44,10 +44,10 @@ class PaperTable(NamedTuple):
     """Texts of a table.
 
     Attributes:
-        texts: With headings.
-        best: Whether each of them is bold.
-        notes: Sentences below it.
-        breaks: Rows with which another condition begins.
+        texts: Text of each cell, with column headings.
+        best: Whether each cell is bold.
+        notes: Sentences below the table.
+        breaks: Indices of the rows that start a new condition.
         results: Number of result columns, which follow the columns of settings.
     """
 
@@ -71,7 +71,7 @@ class PaperTable(NamedTuple):
         return above + table
 
     def write(self, file: Path) -> None:
-        """Write the table as the name of the file says; see `check_file`."""
+        """Write the table in the format given by the file's suffix; see `check_file`."""
         file.write_text(self.markdown() if file.suffix == ".md" else self.latex(), encoding="utf-8")
 
 
@@ -102,7 +102,7 @@ def paper_table(
         unranked: Columns that are not measured, such as predictions, and so have no best row.
     """
     rows = [dict(row) for row in settings]
-    blocks = contest_of(rows).blocks(rows)
+    blocks = split_comparison_keys(rows).blocks(rows)
     samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
     signs = {key: 0 if key in unranked else direction(key) for key in samples}
     columns = [_column(key, signs[key], some, blocks, PLAIN) for key, some in samples.items()]
@@ -122,7 +122,7 @@ def sweep_table(
     Args:
         finals: The results.
         metrics: Their columns.
-        contest: Keys of the methods, and of the conditions within which one is the best.
+        contest: Keys of the methods, and of the conditions within which they are ranked.
         across: Settings with a column for each of their values.
         names: Display names.
 
@@ -206,7 +206,7 @@ def unit_of(
 
 
 def best_of(samples: Sequence[Sample], sign: int) -> int | None:
-    """Return the place of the best mean; None if no run has one, or `sign` is 0."""
+    """Return the index of the best mean; None if no sample is eligible, or `sign` is 0."""
     able = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
     return max(able, key=lambda at: sign * samples[at].mean) if able and sign else None
 
@@ -230,12 +230,12 @@ def _column(
     best = [False] * len(samples)
     for block in blocks:
         printed = [numbers[at].partition(" ")[0] for at in block]
-        for at in _bold([samples[at] for at in block], printed, sign):
+        for at in _find_bold_rows([samples[at] for at in block], printed, sign):
             best[block[at]] = True
     return Column(heading, [one.text or n for one, n in zip(samples, numbers, strict=True)], best)
 
 
-def _bold(samples: Sequence[Sample], printed: Sequence[str], sign: int) -> list[int]:
+def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int) -> list[int]:
     """Return the indices of the best mean and all means down to the worst that may equal it.
 
     The list is empty if all means print the same and no run has failed.
@@ -266,4 +266,4 @@ def _notes(
     costs = [one for key in metrics if finals.is_cost(key) for one in finals.of(key)]
     if any(one.text for one in costs):
         notes.append("If some runs miss the target, the cell shows how many runs reach it.")
-    return notes + served_notes(groups, names)
+    return notes + describe_shared_groups(groups, names)

@@ -106,11 +106,11 @@ def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTab
         {heads[key]: names.value(key, text) for key, text in row.items()}
         | {
             "source": one.result.source,
-            "statistic": _described(one.result, names),
+            "statistic": _describe_statistic(one.result, names),
             "runs": str(one.group.size),
-            "ours": _ours(one),
-            "published": _with_deviation(one.result.value, one.result.std, _digits(one.result)),
-            "difference": _difference(one),
+            "ours": _format_our_result(one),
+            "published": _format_mean(one.result.value, one.result.std, _digits(one.result)),
+            "difference": _format_difference(one),
         }
         for row, one in zip(settings, comparisons, strict=True)
     ]
@@ -153,7 +153,7 @@ def _is_percent(result: PublishedResult) -> bool:
     return "accuracy" in result.metric and result.statistic != "rounds_to_target"
 
 
-def _described(result: PublishedResult, names: Names) -> str:
+def _describe_statistic(result: PublishedResult, names: Names) -> str:
     metric = names.metric(result.metric)
     if result.statistic == "rounds_to_target":
         return f"rounds to {metric} {result.target:g}"
@@ -166,13 +166,13 @@ def _digits(result: PublishedResult) -> int:
     return max(len(as_text(result.value).partition(".")[2]), int(_is_percent(result)))
 
 
-def _with_deviation(mean: float, std: float | None, digits: int) -> str:
+def _format_mean(mean: float, std: float | None, digits: int) -> str:
     return f"{mean:.{digits}f}" + ("" if std is None or isnan(std) else f" ± {std:.{digits}f}")
 
 
-def _ours(one: Comparison) -> str:
+def _format_our_result(one: Comparison) -> str:
     if not isnan(one.mean):
-        return _with_deviation(one.mean, one.std, _digits(one.result))
+        return _format_mean(one.mean, one.std, _digits(one.result))
     if any(run.diverged for run in one.group.runs):
         return "diverged"
     if one.result.statistic == "rounds_to_target":
@@ -180,7 +180,7 @@ def _ours(one: Comparison) -> str:
     return "-"
 
 
-def _difference(one: Comparison) -> str:
+def _format_difference(one: Comparison) -> str:
     if one.record["changed"]:
         return f"changed: {', '.join(one.record['changed'])}"
     return "-" if isnan(one.difference) else f"{one.difference:+z.{_digits(one.result)}f}"

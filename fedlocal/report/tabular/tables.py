@@ -30,7 +30,7 @@ RESULTS = (
     "wall_seconds",
 )
 DEVIATION = "_std"
-# Characters of a heading that always stay in one line.
+# Headings of up to this many characters are never wrapped.
 NARROWEST = 14
 
 
@@ -86,7 +86,7 @@ def result(run: FinishedRun, key: str) -> Any:
 def means(columns: dict[str, list[Any]]) -> dict[str, float | None]:
     """Compute mean and sample standard deviation of each column; None where a value is missing.
 
-    Both have six digits, and whole numbers all of theirs.
+    Both are rounded to six significant digits, but keep all digits before the decimal point.
 
     >>> means({"loss": [1.0, 4.0], "acc": [0.5, None]})
     {'loss': 2.5, 'loss_std': 2.12132, 'acc': None, 'acc_std': None}
@@ -94,16 +94,16 @@ def means(columns: dict[str, list[Any]]) -> dict[str, float | None]:
     row: dict[str, float | None] = {}
     for key, values in columns.items():
         defined = bool(values) and None not in values
-        # A seed that diverged has no number, and so the mean has none.
+        # A diverged seed has no finite value, so the mean is nan.
         numbers = np.array(values if defined else [], dtype=float)
         numbers = np.where(np.isfinite(numbers), numbers, nan)
-        row[key] = _rounded(np.mean(numbers)) if defined else None
+        row[key] = _round_value(np.mean(numbers)) if defined else None
         several = defined and len(numbers) > 1
-        row[key + DEVIATION] = _rounded(numbers.std(ddof=1)) if several else None
+        row[key + DEVIATION] = _round_value(numbers.std(ddof=1)) if several else None
     return row
 
 
-def _rounded(value: float | np.floating[Any]) -> float:
+def _round_value(value: float | np.floating[Any]) -> float:
     return float(f"{value:.0f}" if abs(value) >= 1e6 else f"{value:.6g}")
 
 
@@ -112,20 +112,22 @@ def seeds(group: Group) -> str:
     return " ".join(dict.fromkeys(str(run.summary.get("seed", "")) for run in group.runs)).strip()
 
 
-def for_reading(table: pd.DataFrame) -> pd.DataFrame:
+def format_table(table: pd.DataFrame) -> pd.DataFrame:
     """Return the nonempty columns as text, each mean with its deviation; see `printing.column`."""
     deviations = [key for key in table if key.removesuffix(DEVIATION) in table.columns.drop(key)]
-    text = table.drop(columns=deviations).map(short)
+    text = table.drop(columns=deviations).map(format_cell)
     for key in deviations:
         means = table[key.removesuffix(DEVIATION)]
         pairs = zip(means, table[key], strict=True)
         texts = column([(nan if x is None else x, nan if one is None else one) for x, one in pairs])
-        text[means.name] = [short(x) if t == "-" else t for x, t in zip(means, texts, strict=True)]
+        text[means.name] = [
+            format_cell(x) if t == "-" else t for x, t in zip(means, texts, strict=True)
+        ]
     return text.loc[:, (text != "").any()]
 
 
-def short(value: Any) -> str:
-    """Return a cell as text of four digits; whole numbers keep all of theirs."""
+def format_cell(value: Any) -> str:
+    """Format a cell with four significant digits, keeping all digits before the decimal point."""
     if not isinstance(value, float):
         return "" if value is None else str(value)
     # A mean of bytes may have a fraction.
@@ -148,7 +150,7 @@ def write_csv(table: pd.DataFrame, path: Path) -> None:
 def write_table(table: pd.DataFrame, read: pd.DataFrame, stem: Path) -> None:
     """Write a table with full precision as .csv, and its texts as .md and .tex.
 
-    The .tex file leaves out the columns in which all of several rows are alike, and names them.
+    With several rows, the .tex file omits constant columns and lists them in a comment.
     """
     write_csv(table, stem.with_suffix(".csv"))
     stem.with_suffix(".md").write_text(to_markdown(read), encoding="utf-8")
@@ -159,7 +161,7 @@ def write_table(table: pd.DataFrame, read: pd.DataFrame, stem: Path) -> None:
 
 
 def to_markdown(table: pd.DataFrame, bold: pd.DataFrame | None = None) -> str:
-    """Return a table of texts in Markdown: numbers to the right.
+    """Return a table of texts in Markdown, with numbers right-aligned.
 
     Args:
         table: The texts.
@@ -179,7 +181,7 @@ def to_latex(
     breaks: Container[int] = (),
     for_print: bool = False,
 ) -> str:
-    r"""Return a table of texts as a tabular with booktabs rules: numbers to the right.
+    r"""Return a table of texts as a tabular with booktabs rules, with numbers right-aligned.
 
     Args:
         table: The texts.
@@ -194,7 +196,7 @@ def to_latex(
     ):
         cells[name] = cells[name].str.replace(r"(?<![\w.])-(?=\d)", "$-$", regex=True)
     heads = [
-        _stacked(str(name), max(NARROWEST, *map(len, texts)), place)
+        _wrap_heading(str(name), max(NARROWEST, *map(len, texts)), place)
         if for_print
         else latex(str(name))
         for (name, texts), place in zip(table.items(), places, strict=True)
@@ -209,8 +211,8 @@ def to_latex(
     ])  # fmt: skip
 
 
-def _stacked(heading: str, width: int, place: str) -> str:
-    """Return a heading for LaTeX, with a line for each part if it is wider than so many signs."""
+def _wrap_heading(heading: str, width: int, place: str) -> str:
+    """Return a LaTeX heading, split at commas and wrapped if it exceeds `width` characters."""
     parts = heading.strip().split(", ") if len(heading) > width else [heading]
     whole = {"break_long_words": False, "break_on_hyphens": False}
     lines = [latex(line) for part in parts for line in wrap(part, width, **whole)]  # type: ignore[arg-type]

@@ -21,7 +21,7 @@ GRID = {
     "zeroline": False,
     "ticks": "outside",
     "automargin": True,
-    # On logarithmic axes, too, whole numbers in place of their first digits, which few have room.
+    # Print full numbers, not leading digits, on logarithmic axes too; only a few such ticks fit.
     "tickformat": "~g",
     "nticks": 5,
 }
@@ -33,7 +33,7 @@ LAYOUT = {
     "hoverlabel": {"namelength": -1},
     "showlegend": False,
 }
-# More arrow heads, and names of nodes, cannot be told apart.
+# More arrowheads or node labels than these are unreadable.
 MAX_HEADS, MAX_NAMES = 300, 60
 GAP = (
     "The spectral gap is the fraction of the nodes' disagreement that one gossip round"
@@ -47,7 +47,7 @@ class Chart(NamedTuple):
     Attributes:
         name: Text in the menu.
         data: Traces, as plotly documents them.
-        layout: Layout besides that of all charts.
+        layout: Layout entries in addition to the shared `LAYOUT`.
         caption: Text below the figure.
     """
 
@@ -70,7 +70,7 @@ def as_json(charts: Sequence[Chart]) -> Any:
 
 
 def pack_numbers(values: ArrayLike) -> dict[str, str]:
-    """Return numbers as plotly reads them in base64, with the seven digits of 32 bits."""
+    """Encode numbers as a base64 float32 array for plotly, which keeps about seven digits."""
     return {"dtype": "f4", "bdata": b64encode(np.asarray(values, "<f4").tobytes()).decode()}
 
 
@@ -79,15 +79,15 @@ def partition_charts(runs: list[FinishedRun]) -> list[Chart]:
     found = summarise_partitions(runs)
     left = len(found) - MAX_PICTURES
     more = f" {left} further partitions are left out of this page." if left > 0 else ""
-    return [chart for one in found[:MAX_PICTURES] for chart in _partition(one, more)]
+    return [chart for one in found[:MAX_PICTURES] for chart in _chart_partition(one, more)]
 
 
 def graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
     """Return the distinct graphs, their nodes on a circle."""
-    return [_graph(one) for one in pictures]
+    return [_chart_graph(one) for one in pictures]
 
 
-def _partition(one: PartitionSummary, more: str) -> list[Chart]:
+def _chart_partition(one: PartitionSummary, more: str) -> list[Chart]:
     several = (
         "No two clients hold the same example."
         if one.shared is None
@@ -95,7 +95,7 @@ def _partition(one: PartitionSummary, more: str) -> list[Chart]:
     )
     note = f" {one.note}." if one.note else ""
     caption = f"{one.total} clients. {several}{note}{more}"
-    clients = _numbered("client", one.total)
+    clients = _build_integer_axis("client", one.total)
     down = clients | {"autorange": "reversed"}
     before = f"{one.label}: " if one.label else ""
     if one.counts.shape[1] == 1:
@@ -108,7 +108,7 @@ def _partition(one: PartitionSummary, more: str) -> list[Chart]:
             "reversescale": True,
             "hovertemplate": "client %{y}, class %{x}: %{z} examples<extra></extra>",
         }
-        layout = {"xaxis": _numbered("class", one.counts.shape[1]), "yaxis": down}
+        layout = {"xaxis": _build_integer_axis("class", one.counts.shape[1]), "yaxis": down}
         charts = [Chart(f"{before}examples of each class", [counts], layout, caption)]
     if one.shared is not None:
         shares = _cells(one.shared.round(3), "Viridis", "share", 144) | {
@@ -136,17 +136,17 @@ def _cells(values: np.ndarray, colours: str, unit: str, most: int) -> dict[str, 
     }
 
 
-def _numbered(name: str, count: int) -> dict[str, Any]:
-    """Return an axis of whole numbers, each of them where there are few."""
+def _build_integer_axis(name: str, count: int) -> dict[str, Any]:
+    """Return an integer axis, with a tick at every integer if there are at most 20."""
     steps = {"dtick": 1, "tick0": 0} if count <= 20 else {}
     hidden = {"zeroline": False, "showgrid": False, "automargin": True}
     return {"title": {"text": name}, "tickformat": "d", **hidden, **steps}
 
 
-def _graph(one: GraphPicture) -> Chart:
+def _chart_graph(one: GraphPicture) -> Chart:
     ends = one.nodes[one.links]
     first, second = ends[:, 0], ends[:, 1]
-    # Lines of one trace are apart where a point is missing.
+    # A nan point separates the line segments of one trace.
     lines = np.stack([first, second, np.full_like(first, np.nan)], axis=1).reshape(-1, 2)
     many = len(ends) > MAX_HEADS
     links = _trace(lines, mode="lines", line={"color": "#8b949e", "width": 0.5 if many else 1.3})

@@ -22,11 +22,11 @@ from fedlocal.report.runs import Group
 from fedlocal.report.webpage.page_charts import GRID, Chart, pack_numbers
 from fedlocal.utils.escaping import html, visible
 
-# Panels in a row, which a phone has room for, and the pixels of a row.
+# Panels per row, few enough to fit a phone screen, and the height of a row in pixels.
 COLUMNS, HIGH = 2, 190
 # More points cannot be seen, and make the page slow.
 MAX_POINTS = 500
-# Those of curves.png, as plotly and SVG write them.
+# The dash patterns of curves.png, in the notation of plotly and SVG.
 DASHES = ("solid", "8px,4px", "2px,3px", "8px,3px,2px,3px", "10px,2px,2px,2px,2px,2px")
 BAND = (
     "Line: mean over the n seeds of a configuration, at the rounds in which every seed has a"
@@ -60,7 +60,7 @@ def lines_of(groups: list[Group], design: Design = USUAL) -> list[Line]:
 
 
 def entries_of(lines: list[Line]) -> list[Line]:
-    """Return the lines of the legend, each of which stands for one in every panel."""
+    """Return the legend entries; each represents the matching line in every panel."""
     return [*dict.fromkeys(Line(*line[:-1]) for line in lines)]
 
 
@@ -76,9 +76,9 @@ def curve_charts(groups: list[Group], design: Design = USUAL) -> list[Chart]:
 
 
 def first_charts(groups: list[Group], charts: list[Chart]) -> list[int]:
-    """Return the places of the charts that the page opens with: accuracy and loss.
+    """Return the indices of the charts that the page opens with: accuracy and loss.
 
-    They go by local steps, as rounds of different H are different amounts of work.
+    Their x axis is local steps, because rounds with different H are different amounts of work.
     """
     known = metrics_of(groups)
     wanted = [key for key in (accuracy_of(groups), "train_loss", "local_loss") if key in known]
@@ -96,7 +96,7 @@ def _chart(groups: list[Group], lines: list[Line], metric: str, label: str, axis
     values = [value for one in found for value in one.mean]
     log_x = is_wide([one.x[-1] for one in found if one.x], 8)
     log_y = "loss" in metric and is_wide(values, 3)
-    # A logarithmic axis has no place for the edge of a band below 0.
+    # A logarithmic axis cannot show a band's edge below 0.
     floor = min(filter(isfinite, values)) / 10 if log_y else -inf
     data: list[dict[str, Any]] = []
     panels = [title for _, title in sorted({line.panel for line in lines})]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pandas as pd
 
 from fedlocal.report.analysis.comparable import accuracy_of
-from fedlocal.report.analysis.comparison_keys import contest_of, values_of
+from fedlocal.report.analysis.comparison_keys import split_comparison_keys, values_of
 from fedlocal.report.analysis.final_metrics import direction
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
@@ -19,7 +19,7 @@ from fedlocal.report.figures.heat_maps import HeatMap, color_map, heat_maps
 from fedlocal.report.overrides import UNFINISHED, short_names, varied_keys
 from fedlocal.report.printing import column, name_of
 from fedlocal.report.report import Report
-from fedlocal.report.tabular.tables import DEVIATION, RESULTS, for_reading, is_numeric
+from fedlocal.report.tabular.tables import DEVIATION, RESULTS, format_table, is_numeric
 from fedlocal.utils.escaping import html
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ MEGABYTES = {
     "region_uplink_bytes": "regions' MB up",
     "region_downlink_bytes": "regions' MB down",
 }
-# A column of the costs is an accuracy that at least this share of the settings reach.
+# For each fraction, cost tables show the best accuracy that this fraction of the groups reach.
 SHARES = (0.25, 0.5, 0.75, 1.0)
 
 
@@ -65,18 +65,18 @@ def result_table(table: pd.DataFrame, left_out: list[str], name: str) -> str:
         for key in (*MEGABYTES, *(f"{key}{DEVIATION}" for key in MEGABYTES))
         if key in table
     }
-    read = for_reading(table.assign(**scaled)).drop(columns=left_out, errors="ignore")
+    read = format_table(table.assign(**scaled)).drop(columns=left_out, errors="ignore")
     heads = short_names(list(read)) | MEGABYTES
-    return _styled(read, [heads[key].replace("_", " ") for key in read], name).to_html()
+    return _style_table(read, [heads[key].replace("_", " ") for key in read], name).to_html()
 
 
 def text_table(texts: pd.DataFrame, name: str) -> str:
     """Return a table of texts; `name` distinguishes the tables of the page."""
-    return _styled(texts, [*map(str, texts)], name).to_html()
+    return _style_table(texts, [*map(str, texts)], name).to_html()
 
 
 def target_tables(report: Report) -> Target | None:
-    """Return what the target and the accuracies of `SHARES` cost; None without a target.
+    """Tabulate the costs of the target and the accuracies of `SHARES`; None without a target.
 
     The settings that reach the target for the fewest bytes come first.
     """
@@ -89,7 +89,7 @@ def target_tables(report: Report) -> Target | None:
     lower = [one for one in reversed(levels) if one <= report.target]
 
     def cost(row: int) -> list[tuple[bool, float]]:
-        """Return the bytes until the target and the lower accuracies; last if a seed fails."""
+        """Return the sort key: bytes to the target, then to lower accuracies; misses sort last."""
         reached = [found[level][row] for level in lower]
         return [
             (one["reached"] != one["n"], inf if one["bytes"] is None else one["bytes"])
@@ -101,7 +101,7 @@ def target_tables(report: Report) -> Target | None:
     # Different values of H are compared here, too.
     rows = [group.settings for group in report.groups]
     compared = [key for key in report.design.compared if key in varied_keys(rows)]
-    conditions = {*contest_of(rows, compared).conditions} - {"H"}
+    conditions = {*split_comparison_keys(rows, compared).conditions} - {"H"}
     # An unfinished run is alone in its block.
     blocks = [
         str(row if rows[row].get(UNFINISHED) else values_of(rows[row], conditions)) for row in order
@@ -125,17 +125,17 @@ def heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     metrics = dict.fromkeys((report.metric, accuracy_of(report.groups), "train_loss", *RESULTS))
     maps = {metric: heat_maps(report.groups, report.heat, metric) for metric in metrics}
     return {
-        metric.replace("_", " "): _shaded(some, metric, direction(metric, report.groups))
+        metric.replace("_", " "): _render_heat_maps(some, metric, direction(metric, report.groups))
         for metric, some in maps.items()
         if metric == report.metric
         or len({cell.text for one in some for row in one.cells for cell in row if cell}) > 1
     }
 
 
-def _styled(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
-    """Return a table of texts, with numbers to the right."""
+def _style_table(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
+    """Return a table of texts, with numbers right-aligned."""
     texts = texts.set_axis(range(len(heads)), axis="columns")
-    # The print style of the page lets them go over several lines.
+    # Numbers do not wrap, except under the page's print style.
     right = [
         {"selector": "", "props": "text-align: right"},
         {"selector": "td", "props": "overflow-wrap: normal; white-space: nowrap"},
@@ -168,7 +168,7 @@ def _cost_table(
     within: Any = whole.groupby(pd.Series(blocks))
     least = (whole == within.transform("min")) & (within.transform("nunique") > 1)
     bold = least.map({True: "font-weight: bold", False: ""}.get)
-    style = _styled(texts, list(texts), f"cost_{key}")
+    style = _style_table(texts, list(texts), f"cost_{key}")
     return style.apply(lambda _: bold, axis=None, subset=list(bold)).to_html()
 
 
@@ -189,9 +189,9 @@ def _costs(rows: list[dict[str, Any]], key: str) -> list[str]:
     return [*map(text, rows, numbers)]
 
 
-def _shaded(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]]:
+def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]]:
     """Return title and table of each map, all colored on one scale; see `color_map`."""
-    # For pandas' annotations this is no frame.
+    # Typed as Any, because pandas' annotations do not accept a frame here.
     values: list[Any] = [
         pd.DataFrame([[cell.value if cell else nan for cell in row] for row in one.cells])
         for one in maps
@@ -204,9 +204,9 @@ def _shaded(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]
         heads = [f"{one.row_key} ↓  {one.column_key} →", *one.columns]
         shown.columns += 1
         colours = {"gmap": shown, "vmin": low, "vmax": high}
-        # Else a cell without a number is black.
+        # Without this, cells without a number are black.
         none = shown.isna().map({True: "background: none; color: inherit", False: ""}.get)
-        style = _styled(texts, heads, f"heat_{metric}_{place}")
+        style = _style_table(texts, heads, f"heat_{metric}_{place}")
         style.background_gradient(color_map(sign), axis=None, subset=list(shown), **colours)
         style.apply(lambda _, css=none: css, axis=None, subset=list(shown))
         tables.append((one.title, style.to_html()))

@@ -14,7 +14,7 @@ from fedlocal.utils.run_layout import PARTITION
 # More rows than this cannot be told apart.
 MAX_CLIENTS = 100
 MAX_PICTURES = 40
-# First parts of the keys that a partition depends on, which its label is made of.
+# Top-level keys that a partition depends on; they make up its label.
 DEPENDS_ON = ("K", "seed", "partition", "dataset")
 
 
@@ -47,7 +47,7 @@ class PartitionSummary(NamedTuple):
 
 
 def summarise_partitions(runs: list[FinishedRun]) -> list[PartitionSummary]:
-    """Summarize the distinct partitions of the runs, but for those without a file."""
+    """Summarize the distinct partitions of the runs, skipping runs without a partition file."""
     first: dict[str, FinishedRun] = {}
     for run in runs:
         if (run.folder / PARTITION).exists():
@@ -70,14 +70,14 @@ def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
     if not {"sizes", "label_histogram"} <= arrays.keys():
         return None
     sizes, counts = arrays["sizes"], arrays["label_histogram"]
-    # Left out where many clients share nothing.
+    # The file omits this matrix if there are many clients and they share no examples.
     overlap = arrays.get("overlap_matrix", np.zeros((0, 0), dtype=np.int64))
     shapes = sizes.shape, counts.shape[:1], counts.ndim, overlap.shape
     whole = all(array.dtype.kind in "iu" for array in (sizes, counts, overlap))
     if not whole or shapes not in _shapes(sizes.size):
         raise ValueError(f"{path}: sizes, label_histogram and overlap_matrix do not fit together")
     total = len(sizes)
-    clients = evenly(total, MAX_CLIENTS)
+    clients = subsample_indices(total, MAX_CLIENTS)
     between = overlap.sum() - np.trace(overlap)
     held = np.where(sizes > 0, sizes, np.nan)[clients, None]
     shared = overlap[np.ix_(clients, clients)] / held if between else None
@@ -90,10 +90,10 @@ def _shapes(count: int) -> tuple[Any, ...]:
     return tuple(((count,), (count,), 2, overlap) for overlap in ((count, count), (0, 0)))
 
 
-def evenly(count: int, most: int) -> NDArray[np.int64]:
+def subsample_indices(count: int, most: int) -> NDArray[np.int64]:
     """Return at most `most` of the numbers below `count`, in equal steps from 0.
 
-    >>> evenly(10, 4).tolist()
+    >>> subsample_indices(10, 4).tolist()
     [0, 3, 6, 9]
     """
     return np.arange(0, count, max(1, ceil(count / most)), dtype=np.int64)

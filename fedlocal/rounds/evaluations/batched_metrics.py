@@ -16,7 +16,7 @@ from fedlocal.objective.precision import comparable
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 
-# Numbers in the outputs of one part, unless a single example has more.
+# Maximum number of output elements per batch, unless a single example has more.
 NUMBERS = 1 << 24
 
 
@@ -27,7 +27,7 @@ def has_perplexity(objective: Objective) -> bool:
 
 
 def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
-    """Return whether loss and metrics of a set follow from those of its parts.
+    """Return whether the loss and metrics of a set can be accumulated over batches.
 
     Class weights and metrics are summed only in runs on token windows, whose sets may be huge.
     """
@@ -50,7 +50,7 @@ def part_size(
     batch_size: int,
     metrics: OwnMetrics,
 ) -> int | None:
-    """Return the size of the parts of a set that `can_be_summed`; None if it is scored whole."""
+    """Return the batch size for a set that `can_be_summed`; None if it is scored whole."""
     if len(inputs) < 2:
         return None
     first = objective.output(x, local, inputs[:1], ())
@@ -58,10 +58,10 @@ def part_size(
     if len(inputs) <= size or first.dim() <= objective.y.dim():
         return None
     if metrics.metrics and first.shape[-1] == 1:
-        # To metrics, targets with a single score each are labels, which are not counted by class.
+        # Metrics treat targets with a single score each as labels, which have no per-class counts.
         return None
     size = min(size, batch_size)
-    # A model may look at the number of its examples, and change during a run.
+    # A model's output may depend on the batch size, and this may change during a run.
     if first.isfinite().any() and not agree(
         first, objective.output(x, local, inputs[: max(size, 2)], ())[:1]
     ):

@@ -17,9 +17,9 @@ from fedlocal.utils.escaping import visible
 
 # Seconds between two updates of a notebook.
 INTERVAL = 0.2
-# Seconds between two lines of a log, at least, and as a share of the run so far.
+# Minimum time between two log lines: in seconds, and as a fraction of the elapsed time.
 QUIET, SHARE = 10.0, 0.02
-# Characters of a run's name in a log.
+# Maximum length of a run's name in a log line.
 LONGEST = 60
 
 
@@ -93,7 +93,7 @@ class ProgressBar(Callback):
 class Log(Callback):
     """Prints a log line when a round ends, unless the previous line was printed recently.
 
-    Of concurrent runs, as in a stacked sweep, the first one prints for all.
+    Among concurrent runs, as in a stacked sweep, only the first prints, on behalf of all.
     """
 
     _going: ClassVar[list["Log"]] = []

@@ -22,7 +22,7 @@ from fedlocal.data.tables.notation import Notation, with_names
 from fedlocal.data.tables.overview import overview_here
 from fedlocal.data.tables.preparation import COLUMNS, Preparation, read_preparation
 from fedlocal.data.tables.public import Public
-from fedlocal.data.tables.schema_check import say_losses
+from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import check_columns, located
 from fedlocal.data.tables.splits import groups_of
 from fedlocal.data.tables.target import Target
@@ -70,7 +70,7 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
     frame = sheet.frame[known]
     with located([sheet]):
         x, y = made.encoded(frame), torch.from_numpy(made.target.encode(frame[goal]))
-    say_losses(sheet._replace(frame=frame), made)
+    log_schema_warnings(sheet._replace(frame=frame), made)
     if group is None:
         for line in say_groups(frame, [name for name in frame if name != goal], None):
             log.warning("%s: %s", path, line)
