@@ -13,10 +13,25 @@ from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.runtime.stacked.scheduling import T, in_turns
 from fedlocal.utils.interrupt import Interrupted
 
-# Runs of one batch agree in these; in everything else they may differ.
+# A batch computes the local steps of all its runs with the objective of the first one. Every
+# top-level key that changes the objective or its execution must therefore be the same.
 SAME = (
     "model", "loss", "dataset", "augment", "precision", "clip_norm", "dtype", "device", "runtime",
     "accumulate",
+)  # fmt: skip
+# All other top-level keys and groups.
+MAY_DIFFER = (
+    # These give components or examples, which `SweepBatcher` compares itself.
+    "strategy", "uplink", "downlink", "period", "rate", "outer_rate", "inner", "correction",
+    "mixing", "sampling", "companion", "lr", "H", "attack", "partition", "seed",
+    # `join_stack` and the stacked launcher compare these.
+    "privacy", "deterministic",
+    # Each run plans its own cohorts and mini-batches.
+    "K", "steps", "rounds", "batch_size", "participation", "clock", "faults", "deadline",
+    "availability",
+    # Local steps do not read these.
+    "guard", "evaluate", "metrics", "diagnostics", "goal", "checkpoint", "spill", "tracking",
+    "callbacks", "name", "baselines", "experiment",
 )  # fmt: skip
 
 
@@ -26,7 +41,7 @@ def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
     if job.engine is not None or not isinstance(runtime, Vmapped):
         return job
     key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in SAME}
-    # Its noise may follow from the number of rounds.
+    # The noise may follow from the number of rounds, so equal settings do not suffice.
     key["privacy"] = repr(job.simulation.objective.private)
     batched = BatchedRuntime(runtime, job.simulation.objective, key, name)
     return replace(job, simulation=replace(job.simulation, runtime=batched))

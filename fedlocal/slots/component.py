@@ -18,8 +18,8 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
         batched_fields: Names of numeric fields that client-side code never branches on: it only
             computes with them, or does not read them. Runs of a batched sweep that differ in these
             fields share a batch, in which each field is a scalar tensor with the run's own value.
-        switches: Optional capability flags, which few components change. New flags are added here,
-            and not as new members of the base classes.
+        switches: Optional capability flags, which few components change. This released tuple gains
+            no flags; a new capability is a base class in `fedlocal.slots.capabilities`.
     """
 
     batched_fields: ClassVar[tuple[str, ...]] = ()

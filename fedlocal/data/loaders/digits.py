@@ -40,7 +40,9 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
     train, test = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
     sets = x[train], y[train], x[test], y[test]
     scaling = None if flat else Pixels((_MEAN,), (_STD,))
-    return ScaledImages("digits", *sets, num_classes=10, set_aside=("test",), scaling=scaling)
+    return ScaledImages(
+        "digits", *sets, num_classes=10, learnt=(), set_aside=("test",), scaling=scaling
+    )
 
 
 @cache

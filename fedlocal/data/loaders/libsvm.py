@@ -90,6 +90,7 @@ def libsvm(
         "libsvm",
         *(inputs[train], y[train], inputs[tested], y[tested]),
         num_classes=None if numbers else len(classes),
+        learnt=(),
         set_aside=("test",) if test is None else (),
         vocabulary=Vocabulary(classes=() if numbers else [str(int(one)) for one in classes]),
     )

@@ -122,6 +122,8 @@ def npz(
         test_client_ids=arrays.get("test_client_ids"),
         client_names=client_names if "client_ids" in arrays else None,
         vocabulary=Vocabulary(classes=(class_names or ()) if classes else ()),
+        learnt=(),
+        set_aside=(),
     )
     return normalized(with_test_merged(data) if merge_test else data, normalize)
 

@@ -71,6 +71,8 @@ def quadratic(
         num_classes=None,
         client_ids=np.repeat(np.arange(num_clients), examples_per_client),
         optimum=torch.from_numpy(optimum),
+        learnt=(),
+        set_aside=(),
     )
 
 

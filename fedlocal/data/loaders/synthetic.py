@@ -79,6 +79,7 @@ def synthetic(
         NUM_CLASSES,
         client_ids=owners[0],
         test_client_ids=owners[1],
+        learnt=(),
         set_aside=("test",),
     )
 

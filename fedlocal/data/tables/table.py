@@ -246,6 +246,8 @@ def csv(
         client_ids=None if rows.owners is None else rows.owners[train],
         test_client_ids=None if other.owners is None else other.owners[tested],
         client_names=None if rows.owners is None else rows.names,
+        # `prepared` adds the statistics.
+        learnt=(),
         set_aside=("test",) if test is None else (),
         ties=None if ties is None else ties.take(train),
         draft=draft,

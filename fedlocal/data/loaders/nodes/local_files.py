@@ -111,7 +111,9 @@ def read_local(
     targets, count, found = _targets(path, y, names, num_classes)
     preparation = replace(made, target=Target(made.target.name, found))
     # Its checks are those of any dataset: finite numbers, lengths, indices below num_classes.
-    return Dataset(str(path), x, targets, None, None, count, preparation=preparation)
+    return Dataset(
+        str(path), x, targets, None, None, count, preparation=preparation, learnt=(), set_aside=()
+    )
 
 
 def _class_names(path: Path, classes: str | Path | Sequence[str] | None) -> list[str] | None:

@@ -82,6 +82,7 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
         *(None, None, count),
         preparation=replace(made, notation=made.notation | Notation(units=sheet.units)),
         learnt=made.learnt,
+        set_aside=(),
         ties=Ties(groups_of(frame[group])) if group in frame else None,
         overview=overview_here(frame, made.target, [c.name for c in made.columns], group),
     )

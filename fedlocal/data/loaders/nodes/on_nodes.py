@@ -144,6 +144,7 @@ def on_nodes(
         here=() if mine is None else (own_client,),
         preparation=None if shared is None else replace(shared, learnt=told),
         learnt=told,
+        set_aside=(),
         ties=_ties(counts, own_client, mine, tested),
         overview=None if mine is None else mine.overview,
     )

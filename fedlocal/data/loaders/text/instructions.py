@@ -112,6 +112,7 @@ def instructions(
         client_ids=None if client is None else owners[rows],
         test_client_ids=None if client is None or (owners[tested] < 0).any() else owners[tested],
         client_names=None if client is None else names,
+        learnt=(),
         set_aside=("test",) if test is None else (),
         vocabulary=Vocabulary.of_tokenizer(tokenizer, chat.tokenizer.get_vocab()),
     )

@@ -77,6 +77,7 @@ def femnist(
         pixels=UNIT,
         test_client_ids=owners[test],
         client_names=names,
+        learnt=(),
         set_aside=("test",),
         vocabulary=Vocabulary(classes=_CLASSES),
     )

@@ -94,6 +94,7 @@ def imagefolder(
         client_ids=train.client_ids if clients else None,
         test_client_ids=test.client_ids if clients else None,
         client_names=train.clients if clients else None,
+        learnt=(),
         set_aside=() if parts else ("test",),
         vocabulary=Vocabulary(classes=train.classes),
     )

@@ -95,6 +95,8 @@ def _load(
         num_classes=len(classes),
         pixels=pixels,
         vocabulary=Vocabulary(classes=classes),
+        learnt=(),
+        set_aside=(),
     )
 
 

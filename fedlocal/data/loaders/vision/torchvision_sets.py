@@ -149,7 +149,7 @@ def _dataset(
     standard = _STANDARD[name]
     pixels = constants_of(normalize, len(standard.mean)) or standard
     train, test = ((standardise(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in parts)
-    data = ScaledImages(name, *train, *test, num_classes, scaling=pixels)
+    data = ScaledImages(name, *train, *test, num_classes, scaling=pixels, learnt=(), set_aside=())
     return with_test_merged(data) if merge_test else data
 
 
