@@ -57,7 +57,7 @@ class StackedLauncher(LocalLauncher):
         return deterministic_of(self.config)
 
     def _job(self, number: int, overrides: Sequence[str], held: list[int]) -> JobReturn:
-        from fedlocal.cli.main import attempt
+        from fedlocal.cli.hydra_job import attempt
 
         assert self.hydra_context is not None and self.config is not None
         loader, callbacks = self.hydra_context.config_loader, self.hydra_context.callbacks

@@ -242,7 +242,7 @@ class LocalLauncher(BasicLauncher):
     def _run(self, jobs: Sequence[Job], held: list[int] | None = None) -> list[JobReturn]:
         """Run jobs together; `held` are the signals held back in a process of their own."""
         if held is not None:
-            from fedlocal.cli.main import attempt
+            from fedlocal.cli.hydra_job import attempt
 
             # Exit codes of a sweep's jobs are in its folder.
             self.task_function = lambda cfg: attempt(cfg, [], held)()

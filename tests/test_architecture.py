@@ -50,6 +50,7 @@ HYDRA = (
     "fedlocal/jobs/job_names.py",
     "fedlocal/cli/failures.py",
     "fedlocal/jobs/legacy_recipes.py",
+    "fedlocal/cli/hydra_job.py",
     "fedlocal/cli/main.py",
     "fedlocal/cli/slurm.py",
     "fedlocal/cli/sweep_size.py",

@@ -17,7 +17,7 @@ from fedlocal.models import convex
 from fedlocal.objective import construction
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.steps.trimming import TrimmedGradient
-from fedlocal.rounds import simulation
+from fedlocal.rounds import cohort_runner
 from fedlocal.rounds.client import Client
 from fedlocal.runtime import execution_plan
 from fedlocal.vectors.trees import leaves
@@ -29,7 +29,7 @@ def try_once() -> None:
         (construction, "_tried", _of_traits),
         (construction, "is_rowwise", lambda model, inputs: (_model(model), inputs.shape[1:])),
         (construction, "check_gradient", lambda objective, *_: _objective(objective)),
-        (simulation, "padding_is_exact", _of_padding),
+        (cohort_runner, "padding_is_exact", _of_padding),
         (execution_plan, "why_not_batched", _of_vmap),
     ):
         setattr(owner, name, _once(getattr(owner, name), key))

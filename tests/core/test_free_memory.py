@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from fedlocal.config.build import build
-from fedlocal.rounds import simulation
+from fedlocal.rounds import cohort_runner
 from fedlocal.utils import memory
 from tests.strategies_in_conf import composed
 
@@ -76,7 +76,7 @@ def test_large_blocks_are_kept_until_they_are_returned():
 @pytest.mark.parametrize(("free", "kept"), [(10**6, False), (10**12, True)])
 def test_large_blocks_are_kept_only_with_memory_to_spare(monkeypatch, free, kept):
     calls = []
-    monkeypatch.setattr(simulation, "LARGEST_BLOCK", 1000)
-    monkeypatch.setattr(simulation, "free_memory", lambda: free)
-    monkeypatch.setattr(simulation, "keep_large_blocks", lambda: calls.append(True))
+    monkeypatch.setattr(cohort_runner, "LARGEST_BLOCK", 1000)
+    monkeypatch.setattr(cohort_runner, "free_memory", lambda: free)
+    monkeypatch.setattr(cohort_runner, "keep_large_blocks", lambda: calls.append(True))
     assert build(composed("device=cpu")).simulation.cohort and any(calls) == kept

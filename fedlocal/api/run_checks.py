@@ -1,0 +1,91 @@
+"""Check that the model, the loss, the method and the clients of a run are compatible."""
+
+import logging
+
+from fedlocal.objective.context_argument import name_of
+from fedlocal.rounds.attacks import Attack, NoAttack
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Timing
+from fedlocal.slots.custom import find_custom
+from fedlocal.slots.hooks import Hooks
+from fedlocal.slots.sampling import cohort_size
+
+log = logging.getLogger(__name__)
+
+
+def check_run(sim: Simulation) -> None:
+    """Raise ValueError if the method cannot train this model with this loss."""
+    _check_buffers(sim)
+    _check_context(sim)
+    _check_pairs(sim)
+
+
+def check_cohorts(hooks: Hooks, count: int, participation: float, attack: Attack | None) -> None:
+    """Raise ValueError if the aggregation rule or the sampling rejects cohorts of this size."""
+    members = cohort_size(count, participation)
+    byzantine = () if attack is None or isinstance(attack, NoAttack) else attack.ids
+    hooks.check_cohort(members, len(byzantine) * members / count)
+    hooks.check_sampling(count, participation)
+
+
+def _check_buffers(sim: Simulation) -> None:
+    """Raise ValueError if the model's buffers cannot be averaged under the strategy."""
+    layout = sim.objective.layout
+    if sim.buffers == "personal" and not layout.buffers.names and not layout.personal.names:
+        log.warning("buffers=personal does nothing: the model's forward pass updates no buffer")
+    personal_layers = {name.rpartition(".")[0] for name in layout.personal.names}
+    split = [name for name in layout.buffers.names if name.rpartition(".")[0] in personal_layers]
+    if sim.buffers == "average" and split:
+        log.warning(
+            "%s is averaged over clients, but the other parameters of this layer are personal;"
+            " buffers=personal keeps both on the clients",
+            split[0],
+        )
+    if sim.averaged_buffers == ():
+        return
+    # Built-in rules take a vector of any length, which saves a model for each client.
+    x = sim.start if find_custom(sim.strategy.mixing) else sim.start[:1]
+    rows = len(sim.strategy.mixing.anchor(x, len(sim.clients)))
+    waits = sim.strategy.timing is not Timing.ASYNCHRONOUS
+    if has_own_models(sim) or rows > 1 or not waits:
+        first = layout.buffers.names[0]
+        mixing = type(sim.strategy.mixing).__name__
+        raise ValueError(
+            f"the model updates buffers such as {first} in its forward pass, and"
+            " buffers=average needs clients that all start a round from one model; with"
+            f" mixing={mixing} and timing={sim.strategy.timing.value} each client has a separate"
+            " model: use buffers=personal, buffers=frozen, or GroupNorm in place of BatchNorm"
+        )
+
+
+def check_private_accumulation(sim: Simulation) -> None:
+    """Raise ValueError if gradient accumulation is combined with per-example gradients."""
+    if sim.objective.private is not None and sim.objective.accumulate > 1:
+        raise ValueError(
+            f"accumulate={sim.objective.accumulate} would save no memory: privacy=example holds the"
+            " gradients of all examples of a batch; leave accumulate out, and lower batch_size"
+        )
+
+
+def _check_context(sim: Simulation) -> None:
+    """Raise ValueError if the loss reads client context during a gradient exchange."""
+    loss, correction = sim.objective.in_context, sim.strategy.correction
+    if loss is not None and correction.needs_gradient_exchange:
+        raise ValueError(
+            f"loss={name_of(loss)} reads client context that exists only during local steps, and"
+            f" correction={type(correction).__name__} exchanges gradients before them; use another"
+            " strategy, such as scaffold, or a loss of output and target alone"
+        )
+
+
+def _check_pairs(sim: Simulation) -> None:
+    """Warn if clients have too few examples for two disjoint mini-batches."""
+    least = 2 * sim.smallest_half
+    few = int((sim.clients.sizes < least).sum()) if sim.strategy.draws_pairs else 0
+    if few:
+        log.warning(
+            "%d of %d clients train on fewer than %d examples: the two mini-batches of each of"
+            " their steps are identical, and the global model may overfit to them",
+            *(few, len(sim.clients), least),
+        )

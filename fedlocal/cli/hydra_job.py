@@ -1,0 +1,194 @@
+"""Build and run the job that Hydra has configured, and turn its errors into exit codes.
+
+torch is imported when a job starts, so help, completion and most errors do not wait for it.
+"""
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hydra.core.hydra_config import HydraConfig
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.cli.failures import (
+    Diverged,
+    end_job,
+    tell,
+)
+from fedlocal.config.arguments import (
+    users_folders,
+)
+from fedlocal.config.compose import Composed, describe_run, filled_in, group_choices
+from fedlocal.config.errors import ConfigError
+from fedlocal.config.named_clients import assume_count, refers_to_partition
+from fedlocal.config.unused_settings import tell_unread
+from fedlocal.utils.interrupt import defer_signals
+from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.run_layout import ORIGIN, SUMMARY
+
+if TYPE_CHECKING:
+    from fedlocal.config.build import Job
+
+# Number of clients from which their preparation is announced. A million take up to ten seconds,
+# and longer with a partition scheme that draws one client after another.
+MANY = 200_000
+
+
+def attempt(
+    cfg: DictConfig, codes: list[int], held: list[int] | None = None, stacked: bool = False
+) -> Callable[[], float | None]:
+    """Prepare a job; return a function that runs it and returns None if either step fails.
+
+    Args:
+        cfg: See `prepare_job`.
+        codes: Gets the exit code of a job that fails.
+        held: See `prepare_job`.
+        stacked: See `prepare_job`.
+    """
+    conf = HydraConfig.get()
+
+    def result_of(step: Callable[[], Any]) -> Any:
+        try:
+            return step()
+        except Exception as error:
+            codes.append(end_job(conf, error))
+            return None
+
+    run = result_of(partial(prepare_job, cfg, held, stacked))
+    return partial(result_of, run) if run else lambda: None
+
+
+def prepare_job(
+    cfg: DictConfig, held: list[int] | None, stacked: bool
+) -> Callable[[], float | None]:
+    """Check one job; return a function that runs it and returns the goal's last metric value.
+
+    Args:
+        cfg: The job's configuration, which must be Hydra's current one.
+        held: Deferred signals of jobs that run together; None if the job defers them itself.
+        stacked: Whether the job is one of a stack.
+    """
+    from fedlocal.cli.stacked_sweep import join_stack
+    from fedlocal.config.build import build
+    from fedlocal.jobs.kept_settings import keep_settings, stored_reading
+    from fedlocal.jobs.run import run_without_files
+
+    add_import_path(HydraConfig.get().runtime.cwd)
+    for handler in logging.root.handlers if _get_sweep_name() is not None else ():
+        if type(handler) is logging.StreamHandler:
+            handler.addFilter(NOTICES)
+    folder = Path(HydraConfig.get().runtime.output_dir)
+    keep_settings(cfg, _fill_overrides(cfg), folder)
+    if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None and not get_rank():
+        tell(f"preparing {cfg.K:,} clients")
+    job = build(cfg, stored_reading(cfg, _fill_overrides(cfg), folder))
+    if job.simulation.train is None:
+        raise ConfigError(
+            f"dataset={_read_composition(cfg).choices['dataset']} needs SuperNodes that hold the"
+            " data; start it with fedlocal-deploy run, as docs/deployment.md says"
+        )
+    if get_rank():
+        return partial(run_without_files, job)
+    # After the build, so that no warning precedes the single line of a refusal.
+    tell_unread(*_read_composition(cfg))
+    description = describe_run(_read_composition(cfg))
+    if cfg.name and _get_sweep_name() is not None:
+        # Several jobs may have the same name.
+        description["name"] += f" {folder.name}"
+    if cfg.baselines is True and _get_sweep_name() is None and not (folder / ORIGIN).exists():
+        tell("baselines=true adds jobs to a sweep; give -m")
+    if stacked:
+        job = join_stack(job, description["config"], folder.name)
+    if job.engine is not None:
+        # Other processes compose the configuration again, and find the kept settings themselves.
+        folders = users_folders(HydraConfig.get().runtime.config_sources)
+        description["overrides"] = [
+            *description["overrides"],
+            *_find_partition_override(cfg),
+            *folders,
+        ]
+    return partial(_run, job, folder, description, _get_sweep_name(), held)
+
+
+def _run(
+    job: "Job",
+    folder: Path,
+    description: dict[str, Any],
+    sweep: str | None,
+    held: list[int] | None,
+) -> float | None:
+    from fedlocal.cli.job_output import print_result, print_setup
+    from fedlocal.jobs.run import run_job
+    from fedlocal.rounds.goal import larger_is_better
+    from fedlocal.runs.results.result_files import last, read_divergence
+
+    print_setup(job, description, sweep)
+    finished_at = _read_modification_time(folder / SUMMARY)
+    if job.engine is not None:
+        history = job.engine.run_job(job, folder, description, sweep)
+    else:
+        with defer_signals() if held is None else nullcontext(held) as signals:
+            history = run_job(job, folder, description, sweep, signals)
+    was_finished = finished_at == _read_modification_time(folder / SUMMARY)
+    name = print_result(job, folder, description, sweep, history, was_finished)
+    goal = job.simulation.goal
+    if reason := read_divergence(folder):
+        message = f"{name} ended after round {history[-1]['round']}: {reason}"
+        if sweep is None:
+            raise Diverged(message)
+        tell(message)
+        # A hyperparameter search continues with other values.
+        return -inf if larger_is_better(goal.column, goal.mode) else inf
+    return last(history, goal.column)
+
+
+def _read_modification_time(path: Path) -> int:
+    """Return when a file was written, in nanoseconds; 0 if there is none."""
+    return path.stat().st_mtime_ns if path.exists() else 0
+
+
+def get_rank() -> int:
+    """Return the index of this process among those of torchrun; only rank 0 writes files."""
+    return int(os.environ.get("RANK", "0"))
+
+
+def add_import_path(folder: str) -> None:
+    """Make the user's own files importable by `_target_`, in every process of a sweep."""
+    if folder not in sys.path:
+        sys.path.append(folder)
+
+
+def _read_composition(cfg: DictConfig) -> Composed:
+    conf = HydraConfig.get()
+    given: Any = OmegaConf.to_container(conf.overrides.task)
+    return Composed(cfg, filled_in(given, cfg), group_choices(conf.runtime.choices))
+
+
+def _fill_overrides(cfg: DictConfig) -> list[str]:
+    """Return the overrides of a job whose data may not have decided `K` yet."""
+    with assume_count(cfg):
+        return _read_composition(cfg).overrides
+
+
+def _find_partition_override(cfg: DictConfig) -> list[str]:
+    """Return the override for a partition that is chosen only by a reference to it.
+
+    The overrides that other processes get have values in place of references.
+    """
+    composed, task = _read_composition(cfg), HydraConfig.get().overrides.task
+    chosen = f"partition={composed.choices.get('partition')}"
+    is_needed = refers_to_partition(OmegaConf.create(task)) and chosen not in composed.overrides
+    return [chosen] if is_needed else []
+
+
+def _get_sweep_name() -> str | None:
+    """Return the folder name of the sweep, None for a single run."""
+    conf = HydraConfig.get()
+    return "/".join(Path(conf.sweep.dir).parts[-2:]) if conf.mode == RunMode.MULTIRUN else None

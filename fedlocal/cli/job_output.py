@@ -1,0 +1,86 @@
+"""Print what the command shows before and after the rounds of a job."""
+
+from pathlib import Path
+from typing import Any
+
+from fedlocal.config.build import Job
+from fedlocal.config.run_banner import print_first_lines
+from fedlocal.data.folds import Site
+from fedlocal.jobs.job_names import line_name
+from fedlocal.report.show import show_published_run, show_rounds, time_spent
+from fedlocal.rounds.metrics import Row
+from fedlocal.runs.callbacks.progress_bar import rate, status
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.published import PUBLISHED
+from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import SUMMARY
+
+
+def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> None:
+    """Print the examples that clients share, and for a single run its aggregation rule."""
+    if job.copies and NOTICES.is_new(f"{job.shared} {job.copies}"):
+        shared = "1 example is" if job.shared == 1 else f"{job.shared} examples are"
+        copies = "1 copy" if job.copies == 1 else f"{job.copies} copies"
+        print(
+            f"{shared} held by more than one client, with {copies} in addition to the originals;"
+            " weights by example count are split among the copies, so that each example counts"
+            " once"
+        )
+    if sweep is not None:
+        return
+    if mixing := job.simulation.strategy.mixing.describe(len(job.simulation.clients)):
+        print(visible(mixing))
+    if job.engine is not None:
+        # The output of the engine's server process is not shown.
+        print_first_lines(job, description)
+
+
+def print_result(
+    job: Job,
+    folder: Path,
+    description: dict[str, Any],
+    sweep: str | None,
+    history: list[Row],
+    was_finished: bool,
+) -> str:
+    """Print the final metrics, and for a single run its rounds; return the printed name of the run.
+
+    Args:
+        job: The job.
+        folder: Its folder, with the summary.
+        description: The result of `describe_run`.
+        sweep: Name of its sweep, if any.
+        history: Its rows of metrics.
+        was_finished: Whether the run was finished before this command.
+    """
+    name = description["name"]
+    note = spent = ""
+    if was_finished:
+        # This command may have given another length, which is part of the default name.
+        stored = read_json(folder / SUMMARY)
+        name = stored["name"]
+        note = " (finished before)"
+        if (old := stored["config"].get("name")) != description["config"].get("name"):
+            note = f" (finished before, and keeps its name {old or '(unnamed)'})"
+    if sweep is None:
+        show_rounds(history)
+        if executor := job.simulation.cohort.about:
+            print(executor)
+        if PUBLISHED in description:
+            show_published_run(folder)
+        spent = time_spent(read_json(folder / SUMMARY))
+    else:
+        name = line_name(folder, description, sweep)
+    row = _select_comparable_metrics(job, history[-1])
+    print(visible(f"{name}  {status(row)}  {rate(row)}{spent} -> {folder}{note}"))
+    return name
+
+
+def _select_comparable_metrics(job: Job, row: Row) -> Row:
+    if job.simulation.has_personal:
+        # A mean over personalized models on the data of all clients compares with no other run.
+        row = row | {"test_accuracy": None, "test_r2": None}
+    if isinstance(job.tested, Site):
+        row = row | {"client_accuracy_mean": None}
+    return row

@@ -1,0 +1,100 @@
+"""Build the runner that trains the cohorts of a run."""
+
+from dataclasses import replace
+from math import ceil
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedlocal.objective import Objective, padding_is_exact
+from fedlocal.objective.gradients import Gradients
+from fedlocal.objective.steps.trimming import with_fixed_length
+from fedlocal.rounds.client import Client
+from fedlocal.rounds.component_watch import WatchedClient, needs_watch
+from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE, Runner, RunSize
+from fedlocal.utils.memory import LARGEST_BLOCK, free_memory, keep_freed, keep_large_blocks
+from fedlocal.vectors.trees import leaves
+
+if TYPE_CHECKING:
+    from fedlocal.rounds.simulation import Simulation
+
+
+def build_runner(sim: "Simulation") -> Runner:
+    """Return the runner of the run's cohorts, and tune the allocator for their tensors."""
+    keep_freed()
+    if sim.start.is_cpu and sim.start.nbytes > LARGEST_BLOCK:
+        _keep_large_blocks(sim)
+    objective = _select_client_objective(sim)
+    gradients = Gradients(
+        objective.step,
+        objective.gradient,
+        objective.precision,
+        pads=lambda: sim.pads,
+        alone=objective.alone or objective.too_long_to_trace,
+        in_context=objective.in_context is not None,
+        targets=objective.counted_targets,
+    )
+    gradients = with_fixed_length(gradients, objective.trimming, objective.y)
+    period = sim.strategy.period
+    steps = ceil(period.steps(period.init(), 0, sim.epochs).mean())
+    members = ceil(sim.participation * len(sim.clients))
+    # A process may hold no client.
+    batch = int(sim.widths[sim.clients.present].max(initial=1))
+    ahead = RunSize(sim.rounds * steps, members, steps, batch)
+    return sim.runtime.runner(_build_client(sim, gradients), ahead)
+
+
+def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
+    parts = sim.strategy, gradients, sim.personal, sim.personal_steps
+    if not needs_watch(sim.strategy):
+        return Client(*parts)
+    # The formats come from a trial of a client's round, which shows state on `self`.
+    _ = sim.messages
+    return WatchedClient(*parts, watch=sim.watch)
+
+
+def _select_client_objective(sim: "Simulation") -> Objective:
+    """Return the objective of local steps; gradients that are sent are clipped as their mean.
+
+    Raises:
+        ValueError: Clients also train personal parameters or personalized models, whose
+            gradients would not be clipped.
+    """
+    norm = sim.objective.clip_norm
+    if norm is None or not sim.strategy.sends_gradients:
+        return sim.objective
+    if sim.personal is not None or sim.strategy.companion is not None:
+        raise ValueError(
+            f"clip_norm={norm:g} clips the mean gradient of this method, which does not"
+            " include personal parameters or personalized models (companion); leave one of the"
+            " two out"
+        )
+    return replace(sim.objective, clip_norm=None)
+
+
+def _keep_large_blocks(sim: "Simulation") -> None:
+    """Let malloc reuse large blocks, which is faster, if twice the resulting peak is free."""
+    count, state = len(sim.clients), sum(one.nbytes for one in leaves(sim.fresh_client()))
+    # The server and one client, a stack of the updates with its copies, old and new states.
+    peak = (30 + 3 * ceil(sim.participation * count)) * sim.start.nbytes + 2 * count * state
+    if free_memory() > 2 * peak:
+        keep_large_blocks()
+
+
+def can_pad_batches(sim: "Simulation") -> bool:
+    """Return whether padding leaves the gradients of the run's batches unchanged."""
+    chunks = [chunk for k in sim.clients.present for chunk in sim.clients.chunks[k]]
+    examples = np.concatenate(chunks)
+    return padding_is_exact(sim.objective, sim.start, sim.own, _list_widths(sim), examples)
+
+
+def _list_widths(sim: "Simulation") -> list[int]:
+    """Return the numbers of examples in batches and in parts of full gradients."""
+    widths = sim.widths[sim.clients.present]
+    strategy = sim.strategy
+    exchanged = strategy.correction.needs_gradient_exchange
+    measured = any(each.takes_full_gradients for each in sim.extensions)
+    if strategy.reads_all_data or exchanged or measured:
+        parts = np.minimum(sim.clients.sizes[sim.clients.present], EXAMPLES_AT_ONCE)
+        widths = np.concatenate([widths, parts])
+    return np.unique(widths).tolist()

@@ -1,0 +1,61 @@
+"""Derive runs of plain local steps, for fine-tuning and for training on the server."""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedlocal.data.clients import Clients
+from fedlocal.rounds.evaluations.scoring import Examples
+from fedlocal.rounds.run_state import NO_CLIENTS
+from fedlocal.slots.correction import NoCorrection, decay_of, with_decay
+from fedlocal.slots.inner.around import Resized
+from fedlocal.slots.period import ConstantPeriod, Period
+from fedlocal.slots.strategy import Strategy
+
+if TYPE_CHECKING:
+    from fedlocal.rounds.simulation import Simulation
+
+
+def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
+    """Return the run with only its client optimizer and weight decay, and with this period."""
+    # Weight decay may be implemented as a correction, but is part of the loss.
+    decay = with_decay(decay_of(sim.strategy.correction), NoCorrection())
+    strategy = Strategy(inner=sim.strategy.inner, period=period, correction=decay)
+    # Stacked runs evaluate in different rounds, so each trains here by itself.
+    runtime = getattr(sim.runtime, "alone", sim.runtime)
+    # The resulting models are never sent, so these steps need no privacy noise.
+    objective = replace(sim.objective, private=None, in_context=None)
+    return replace(
+        sim,
+        objective=objective,
+        strategy=strategy,
+        runtime=runtime,
+        buffers="personal",
+        personal_steps=0,
+        extensions=(),
+        account=None,
+    )
+
+
+def derive_adaptation(sim: "Simulation") -> "Simulation | None":
+    """Return the run that fine-tunes personalized models; None if the method has no such steps."""
+    companion = sim.strategy.companion
+    if companion is None or companion.tuning_steps == 0:
+        return None
+    plain = derive_plain_run(sim, ConstantPeriod(companion.tuning_steps))
+    if companion.tuning_lr is not None:
+        resized = Resized(plain.strategy.inner, companion.tuning_lr)
+        plain = replace(plain, strategy=replace(plain.strategy, inner=resized))
+    return plain
+
+
+def derive_single_client(sim: "Simulation", examples: Examples, period: Period) -> "Simulation":
+    """Return the run with plain local steps and a single client, which holds the examples."""
+    whole = (np.arange(len(examples.x)),)
+    return replace(
+        derive_plain_run(sim, period),
+        objective=replace(sim.objective, x=examples.x, y=examples.y, private=None),
+        clients=Clients(*examples, (whole,), np.ones(1), sim.clients.pixels),
+        dishonest=NO_CLIENTS,
+    )
