@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal import Clients
-from fedlocal.data.clients import LARGE_POOL
+from fedlocal.data.clients.batches import LARGE_POOL
 from fedlocal.runs.checkpoints.changed_draws import changed_draws
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.hooks import Hooks

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedlocal.data.clients import draw_poisson
+from fedlocal.data.clients.poisson import draw_poisson
 from fedlocal.data.stratified_split import _some
 from fedlocal.utils import row_indices
 

@@ -13,7 +13,7 @@ from torch.nn import functional
 
 import fedlocal
 from fedlocal import Checkpointing, Evaluate, Goal
-from fedlocal.data.clients import draw_poisson
+from fedlocal.data.clients.poisson import draw_poisson
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.randomness.random_stream import Stream
 from fedlocal.objective.steps.private_gradients import PrivateGradients

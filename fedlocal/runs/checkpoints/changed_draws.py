@@ -1,6 +1,6 @@
 """Describe the random draws that change when a run of an earlier release is resumed."""
 
-from fedlocal.data.clients import LARGE_POOL
+from fedlocal.data.clients.batches import LARGE_POOL
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.sampling import PowerOfChoice

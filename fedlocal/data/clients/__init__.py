@@ -1,0 +1,230 @@
+"""The assignment of examples to clients.
+
+`Clients` is defined here because pickles store its module path. `chunks.py` checks its indices, and
+`batches.py` and `poisson.py` draw its mini-batches.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.data.arrays import check_finite
+from fedlocal.data.clients.batches import batch_quotas, draw_batches, draw_pairs
+from fedlocal.data.clients.chunks import check_chunks, iterate_indices
+from fedlocal.data.clients.poisson import draw_poisson
+from fedlocal.data.examples import check_alike, examples, one_each
+from fedlocal.data.pixels import Pixels
+from fedlocal.data.split_constraints import Ties
+from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.vectors.rng import Purpose, generators
+
+
+class PreparedClients(list[Any]):
+    """The examples of each client, with the statistics that their preprocessing used.
+
+    Attributes:
+        learnt: See `Dataset.learnt`.
+        ties: Groups and times of the examples of all clients, client by client; or None.
+    """
+
+    def __init__(
+        self, clients: Iterable[Any], learnt: tuple[str, ...], ties: Ties | None = None
+    ) -> None:
+        super().__init__(clients)
+        self.learnt, self.ties = learnt, ties
+
+
+@dataclass(frozen=True, eq=False)
+class Clients:
+    """The training examples of all clients: one shared pool, and each client's indices into it.
+
+    Attributes:
+        x: All examples, [n, ...].
+        y: All targets, [n, ...].
+        chunks: For each client, index arrays into the pool. A mini-batch is drawn from every chunk
+            in proportion to its size. Most partitions have one chunk per client.
+        counts: Weight of each client by example count, [K]; an example that m clients hold
+            contributes 1 / m to each.
+        pixels: Normalization of x if x holds uint8 images; otherwise None.
+        here: Ids of the clients whose examples are in this process; the examples of other clients
+            are placeholders. None means all clients.
+        names: Name of each client; None if the clients have no names.
+        learnt: Exact statistics of the examples that preprocessing used; see `Dataset.learnt`.
+        ties: Group and time of each example, which the clients' held-out splits respect; or None.
+    """
+
+    x: Tensor
+    y: Tensor
+    chunks: tuple[tuple[IntArray, ...], ...]
+    counts: NDArray[np.float64]
+    pixels: Pixels | None = None
+    here: tuple[int, ...] | None = None
+    names: tuple[str, ...] | None = None
+    learnt: tuple[str, ...] = ()
+    ties: Ties | None = None
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for NaN, bytes that do not fit `pixels`, or indices outside the pool."""
+        if self.pixels is not None:
+            self.pixels.check(self.x)
+        if len(self.x) != len(self.y):
+            raise ValueError(f"the pool has {len(self.x)} inputs and {len(self.y)} targets")
+        check_finite(self.x, "x of the pool")
+        check_finite(self.y, "y of the pool")
+        check_chunks(self.chunks, len(self.counts), len(self.x))
+
+    @classmethod
+    def of(cls, clients: Iterable[Any]) -> "Clients":
+        """Build `Clients` from the examples of each client.
+
+        Args:
+            clients: For each client a pair (x [n_i, ...], y [n_i, ...]) of tensors or numpy arrays,
+                a map-style torch Dataset of items (x, y), or a list of such items; see
+                `fedlocal.data.examples`.
+
+        Raises:
+            ValueError: A client's examples are invalid, or incompatible with those of other
+                clients.
+        """
+        given = one_each(clients)
+        names = [f"client {i}" for i in range(len(given))]
+        pairs = [examples(each, name) for each, name in zip(given, names, strict=True)]
+        check_alike(pairs, names)
+        sizes = np.array([len(x) for x, _ in pairs])
+        parts = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
+        return cls(
+            x=torch.cat([x for x, _ in pairs]),
+            y=torch.cat([y for _, y in pairs]),
+            chunks=tuple((part,) for part in parts),
+            counts=sizes.astype(np.float64),
+            learnt=clients.learnt if isinstance(clients, PreparedClients) else (),
+            ties=clients.ties if isinstance(clients, PreparedClients) else None,
+        )
+
+    def __len__(self) -> int:
+        """K, the number of clients."""
+        return len(self.chunks)
+
+    @property
+    def held(self) -> IntArray:
+        """Sorted indices of the examples that any client holds; not cached, to save memory."""
+        return np.flatnonzero(held_mask(self))
+
+    @cached_property
+    def sizes(self) -> IntArray:
+        """Number of examples that each client holds, [K]."""
+        return np.array([sum(map(len, chunks)) for chunks in self.chunks])
+
+    @cached_property
+    def _with_several_chunks(self) -> list[int]:
+        return [client for client, chunks in enumerate(self.chunks) if len(chunks) > 1]
+
+    @property
+    def present(self) -> IntArray:
+        """Ids of the clients whose examples are in this process."""
+        return np.arange(len(self)) if self.here is None else np.array(self.here, dtype=np.int64)
+
+    def widths(self, batch_size: int | None) -> IntArray:
+        """Return the number of examples in a mini-batch of each client, [K]."""
+        if batch_size is None:
+            return self.sizes
+        widths = np.minimum(self.sizes, batch_size)
+        for client in self._with_several_chunks:
+            widths[client] = sum(self.batch_quotas(client, batch_size))
+        return widths
+
+    def batch_widths(self, batch_size: int | None) -> dict[int, int]:
+        """Return the mini-batch size of each client that is in this process, by client id."""
+        widths = self.widths(batch_size)[self.present]
+        return dict(zip(self.present.tolist(), widths.tolist(), strict=True))
+
+    def batch_quotas(self, client: int, batch_size: int | None) -> list[int]:
+        """Return the examples that each chunk gives to a mini-batch; small chunks are merged."""
+        return batch_quotas(self.chunks[client], batch_size)
+
+    def epochs(self, batch_size: int | None) -> FloatArray:
+        """Return the local steps per epoch of each client, [K]: examples / mini-batch size."""
+        return self.sizes / self.widths(batch_size)
+
+    def epoch(self, client: int, batch_size: int | None) -> float:
+        """Return the number of local steps in one epoch of a client."""
+        return float(self.sizes[client] / sum(self.batch_quotas(client, batch_size)))
+
+    def examples(self, client: int) -> IntArray:
+        """Return the pool indices of all examples that a client holds, [n_i]."""
+        return np.concatenate(self.chunks[client])
+
+    def batches(
+        self, client: int, steps: int, batch_size: int | None, seed: int, round_index: int
+    ) -> IntArray:
+        """Return the pool indices of the mini-batches of one client's round, [steps, b]."""
+        members = np.array([client]), np.array([steps])
+        return self.cohort_batches(*members, batch_size, seed, round_index)[0]
+
+    def cohort_batches(
+        self,
+        members: IntArray,
+        steps: IntArray,
+        batch_size: int | None,
+        seed: int,
+        round_index: int,
+    ) -> list[IntArray]:
+        """Return the `batches` of each client in `members`, for its number of `steps`, [S]."""
+        return [
+            draw_batches(self.chunks[client], count, batch_size, rng)
+            for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
+        ]
+
+    def cohort_pairs(
+        self,
+        members: IntArray,
+        steps: IntArray,
+        batch_size: int | None,
+        seed: int,
+        round_index: int,
+        least: int = 1,
+    ) -> list[IntArray]:
+        """Return two disjoint mini-batches for each step; see `draw_pairs`."""
+        return [
+            draw_pairs(self.chunks[client], count, batch_size, rng, least)
+            for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
+        ]
+
+    def poisson_batches(
+        self,
+        members: IntArray,
+        steps: IntArray,
+        batch_size: int | None,
+        seed: int,
+        round_index: int,
+    ) -> list[tuple[IntArray, IntArray]]:
+        """Return mini-batches drawn by Poisson sampling; see `draw_poisson`."""
+        return [
+            draw_poisson(self.examples(client), count, batch_size, rng)
+            for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
+        ]
+
+
+def _zip_with_generators(
+    members: IntArray, steps: IntArray, seed: int, round_index: int
+) -> Iterator[tuple[int, int, np.random.Generator]]:
+    """Yield each cohort member with its number of steps and the RNG for its batches."""
+    ids = members.tolist()
+    return zip(
+        ids, steps.tolist(), generators(seed, Purpose.BATCHES, ids, round_index), strict=True
+    )
+
+
+def held_mask(clients: Clients) -> NDArray[np.bool_]:
+    """Return whether any client holds each example of the pool, [n]."""
+    # Marking is faster than sorting, and several clients may hold the same examples.
+    marked = np.zeros(len(clients.x), dtype=bool)
+    for part in iterate_indices(clients.chunks):
+        marked[part] = True
+    return marked

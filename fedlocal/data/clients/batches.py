@@ -1,0 +1,115 @@
+"""Draw a client's mini-batches from random permutations of its examples.
+
+A client that holds at most `batch_size` examples uses all of them in every step; any other client
+has batches of `batch_size`, and more where it holds redundant chunks. `runtime/padded.py` pads
+batches of different sizes, and `objective/steps/batch_loss.py` applies the mask.
+"""
+
+import numpy as np
+
+from fedlocal.data.clients.chunks import Chunks
+from fedlocal.utils.arrays import IntArray
+
+# A pool of at least `LARGE_POOL` examples is sampled without a full shuffle if the round uses at
+# most 1 / `RARE` of the pool.
+LARGE_POOL = 1 << 16
+RARE = 32
+
+
+def batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
+    """Return how many examples each pool of chunks contributes to one mini-batch.
+
+    The first chunk gives `batch_size`, at most all of its examples; every further one gives in
+    proportion to its size, so that redundancy costs compute as in RI-SGD. A chunk whose quota would
+    be below one is merged with the chunk before. A `batch_size` of None takes all examples.
+    """
+    return [quota for _, quota in _merge_into_pools(chunks, batch_size)]
+
+
+def draw_batches(
+    chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator
+) -> IntArray:
+    """Draw the mini-batches of one client's round, [steps, b], as indices of the examples.
+
+    New permutations of each chunk are cut into whole batches, so that a batch never holds an
+    example twice; the rest of a permutation is skipped.
+    """
+    if len(chunks) == 1 and batch_size is not None and batch_size < len(chunks[0]):
+        return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
+    columns = [
+        pool[_draw_batches(rng, len(pool), quota, steps)]
+        for pool, quota in _merge_into_pools(chunks, batch_size)
+    ]
+    return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
+
+
+def draw_pairs(
+    chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator, least: int = 1
+) -> IntArray:
+    """Draw two disjoint mini-batches for each step, [steps, 2 b].
+
+    Both batches have b examples and are interleaved, so padding at the end of a row is at the end
+    of both. A client with fewer examples than two batches splits all of them at random in every
+    step, and leaves one out if their number is odd. If either batch would get fewer than `least`
+    examples, both batches hold all examples.
+    """
+    every = np.concatenate(chunks)
+    if len(every) < 2 * least:
+        return np.broadcast_to(np.repeat(every, 2), (steps, 2 * len(every)))
+    pools = [(every, len(every) // 2)]
+    if batch_size is not None and 2 * batch_size <= len(chunks[0]):
+        pools = [
+            (pool, min(quota, len(pool) // 2))
+            for pool, quota in _merge_into_pools(chunks, batch_size)
+        ]
+    columns = [
+        pool[_draw_shuffled_batches(rng, len(pool), 2 * quota, steps)].reshape(2 * steps, quota)
+        for pool, quota in pools
+    ]
+    both = np.concatenate(columns, axis=1).reshape(steps, 2, -1)
+    return both.swapaxes(1, 2).reshape(steps, -1)
+
+
+def _merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
+    """Merge a client's small chunks; return each pool with its number of examples per batch."""
+    own, *others = chunks
+    if batch_size is None or batch_size >= len(own):
+        return [(chunk, len(chunk)) for chunk in (own, *others)]
+    pools = [[own]]
+    for chunk in others:
+        if batch_size * len(chunk) < len(own):
+            pools[-1].append(chunk)
+        else:
+            pools.append([chunk])
+    share = batch_size / len(own)
+    joined = [pool[0] if len(pool) == 1 else np.concatenate(pool) for pool in pools]
+    return [(pool, min(len(pool), int(share * len(pool) + 0.5))) for pool in joined]
+
+
+def _draw_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
+    if quota == size:
+        return np.broadcast_to(np.arange(size), (steps, size))
+    return _draw_shuffled_batches(rng, size, quota, steps)
+
+
+def _draw_shuffled_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
+    """Return whole batches, [steps, quota], out of fresh permutations of 0..size-1."""
+    if size >= LARGE_POOL and RARE * steps * quota <= size:
+        return _draw_permutation_prefix(rng, size, steps * quota).reshape(steps, quota)
+    per_pass = size // quota
+    orders = np.empty((-(-steps // per_pass), size), dtype=np.int64)
+    orders[:] = np.arange(size)
+    # This gives the same numbers as one call of `rng.permutation` per row.
+    rng.permuted(orders, axis=1, out=orders)
+    return orders[:, : per_pass * quota].reshape(-1, quota)[:steps]
+
+
+def _draw_permutation_prefix(rng: np.random.Generator, size: int, count: int) -> IntArray:
+    """Return the first numbers of a random order of 0..size-1, for a `count` far below `size`.
+
+    The numbers are drawn uniformly, and repetitions are dropped.
+    """
+    # Half of the draws are spare; the probability of more repetitions is below 1e-50.
+    drawn = rng.integers(size, size=2 * count + 20)
+    _, first = np.unique(drawn, return_index=True)
+    return drawn[np.sort(first)[:count]]

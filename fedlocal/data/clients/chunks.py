@@ -1,0 +1,51 @@
+"""Scan and check the clients' chunks: their arrays of indices into the pool of examples."""
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+import numpy as np
+
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.row_indices import BLOCK
+
+# Index arrays of one client; the first one is the client's own chunk.
+Chunks = Sequence[IntArray]
+
+
+def check_chunks(clients: Sequence[Chunks], num_counts: int, pool_size: int) -> None:
+    """Raise ValueError unless each client has a count, an example, and valid indices."""
+    if len(clients) == 0 or num_counts != len(clients):
+        raise ValueError(
+            f"there are {num_counts} counts for {len(clients)} clients; one for each"
+            " is needed, and at least one client"
+        )
+    for client, chunks in enumerate(clients):
+        if not chunks or len(chunks[0]) == 0:
+            raise ValueError(
+                f"client {client} holds no example of its own; use fewer clients, or a"
+                " partition with min_size of at least 1"
+            )
+    if not all(_are_within(part, pool_size) for part in iterate_indices(clients)):
+        each = (_are_within(np.concatenate(chunks), pool_size) for chunks in clients)
+        client = next(client for client, fine in enumerate(each) if not fine)
+        raise ValueError(f"client {client} holds indices outside 0..{pool_size - 1}")
+
+
+def iterate_indices(clients: Sequence[Chunks]) -> Iterator[IntArray]:
+    """Yield the indices of all chunks: large chunks without a copy, and small ones joined.
+
+    An array that several clients share is yielded once.
+    """
+    every = [chunk for chunks in clients for chunk in chunks]
+    distinct = [*dict(zip(map(id, every), every, strict=True)).values()]
+    parts = np.cumsum([*map(len, distinct)]) // BLOCK
+    cuts = np.flatnonzero(np.diff(parts, prepend=-1, append=-1))
+    for low, high in pairwise(cuts.tolist()):
+        # Only the first chunk of a part can be larger than a block.
+        yield distinct[low]
+        if others := distinct[low + 1 : high]:
+            yield np.concatenate(others)
+
+
+def _are_within(indices: IntArray, count: int) -> bool:
+    return not len(indices) or bool(indices.min() >= 0 and indices.max() < count)
