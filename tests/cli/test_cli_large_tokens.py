@@ -15,8 +15,8 @@ from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.windows import lazy_windows, scan_cache, token_stream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.data.windows.window_table import WindowTable
-from fedlocal.objective import objective
 from fedlocal.objective.steps import accumulation
+from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohort import work_of
 from fedlocal.rounds.evaluations import batched_metrics, client_scores, scoring
@@ -268,13 +268,13 @@ def small_micro_batches(here, monkeypatch):
     write(here / "train.bin", 4000)
     (here / "own_loss.py").write_text(OWN)
     monkeypatch.setattr(large_batches, "_TOKENS", 50 * 8)
-    sizes, value = [], objective.Objective._value
+    sizes, value = [], BatchLoss._value
 
     def counted(self, point, buffers, inputs, *others):
         sizes.append(len(inputs))
         return value(self, point, buffers, inputs, *others)
 
-    monkeypatch.setattr(objective.Objective, "_value", counted)
+    monkeypatch.setattr(BatchLoss, "_value", counted)
     return sizes
 
 

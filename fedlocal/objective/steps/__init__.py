@@ -1,1 +1,1 @@
-"""Parts of a local step's gradient: differentiation, accumulation, DP-SGD and trimming."""
+"""Parts of a local step's gradient: examples, loss, accumulation, DP-SGD and trimming."""

@@ -54,6 +54,12 @@ def by_autograd(value: Callable[..., Any], point: Point, rest: tuple[Tree, ...])
     return StepGradient(shared, personal, loss, buffers)
 
 
+def add_l2_gradient(grad: StepGradient, l2: float, point: Point) -> StepGradient:
+    """Add the gradient of l2 / 2 |point|^2."""
+    shared, personal = tree_map(lambda g, at: g + l2 * at, (grad.shared, grad.personal), point)
+    return grad._replace(shared=shared, personal=personal)
+
+
 def clipped_together(grad: StepGradient, norm: float) -> dict[str, Tree]:
     """Clip the shared and the personal gradient so that their joint norm is at most `norm`."""
     if grad.personal == ():

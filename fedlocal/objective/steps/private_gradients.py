@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.randomness.random_stream import Stream
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import Tree, leaves, map_rows
@@ -30,6 +31,43 @@ class PrivateGradients:
     clip: float
     noise: float
     has_float64: bool = field(default=True, repr=False)
+
+    def gradient(
+        self,
+        gradient_on: Callable[[Tensor, LocalParts, Tensor, Tensor, Batch], StepGradient],
+        x: Tensor,
+        own: LocalParts,
+        examples: tuple[Tensor, Tensor],
+        batch: Batch,
+        l2: float,
+        is_random: bool,
+    ) -> StepGradient:
+        """Compute the DP-SGD gradient of a batch.
+
+        Args:
+            gradient_on: `Objective.gradient_on` of an objective without an l2 term.
+            x: The shared parameters, [P].
+            own: The personal parameters and buffers.
+            examples: Inputs and targets, each [B, ...].
+            batch: The batch's key, and its actual and expected size.
+            l2: Factor of the l2 term. That term reads no example, and is added after the noise.
+            is_random: Whether the model or the loss draws random numbers.
+        """
+        stream = Stream(batch.key)
+
+        def of_example(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor, Tensor]:
+            single = Batch(batch.indices, key=key if is_random else ())
+            grad = gradient_on(x, own, example[None], target[None], single)
+            return join_vectors((grad.shared, grad.personal)), grad.loss
+
+        rows, losses = of_each(of_example, *examples, stream.bits((len(examples[0]),)))
+        point = join_vectors((x, own.personal))
+        whole = self.mean(rows, batch.drawn, stream) + l2 * point
+        # A loss that is not finite counts as zero, as its gradient does.
+        loss = torch.where(is_drawn(losses, batch.drawn) & losses.isfinite(), losses, 0.0).sum()
+        shared = whole[: len(x)]
+        personal = () if own.personal == () else whole[len(x) :]
+        return StepGradient(shared, personal, loss / expected_size(batch.drawn), own.buffers)
 
     def mean(self, rows: Tensor, drawn: Tensor, stream: Stream) -> Tensor:
         """Return the private mean of gradients, [P].

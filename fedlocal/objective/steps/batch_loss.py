@@ -1,0 +1,143 @@
+"""The forward pass, the loss and the backward pass on one batch or micro-batch."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
+from fedlocal.objective.layout import Layout, ModelTensors
+from fedlocal.objective.loss_context import (
+    ClientContext,
+    ContextLoss,
+    ForwardPass,
+    LossContext,
+    OtherModel,
+    layers_of,
+)
+from fedlocal.objective.precision import Precision
+from fedlocal.objective.randomness.random_source import select_random_source
+from fedlocal.objective.steps.differentiation import (
+    Point,
+    by_autograd,
+    by_transform,
+    is_transformed,
+)
+from fedlocal.objective.steps.trimming import Trimming
+from fedlocal.utils.torch_private import in_transform
+from fedlocal.vectors.trees import Tree, leaves
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class BatchLoss:
+    """A model in train mode and its loss, as a differentiable function of flat vectors.
+
+    `Objective` documents the attributes that are not listed here.
+
+    Attributes:
+        penalizes_shared: Whether the l2 term covers the shared vector as well as the personal one.
+        seeds_generators: Whether torch's generators are seeded for the forward and backward pass.
+    """
+
+    model: nn.Module
+    loss: Callable[[Tensor, Tensor], Tensor]
+    in_context: ContextLoss | None
+    layout: Layout
+    l2: float
+    penalizes_shared: bool
+    precision: Precision
+    seeds_generators: bool
+    unkeyed: str
+    trimming: Trimming | None
+
+    @cached_property
+    def _tensors(self) -> ModelTensors:
+        return ModelTensors(self.model)
+
+    def gradient(
+        self, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor, batch: Batch
+    ) -> StepGradient:
+        """Compute the gradient in one forward and backward pass; see `Objective.gradient_on`."""
+        point, rest = (x, own.personal), (own.buffers, inputs, targets, batch)
+        inside = in_transform() and any(map(is_transformed, leaves((point, rest))))
+        gradient = by_transform if inside else by_autograd
+        before = self._tensors.held()
+        # The backward pass may draw random numbers, and read the model's tensors again.
+        try:
+            if not self.seeds_generators:
+                return gradient(self._value, point, rest)
+            with select_random_source(batch.key, None, self.unkeyed, self.trimming):
+                return gradient(self._value, point, rest)
+        finally:
+            self._tensors.restore(before)
+
+    def _value(
+        self, point: Point, buffers: Tree, inputs: Tensor, targets: Tensor, batch: Batch
+    ) -> tuple[Tensor, tuple[Tensor, Tree]]:
+        """Compute `_penalized_loss` with the random numbers of the batch."""
+        if batch.key == () or self.seeds_generators:
+            return self._penalized_loss(point, buffers, inputs, targets, batch)
+        with select_random_source(batch.key, inputs, self.unkeyed, self.trimming):
+            return self._penalized_loss(point, buffers, inputs, targets, batch)
+
+    def _penalized_loss(
+        self, point: Point, buffers: Tree, inputs: Tensor, targets: Tensor, batch: Batch
+    ) -> tuple[Tensor, tuple[Tensor, Tree]]:
+        """Return the loss plus the l2 term [], and a pair of the loss [] and the new buffers."""
+        x, personal = point
+        done = self._forward(x, LocalParts(personal, buffers), inputs, observed=batch.known != ())
+        after = () if buffers == () else self.layout.buffers.flat(self._tensors.now(), x)
+        if batch.known == ():
+            loss = self._masked_loss(done.output, targets, batch.mask)
+        else:
+            loss = self._loss_in_context(done, point, inputs, targets, batch)
+        weights = leaves(point if self.penalizes_shared else (personal,))
+        penalty = sum(0.5 * self.l2 * (t @ t) for t in weights) if self.l2 else 0.0
+        return loss + penalty, (loss.detach(), after)
+
+    def _forward(self, x: Tensor, own: LocalParts, inputs: Tensor, observed: bool) -> ForwardPass:
+        """Run a forward pass in train mode; if `observed`, record each layer's input and output."""
+        named = self.layout.tensors_by_name(x, own)
+        if not observed:
+            return ForwardPass(self._output(named, inputs, x.dtype), {})
+        with layers_of(self.model) as layers:
+            return ForwardPass(self._output(named, inputs, x.dtype), layers)
+
+    def _loss_in_context(
+        self, done: ForwardPass, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
+    ) -> Tensor:
+        """Compute the loss of a local step with the client's `LossContext`, []."""
+        assert self.in_context is not None
+        of_client: ClientContext = batch.known  # type: ignore[assignment]
+        own: LocalParts = of_client.own  # type: ignore[assignment]
+
+        def other(x: Tensor) -> OtherModel:
+            def run() -> ForwardPass:
+                # The other model also runs in train mode, with the same random numbers.
+                source = select_random_source(batch.key, None, self.unkeyed, self.trimming)
+                with torch.no_grad(), self._tensors.restore_after(), source:
+                    return self._forward(x, own, inputs, observed=True)
+
+            return OtherModel(self.layout.trained(x, own.personal), run)
+
+        context = LossContext(done, self.layout.trained(*point), targets, of_client, other)
+        return self.in_context(done.output, targets, context)
+
+    def _output(self, named: dict[str, Tensor], inputs: Tensor, dtype: torch.dtype) -> Tensor:
+        lowered, device = self.precision == "bf16", inputs.device.type
+        self._tensors.put(named)
+        if not lowered and not torch.is_autocast_enabled(device):
+            return self.model(inputs)
+        # Each weight is cast once per call, so autocast's cache would only take memory.
+        with torch.autocast(device, torch.bfloat16, enabled=lowered, cache_enabled=False):
+            output = self.model(inputs)
+        return output.to(dtype) if lowered else output
+
+    def _masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
+        if mask == ():
+            return self.loss(output, targets)
+        # Masks are used only where the loss is known to be the mean over single examples.
+        each = torch.vmap(lambda o, t: self.loss(o.unsqueeze(0), t.unsqueeze(0)))(output, targets)
+        return torch.where(mask, each, 0.0).sum() / mask.sum()

@@ -1,0 +1,115 @@
+"""Read the examples of a batch: normalized, trimmed and augmented, whole or in micro-batches."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial, reduce
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from fedlocal.data.pixels import Scale
+from fedlocal.data.windows.lazy_windows import LazyWindows
+from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets
+from fedlocal.objective.gradients import Batch
+from fedlocal.objective.steps.accumulation import (
+    Divisible,
+    has_many_tokens,
+    is_split,
+    token_blocks,
+)
+from fedlocal.objective.steps.target_weights import target_weights
+from fedlocal.objective.steps.trimming import Trimming
+from fedlocal.vectors.trees import Tree
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class BatchReader:
+    """Converts the indices of a batch to the model's inputs and the loss's targets.
+
+    `Objective` documents the attributes that are not listed here.
+
+    Attributes:
+        loss: The loss, which determines the weight of each target. It is never called.
+        is_random: Whether the model or the loss draws random numbers in train mode.
+    """
+
+    x: Tensor
+    y: Tensor
+    loss: Callable[[Tensor, Tensor], Tensor]
+    scale: Scale | None
+    augment: Augment
+    dense: DenseTargets | None
+    trimming: Trimming | None
+    is_random: bool
+    accumulate: int
+    micro_batch: int | None
+
+    def normalize(self, inputs: Tensor) -> Tensor:
+        """Convert inputs in the format of `x`, such as byte images, to model inputs."""
+        return inputs if self.scale is None else self.scale.numbers(inputs)
+
+    def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Return the model's inputs and the targets of a batch; padded sequences are trimmed."""
+        inputs, targets = self.normalize(self.x[batch.indices]), self.y[batch.indices]
+        if self.trimming is None:
+            return inputs, targets
+        parts = min(self.accumulate, len(inputs))
+        sizes = (len(inputs) // parts, -(-len(inputs) // parts)) if self.is_random else ()
+        length = self.trimming.length_for(batch, targets, sizes)
+        return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
+
+    def read_augmented(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Return the inputs and targets of a local step's batch after augmentation."""
+        inputs, targets = self.read(batch)
+        if batch.draws == () or self.trimming is not None:
+            return inputs, targets
+        if self.dense is None:
+            return self.augment.apply(inputs, batch.draws), targets
+        planes = targets.reshape(len(targets), -1, *targets.shape[-2:])
+        moved = cast(MovesTargets, self.augment).apply_with_targets
+        inputs, planes = moved(inputs, planes, batch.draws, self.dense)
+        return inputs, planes.reshape(targets.shape)
+
+    def reads_in_parts(self, batch: Batch) -> bool:
+        """Return whether a batch has so many token windows that it is read in micro-batches."""
+        if is_split(len(batch.indices), self.micro_batch):
+            return True
+        if self.accumulate == 1 or self.trimming is not None or not isinstance(self.y, LazyWindows):
+            return False
+        return has_many_tokens(len(batch.indices), self.y.shape[1])
+
+    def divide(self, inputs: Tensor, targets: Tensor, mask: Tree) -> Divisible:
+        """Prepare examples that are already in memory for gradient accumulation."""
+        counts = self._count_per_example(targets, mask)
+        return Divisible(
+            len(inputs), lambda rows: (inputs[rows], targets[rows]), lambda rows: counts[rows].sum()
+        )
+
+    def divide_lazily(self, batch: Batch) -> Divisible:
+        """Prepare a batch for gradient accumulation that reads one micro-batch at a time."""
+
+        def read(rows: slice) -> tuple[Tensor, Tensor]:
+            return self.read(Batch(batch.indices[rows]))
+
+        return Divisible(len(batch.indices), read, partial(self._count_in_blocks, batch))
+
+    def count_targets(self, batch: Batch) -> Tensor:
+        """Return the number by which the loss of a batch divides its sum over the targets, []."""
+        if self.dense is not None:
+            return self._count_per_example(self.read_augmented(batch)[1], batch.mask).sum()
+        if self.reads_in_parts(batch):
+            return self._count_in_blocks(batch, slice(None))
+        return self._count_per_example(self.y[batch.indices], batch.mask).sum()
+
+    def _count_in_blocks(self, batch: Batch, rows: slice) -> Tensor:
+        """Return `count_targets` of some rows of a batch, whose targets are read in blocks."""
+        blocks = token_blocks(batch, rows, self.y.shape[1])
+        return reduce(
+            torch.add, (self._count_per_example(self.y[ids], real).sum() for ids, real in blocks)
+        )
+
+    def _count_per_example(self, targets: Tensor, mask: Tree) -> Tensor:
+        """Return the share of each example in `count_targets`, [B]."""
+        each = target_weights(self.loss, targets).reshape(len(targets), -1).sum(1)
+        return each if mask == () else each * mask
