@@ -1,68 +1,52 @@
 """The result of a run."""
 
 import logging
-import shutil
-from collections.abc import Iterator
-from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.directions import DECLARED, beyond_names
+from fedlocal.rounds.directions import DECLARED
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
-from fedlocal.rounds.population import local_parts
+from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.reset_buffers import all_with_buffers
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.own_models import (
     adapt_model,
-    fill,
     fill_model,
-    given_parts,
-    own_models,
-    with_tied_names,
 )
-from fedlocal.runs.results.pretrained import CLIENTS, has_adapters, has_stored_base, save_pretrained
-from fedlocal.runs.results.result_files import last_defined, save_tensors
+from fedlocal.runs.results.result_files import last_defined
 from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
-from fedlocal.runs.results.row_files import save_rows
 from fedlocal.runs.results.save_warnings import (
     warn_of_earlier_scores,
-    warn_of_lost_buffers,
     warn_of_other_broadcast,
     warn_of_replaced_parts,
 )
+from fedlocal.runs.results.summary_metrics import (
+    find_declared_directions,
+    format_last_metrics,
+    summarize_best_round,
+)
+from fedlocal.runs.results.trained_models import Separate, TrainedModels
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
-from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_suffix
-from fedlocal.vectors.lazy_rows import LazyAttribute, LazyRows, all_rows
-from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.lazy_rows import LazyAttribute, all_rows
 from fedlocal.vectors.shared_rows import unshared
-from fedlocal.vectors.trees import Tree, expand, take
+from fedlocal.vectors.trees import Tree
 
 if TYPE_CHECKING:
     import pandas as pd
 
 log = logging.getLogger(__name__)
-
-# Metrics of the last row that a result prints.
-SHOWN = (
-    "local_loss", "train_loss", "test_loss", "test_accuracy", "test_r2", CLIENT_ACCURACY,
-    "uplink_bytes", "downlink_bytes", "sim_seconds",
-)  # fmt: skip
-
-
-Separate = Literal["", "beside", "instead"]
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -137,14 +121,26 @@ class Result:
         return self.__dict__ | whole | {"sim": None}
 
     @property
-    def _rows(self) -> Tensor | LazyRows:
-        """`client_params`, without gathering them."""
-        return vars(self)["client_params"]
+    def _models(self) -> TrainedModels:
+        """A view of the models. It copies no tensor, and is not cached, so pickles omit it."""
+        return TrainedModels(
+            model=self.model,
+            layout=self.layout,
+            params=self.params,
+            rows=vars(self)["client_params"],
+            averaged_buffers=averaged_buffers(self),
+            merged=self.merged,
+            clients=self.clients,
+            companion=self.companion,
+            separate=self.separate,
+            sim=self.sim,
+            history=self.history,
+        )
 
     @property
     def has_personal(self) -> bool:
         """Whether each client has a personalized model, with parts that stay on the client."""
-        return self.companion is not None or self._keeps_parts
+        return self._models.has_personal
 
     @property
     def own_models(self) -> Literal["", "parts", "beside", "instead"]:
@@ -154,14 +150,7 @@ class Result:
         parameters or buffers. See `separate` for the other two values. `model` is a complete global
         model only with "" and "beside".
         """
-        if self._keeps_parts:
-            return "parts"
-        return self.separate or ("" if self.companion is None else "beside")
-
-    @property
-    def _keeps_parts(self) -> bool:
-        averaged = averaged_buffers(self) != () or not self.layout.buffers.names
-        return bool(self.layout.personal.names) or not averaged
+        return self._models.kind
 
     def client_model(self, client: int) -> nn.Module:
         """Return one client's model in eval mode, including its personal parameters and buffers.
@@ -176,15 +165,10 @@ class Result:
             IndexError: There is no such client.
             ValueError: The client's personal parts are on another machine.
         """
-        count = len(self._rows)
+        count = len(self._models.rows)
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
-        return fill_model(self.model, self.layout, *self._parts_of(int(client)))
-
-    def _parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
-        """Return the shared parameters [P] and the other parts of one client's model."""
-        models, kept = self._kept(np.array([client]))
-        return self._rows[client] if models == () else models[0], take(kept, 0)
+        return fill_model(self.model, self.layout, *self._models.parts_of(int(client)))
 
     def adapted_model(
         self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
@@ -213,7 +197,7 @@ class Result:
                 " strategies.local_sgd(lr, steps), 1)"
             )
         model = self.model if client is None else self.client_model(client)
-        return adapt_model(model, self.sim, (x, y), steps, lr, self._end)
+        return adapt_model(model, self.sim, (x, y), steps, lr, self._models.end)
 
     def personal_tensors(self) -> dict[str, Tensor]:
         """Return the clients' personal parameters and buffers by name, each [K, ...].
@@ -223,53 +207,18 @@ class Result:
         Raises:
             ValueError: The personal tensors are on other machines.
         """
-        return self._personal_tensors(np.arange(len(self._rows)))
-
-    def _personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
-        models, kept = self._kept(clients)
-        named = {}
-        for spec, rows in given_parts(self.layout, models, kept):
-            named |= spec.named(rows)
-        return named
+        return self._models.personal_tensors(np.arange(len(self._models.rows)))
 
     def evaluated_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
         """Return the shared parameters [S, P] and the local parts of these clients' models."""
-        averaged = expand(averaged_buffers(self), len(clients))
-        if not self.own_models:
-            return expand(self.params, len(clients)), LocalParts((), averaged)
-        models, kept = self._kept(clients)
-        parts = kept._replace(buffers=averaged) if kept.buffers == () else kept
-        return self._rows[clients] if models == () else models, parts
-
-    def _kept(self, clients: IntArray) -> tuple[Tree, LocalParts]:
-        """Return what these clients' models do not share, every tensor [S, ...].
-
-        The first item is the parameters of complete personalized models, [S, P]; () where there are
-        none.
-        """
-        received = self._rows[torch.from_numpy(clients).to(self.params.device)]
-        separate = received if self.separate else ()
-        if not isinstance(self.clients, ClientTable):
-            if self.has_personal:
-                raise ValueError("personal parts of a model never leave the clients' machines")
-            return separate, LocalParts()
-        states = self.clients.take(clients)
-        if self.companion is None:
-            return separate, states.own.parts
-        own = local_parts(states.own, averaged_buffers(self), len(clients))
-        return own_models(self.companion, self.sim, clients, states, received, own, self._end)
-
-    @property
-    def _end(self) -> tuple[int, int]:
-        """Number of rounds, and of local steps."""
-        return len(self.history), self.history[-1]["local_steps"] if self.history else 0
+        return self._models.stack(clients)
 
     def summary(self) -> dict[str, Any]:
         """Return the last defined value of each metric, and metadata of the run."""
         return {
             **{key: last_defined(self.history, key) for key in self.history[-1]},
             **self.to_target,
-            **self._best(),
+            **({} if self.best is None else summarize_best_round(self.best.history[-1])),
             **{f"{part}_seconds": seconds for part, seconds in self.seconds.items()},
             "seed": self.seed,
             "num_parameters": len(self.params),
@@ -278,62 +227,23 @@ class Result:
             **({"device_name": name} if (name := product_name(self.params.device)) else {}),
             "executor": self.executor,
             "divergence": self.divergence,
-            **({DECLARED: declared} if (declared := self._declared_directions()) else {}),
+            **({DECLARED: declared} if (declared := find_declared_directions(self.sim)) else {}),
             **({"privacy": self.privacy} if self.privacy else {}),
             **({} if self.companion is None else {"companion": type(self.companion).__name__}),
             **({"own_models": self.own_models} if self.own_models else {}),
         }
 
-    def _declared_directions(self) -> dict[str, bool]:
-        """Return the directions of the columns of the user's metrics that their names lack."""
-        if self.sim is None:
-            return {}
-        # A count or a deviation over clients is no result of the metric.
-        columns = columns_of(self.sim).items()
-        return beyond_names({c: up for c, up in columns if not c.endswith(("_n", "_std"))})
-
-    def _best(self) -> dict[str, Any]:
-        """Return the best round and its evaluation."""
-        if self.best is None:
-            return {}
-        found = self.best.history[-1]
-        columns = [
-            key
-            for key in found
-            if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY
-        ]
-        return {"best_round": found["round"]} | {f"best_{key}": found[key] for key in columns}
-
     def save_files(self, folder: Path) -> None:
         """Write models, `ledger.npz`, and `clients.csv` where clients were evaluated."""
-        for result, kind in ((self, ""), (self.best, ".best")):
+        for result, suffix in ((self, ""), (self.best, ".best")):
             if result is not None:
-                result._save_models(folder, kind)
+                save_models(result._models, folder, suffix)
         save_tables(self.ledger, self.client_scores, folder)
         warn_of_earlier_scores(self.history)
-        if self.companion is not None and self._keeps_parts:
+        if self.companion is not None and self._models.keeps_parts:
             warn_of_replaced_parts()
         elif self.client_scores and not self.own_models:
-            warn_of_other_broadcast(self._rows[0], self.params)
-
-    def _save_models(self, folder: Path, kind: str) -> None:
-        """Write the shared model or its adapters, and the clients' personal tensors.
-
-        `kind` is the suffix of the names: "" or ".best".
-        """
-        if has_stored_base(self.model):
-            self.save_pretrained(folder / f"{ADAPTER}{kind}")
-            (folder / insert_suffix(MODEL, kind)).unlink(missing_ok=True)
-        else:
-            path, tensors = folder / insert_suffix(MODEL, kind), self.model.state_dict()
-            save_tensors(tensors, path)
-            warn_of_lost_buffers(self.layout.buffers.names, tensors, path)
-        # Personal tensors of remote clients stay on their machines.
-        if self.own_models and isinstance(self.clients, ClientTable):
-            count = len(self.clients)
-            blocks = map(self._personal_tensors, consecutive_blocks(count, len(self.params)))
-            named = (with_tied_names(block, self.model) for block in blocks)
-            save_rows(named, count, folder / insert_suffix(PERSONAL, kind))
+            warn_of_other_broadcast(self._models.rows[0], self.params)
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Save the adapters of `model` for `peft.PeftModel.from_pretrained(base, folder)`.
@@ -350,27 +260,7 @@ class Result:
             ValueError: The model is not a peft or Transformers model, and does not contain exactly
                 one such model.
         """
-        trained = {name for spec in self.layout for name in spec.names} - self.layout.shared.held
-        folder = Path(folder)
-        save_pretrained(self.model, sorted(trained), self.merged, folder)
-        if has_adapters(self.model):
-            shutil.rmtree(folder / CLIENTS, ignore_errors=True)
-            for client, model in enumerate(self._client_models()):
-                save_pretrained(model, (), self.merged, folder / CLIENTS / str(client))
-        if self.own_models in ("parts", "instead"):
-            where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
-            log.warning(
-                "%s has no client's trained model; the personalized models %s", folder, where
-            )
-        return folder
-
-    def _client_models(self) -> Iterator[nn.Module]:
-        """Yield one module loaded with each client's model in turn; nothing if none is here."""
-        if not self.own_models or not isinstance(self.clients, ClientTable):
-            return
-        model = deepcopy(self.model)
-        for client in range(len(self.clients)):
-            yield fill(model, self.layout, *self._parts_of(client))
+        return export_pretrained(self._models, Path(folder))
 
     def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
         """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.
@@ -419,21 +309,16 @@ class Result:
         return states
 
     def __repr__(self) -> str:
-        row = self.history[-1] if self.history else {}
-        values = {key: row[key] for key in SHOWN if row.get(key) is not None}
-        shown = "".join(
-            f", {key}={value:.6g}" if isinstance(value, float) else f", {key}={value}"
-            for key, value in values.items()
-        )
+        shown = format_last_metrics(self.history)
         ended = "" if self.is_finished else ", interrupted"
         return f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{shown}{ended})"
 
 
 def averaged_buffers(result: Result) -> Tree:
-    """Return `result.server_state.buffers`, without making the whole stacks of that state."""
+    """Return `result.server_state.buffers`, without copying that state's shared rows."""
     return vars(result)["server_state"].buffers
 
 
-# Set after the class is made: a dataclass would take it for the default of the field.
+# Inside the class body, the dataclass would treat these descriptors as defaults of the fields.
 Result.client_params = LazyAttribute("client_params", all_rows)  # type: ignore[assignment]
 Result.server_state = LazyAttribute("server_state", unshared)  # type: ignore[assignment]

@@ -16,8 +16,9 @@ from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.own_models import kept_with_result
 from fedlocal.runs.results.pretrained import merged_changes
-from fedlocal.runs.results.result import Result, Separate
+from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.sites import client_sites
+from fedlocal.runs.results.trained_models import Separate
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import assign
 

@@ -1,0 +1,40 @@
+"""Select the metrics for a result's summary and for its repr."""
+
+from typing import Any
+
+from fedlocal.rounds.directions import beyond_names
+from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
+from fedlocal.rounds.simulation import Simulation
+
+# Metrics of the last row that a result prints.
+SHOWN = (
+    "local_loss", "train_loss", "test_loss", "test_accuracy", "test_r2", CLIENT_ACCURACY,
+    "uplink_bytes", "downlink_bytes", "sim_seconds",
+)  # fmt: skip
+
+
+def find_declared_directions(sim: Simulation | None) -> dict[str, bool]:
+    """Return whether higher is better, for each custom metric whose name does not show it."""
+    if sim is None:
+        return {}
+    # The metric's direction does not apply to its count or its standard deviation over clients.
+    columns = columns_of(sim).items()
+    return beyond_names({c: up for c, up in columns if not c.endswith(("_n", "_std"))})
+
+
+def summarize_best_round(row: Row) -> dict[str, Any]:
+    """Return the summary's entries for the best round, given that round's metrics."""
+    columns = [
+        key for key in row if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY
+    ]
+    return {"best_round": row["round"]} | {f"best_{key}": row[key] for key in columns}
+
+
+def format_last_metrics(history: list[Row]) -> str:
+    """Return ", name=value" for each of the main metrics of the last round."""
+    row = history[-1] if history else {}
+    values = {key: row[key] for key in SHOWN if row.get(key) is not None}
+    return "".join(
+        f", {key}={value:.6g}" if isinstance(value, float) else f", {key}={value}"
+        for key, value in values.items()
+    )

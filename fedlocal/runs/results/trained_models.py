@@ -1,0 +1,124 @@
+"""Assemble each client's model from the final states of a run."""
+
+from collections.abc import Iterator
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective import Layout
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.population import local_parts
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.own_models import fill, given_parts, own_models
+from fedlocal.slots import Companion
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.trees import Tree, expand, take
+
+Separate = Literal["", "beside", "instead"]
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class TrainedModels:
+    """The global model of a run, and the tensors in which the clients' models differ from it.
+
+    `Result` documents the attributes that are not listed here.
+
+    Attributes:
+        rows: `Result.client_params`, [K, P]; `LazyRows` computes only the rows that are read.
+        averaged_buffers: The buffers of the global model, [B]; () if the server averages none.
+    """
+
+    model: nn.Module
+    layout: Layout
+    params: Tensor
+    rows: Tensor | LazyRows
+    averaged_buffers: Tree
+    merged: dict[str, Tensor]
+    clients: Tree
+    companion: Companion | None
+    separate: Separate
+    sim: Simulation | None
+    history: list[Row]
+
+    @property
+    def keeps_parts(self) -> bool:
+        """Whether parameters or buffers of the global model stay on the clients."""
+        averaged = self.averaged_buffers != () or not self.layout.buffers.names
+        return bool(self.layout.personal.names) or not averaged
+
+    @property
+    def has_personal(self) -> bool:
+        """See `Result.has_personal`."""
+        return self.companion is not None or self.keeps_parts
+
+    @property
+    def kind(self) -> Literal["", "parts", "beside", "instead"]:
+        """See `Result.own_models`."""
+        if self.keeps_parts:
+            return "parts"
+        return self.separate or ("" if self.companion is None else "beside")
+
+    @property
+    def are_local(self) -> bool:
+        """Whether the clients have personalized models, and their states are in this process."""
+        return bool(self.kind) and isinstance(self.clients, ClientTable)
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """Numbers of rounds and of local steps at the end of the run."""
+        return len(self.history), self.history[-1]["local_steps"] if self.history else 0
+
+    def parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
+        """Return the shared parameters [P] and the other parts of one client's model."""
+        models, kept = self._gather_unshared(np.array([client]))
+        return self.rows[client] if models == () else models[0], take(kept, 0)
+
+    def personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
+        """Return these clients' personal parameters and buffers by name, each [S, ...]."""
+        models, kept = self._gather_unshared(clients)
+        named = {}
+        for spec, rows in given_parts(self.layout, models, kept):
+            named |= spec.named(rows)
+        return named
+
+    def stack(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
+        """Return the shared parameters [S, P] and the local parts of these clients' models."""
+        averaged = expand(self.averaged_buffers, len(clients))
+        if not self.kind:
+            return expand(self.params, len(clients)), LocalParts((), averaged)
+        models, kept = self._gather_unshared(clients)
+        parts = kept._replace(buffers=averaged) if kept.buffers == () else kept
+        return self.rows[clients] if models == () else models, parts
+
+    def load_each(self) -> Iterator[nn.Module]:
+        """Yield one module loaded with each client's model in turn, if they `are_local`."""
+        if not self.are_local:
+            return
+        model = deepcopy(self.model)
+        for client in range(len(self.clients)):
+            yield fill(model, self.layout, *self.parts_of(client))
+
+    def _gather_unshared(self, clients: IntArray) -> tuple[Tree, LocalParts]:
+        """Return what these clients' models do not share, every tensor [S, ...].
+
+        The first item is the parameters of complete personalized models, [S, P]; () where there are
+        none.
+        """
+        received = self.rows[torch.from_numpy(clients).to(self.params.device)]
+        separate = received if self.separate else ()
+        if not isinstance(self.clients, ClientTable):
+            if self.has_personal:
+                raise ValueError("personal parts of a model never leave the clients' machines")
+            return separate, LocalParts()
+        states = self.clients.take(clients)
+        if self.companion is None:
+            return separate, states.own.parts
+        own = local_parts(states.own, self.averaged_buffers, len(clients))
+        return own_models(self.companion, self.sim, clients, states, received, own, self.end)
