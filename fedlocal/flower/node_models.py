@@ -15,7 +15,7 @@ from fedlocal.rounds.messages.payload import pack_model, unpack_model
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.own_models import fill_model, own_models
 from fedlocal.runs.results.pretrained import merged_changes
-from fedlocal.runs.results.run_result import unfilled_model
+from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
 from fedlocal.utils.escaping import visible
 from fedlocal.vectors.trees import take
@@ -106,7 +106,7 @@ def _models(
     if (companion := sim.strategy.companion) is not None:
         end = plan.round_index, plan.first_step
         rows, parts = own_models(companion, sim, plan.members, members.states, rows, parts, end)
-    model = unfilled_model(sim)
+    model = copy_initial_model(sim)
     for index, row in enumerate(rows):
         yield fill_model(model, sim.objective.layout, row, take(parts, index)), row
 

@@ -20,7 +20,7 @@ from fedlocal.runs.results.coefficients import coefficients_of
 from fedlocal.runs.results.devices import node_devices
 from fedlocal.runs.results.predictions import predictions_of
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import as_csv, finite, write_summary
+from fedlocal.runs.results.result_files import as_csv, replace_non_finite, write_summary
 from fedlocal.runs.results.retimed import clock_decided
 from fedlocal.runs.results.sites import sites_summary
 from fedlocal.utils.atomic import write_atomically
@@ -85,7 +85,7 @@ def write_outcome(
         )
     elif job.terms and (rows := coefficients_of(sim.clients, job.terms)):
         write_atomically(folder / COEFFICIENTS, as_csv(rows))
-    summary = finite(_build_summary(job, result, origin)) | about
+    summary = replace_non_finite(_build_summary(job, result, origin)) | about
     if PUBLISHED in about:
         tests = 0 if sim.test is None else len(sim.test.y)
         summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)

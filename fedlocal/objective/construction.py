@@ -24,7 +24,7 @@ from fedlocal.objective.checks.rowwise_check import is_rowwise
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     NUM_TRIAL_EXAMPLES,
-    drawn_examples,
+    draw_stand_ins,
     first_examples,
     probe_inputs,
     spread_examples,
@@ -47,11 +47,11 @@ from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.evaluation_state import isolate_evaluations
 from fedlocal.objective.network.model import (
     as_dtype,
-    check_kept,
     check_model,
+    check_parameter_dtype,
     check_parameters,
     freeze,
-    in_train_mode,
+    set_train_mode,
     share_tensors,
     split_parameters,
 )
@@ -114,7 +114,7 @@ def objective_of(
     shared = replace(shared, adapters=adapted)
     named = dict(model.named_parameters())
     like = named[shared.names[0]]
-    check_kept(like.dtype)
+    check_parameter_dtype(like.dtype)
     if like.is_cpu:
         check_model_fits((shared.size + personal.size) * like.element_size(), FEWEST_COPIES)
     x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
@@ -156,7 +156,7 @@ def objective_of(
         named = dict(model.named_parameters())
     layout = Layout(shared, personal, BufferSpec.from_names(traits.changed, model))
     objective = Objective(
-        model=in_train_mode(model, still),
+        model=set_train_mode(model, still),
         evaluated=share_tensors(model).eval(),
         loss=criterion,
         x=x,
@@ -284,15 +284,15 @@ def _tried(
         if len(here)
         else np.zeros(NUM_TRIAL_EXAMPLES, int)
     )
-    given, still = pool(rows) if len(here) else drawn_examples(*pool(rows)), ()
-    traits = inspect(in_train_mode(model, still), loss, *given)
+    given, still = pool(rows) if len(here) else draw_stand_ins(*pool(rows)), ()
+    traits = inspect(set_train_mode(model, still), loss, *given)
     if buffers == "frozen" and traits.changed:
         still = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
-        traits = inspect(in_train_mode(model, still), loss, *given)
+        traits = inspect(set_train_mode(model, still), loss, *given)
     if len(here) and widths.min() < len(rows):
         smallest = here[widths.argmin()]
         rows = first_examples(clients, smallest, widths.min())
-        _check_smallest(in_train_mode(model, still), loss, smallest, pool(rows))
+        _check_smallest(set_train_mode(model, still), loss, smallest, pool(rows))
     return traits, still
 
 

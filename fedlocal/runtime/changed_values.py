@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective import Loss, Objective
-from fedlocal.objective.checks.rowwise_check import agree
+from fedlocal.objective.checks.rowwise_check import are_close
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.precision import comparable
@@ -109,7 +109,7 @@ class Changes:
         return objective.with_loss(loss)
 
     def _is_unchanged(self, objective: Objective) -> bool:
-        return all(map(agree, self._probe(objective), self._probed))
+        return all(map(are_close, self._probe(objective), self._probed))
 
     @comparable()
     @torch.no_grad()

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.target_check import blocks_of
-from fedlocal.objective.checks.rowwise_check import KEY, agree
+from fedlocal.objective.checks.rowwise_check import KEY, are_close
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.evaluation_state import copy_modules
 from fedlocal.objective.objective import Objective
@@ -18,7 +18,7 @@ from fedlocal.vectors.trees import leaves
 log = logging.getLogger(__name__)
 
 # Standard deviation of the noise added to the parameters: initially all outputs may be equal.
-MOVED = 0.02
+PERTURBATION = 0.02
 
 
 def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> None:
@@ -55,7 +55,7 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
     remedy *= objective.accumulate > 1
     if objective.in_context is not None:
         return f"the loss reads more than outputs and targets{remedy}"
-    if _smooths_weightless(objective):
+    if _smooths_zero_weight_targets(objective):
         return f"label_smoothing gives a loss to targets whose class has the weight 0{remedy}"
     if objective.random[1]:
         return ""
@@ -69,7 +69,7 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
     return ""
 
 
-def _smooths_weightless(objective: Objective) -> bool:
+def _smooths_zero_weight_targets(objective: Objective) -> bool:
     loss, y = objective.loss, objective.y
     settings = getattr(loss, "keywords", {})
     if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
@@ -82,9 +82,9 @@ def _smooths_weightless(objective: Objective) -> bool:
 def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> bool:
     model = copy_modules(objective.evaluated) if objective.random[0] else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
-    at = x + MOVED * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
+    at = x + PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
     whole, in_parts = (
         leaves(tuple(replace(exact, accumulate=parts).gradient(at, own, Batch(rows))))
         for parts in (1, 2)
     )
-    return all(map(agree, in_parts, whole))
+    return all(map(are_close, in_parts, whole))

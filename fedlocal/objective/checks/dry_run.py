@@ -51,7 +51,7 @@ class DryRun:
     def gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
         """Compute the gradient of each trained parameter, None where the loss has none."""
         trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
-        with failing_as("the gradient of the loss fails"):
+        with explain_failure("the gradient of the loss fails"):
             found = torch.autograd.grad(loss, [*trained.values()], allow_unused=True)
         return dict(zip(trained, found, strict=True))
 
@@ -65,7 +65,7 @@ class DryRun:
     def output(self) -> Tensor:
         """Compute the model's output on the batch, [B, ...]."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
-        with failing_as(f"the model fails on {about}", self._advice):
+        with explain_failure(f"the model fails on {about}", self._advice):
             output = self.model(self.inputs.clone())
         if not isinstance(output, Tensor):
             raise ValueError(
@@ -105,7 +105,7 @@ class DryRun:
     def _loss(self, output: Tensor) -> Tensor:
         shapes = f"output {list(output.shape)} and targets {list(self.targets.shape)}"
         about = f"the loss fails on {shapes} ({self.targets.dtype})"
-        failing = failing_as(about, partial(_loss_advice, self.loss, output, self.targets))
+        failing = explain_failure(about, partial(_loss_advice, self.loss, output, self.targets))
         try:
             with failing, warnings.catch_warnings():
                 # torch only warns where [n, 1] meets [n], and computes n x n differences.
@@ -114,7 +114,7 @@ class DryRun:
         except ValueError as error:
             cause = error.__cause__
             if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST):
-                raise ValueError(_unequal(output, self.targets)) from error
+                raise ValueError(_describe_shape_mismatch(output, self.targets)) from error
             ours = isinstance(self.loss, Criterion) or self.loss is squared_error
             if isinstance(cause, ValueError) and ours:
                 # The loss's own message is complete.
@@ -145,7 +145,7 @@ def check_pairing(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) 
     outputs, values = (0.1 * count).reshape(output.shape), count.square().reshape(targets.shape)
     together, shuffled = loss(outputs, values), loss(outputs, values.flip(0))
     if len(output) > 1 and torch.allclose(together, shuffled, rtol=1e-5, atol=0):
-        raise ValueError(_unequal(output, targets))
+        raise ValueError(_describe_shape_mismatch(output, targets))
 
 
 def _loss_advice(loss: Any, output: Tensor, targets: Tensor, reason: str) -> str:
@@ -160,7 +160,7 @@ def _loss_advice(loss: Any, output: Tensor, targets: Tensor, reason: str) -> str
     return ""
 
 
-def _unequal(output: Tensor, targets: Tensor) -> str:
+def _describe_shape_mismatch(output: Tensor, targets: Tensor) -> str:
     """Return the error message for a loss that broadcasts outputs and targets of unequal shapes."""
     shapes = f"output {list(output.shape)} and targets {list(targets.shape)}"
     square = f"the loss compares every output with every target: {shapes} are broadcast to a square"
@@ -187,7 +187,7 @@ def deep_copy(model: nn.Module, kept: Sequence[Tensor] = ()) -> nn.Module:
     try:
         return deepcopy(model, {id(tensor): tensor for tensor in kept})
     except (RuntimeError, TypeError) as error:
-        name = _computed(model)
+        name = _find_non_leaf_attribute(model)
         if name is None:
             raise ValueError(f"the model cannot be copied: {_first_line(error)}") from error
         raise ValueError(
@@ -197,7 +197,7 @@ def deep_copy(model: nn.Module, kept: Sequence[Tensor] = ()) -> nn.Module:
         ) from error
 
 
-def _computed(model: nn.Module) -> str | None:
+def _find_non_leaf_attribute(model: nn.Module) -> str | None:
     """Return the name of an attribute that is part of a graph, which torch does not copy."""
     for place, module in model.named_modules():
         for key, value in vars(module).items():
@@ -207,7 +207,7 @@ def _computed(model: nn.Module) -> str | None:
 
 
 @contextmanager
-def failing_as(beginning: str, advice: Callable[[str], str] = lambda _: "") -> Iterator[None]:
+def explain_failure(beginning: str, advice: Callable[[str], str] = lambda _: "") -> Iterator[None]:
     """Turn what user code raises into a ValueError of one line.
 
     Args:

@@ -19,7 +19,7 @@ from fedlocal.objective.precision import comparable
 from fedlocal.vectors.trees import Tree, assign
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
-MOVES = (0.1, 0.01, 0.001)
+PERTURBATIONS = (0.1, 0.01, 0.001)
 
 
 @comparable()
@@ -36,16 +36,16 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     """
     objective = replace(objective, precision="full", l2=0.0)
     key = torch.tensor(KEY, device=x.device) if objective.random[0] else ()
-    for move in MOVES:
+    for move in PERTURBATIONS:
         generator = torch.Generator().manual_seed(KEY)
         at = x + move * torch.randn(x.shape, generator=generator).to(x)
         personal = other_parts.personal
         if personal != ():
             personal = personal + move * torch.randn(personal.shape, generator=generator).to(x)
         parts = LocalParts(personal, other_parts.buffers)
-        with _refusing_writes():
+        with _explain_in_place_error():
             ours = objective.gradient(at, parts, Batch(rows, key=key))
-        theirs = _by_backward(objective, at, parts, rows, key)
+        theirs = _compute_reference_gradients(objective, at, parts, rows, key)
         found = objective.layout.shared.named(ours.shared)
         if personal != ():
             found |= objective.layout.personal.named(ours.personal)
@@ -65,7 +65,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
 
 
 @contextmanager
-def _refusing_writes() -> Iterator[None]:
+def _explain_in_place_error() -> Iterator[None]:
     """Turn torch's error about an in-place write to a parameter into a clear ValueError."""
     try:
         yield
@@ -75,7 +75,7 @@ def _refusing_writes() -> Iterator[None]:
         raise ValueError(f"forward writes to a parameter{NOT_IN_PLACE}") from error
 
 
-def _by_backward(
+def _compute_reference_gradients(
     objective: Objective, x: Tensor, parts: LocalParts, rows: Tensor, key: Tree
 ) -> dict[str, Tensor]:
     """Compute the gradient of each trained parameter by `backward()`."""

@@ -21,7 +21,7 @@ from fedlocal.objective.checks.dry_run import (
     Trial,
     check_pairing,
     deep_copy,
-    failing_as,
+    explain_failure,
 )
 from fedlocal.objective.randomness.random_ops import is_keyed
 from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
@@ -64,10 +64,10 @@ def inspect(
     Raises:
         ValueError: The model or the loss fails, or is not reproducible; the message says why.
     """
-    outcome, moved = _attempt(model, loss, inputs, targets)
+    outcome, moved = _try_detect_traits(model, loss, inputs, targets)
     for _ in range(ATTEMPTS - 1):
         if moved:
-            outcome, moved = _attempt(model, loss, inputs, targets)
+            outcome, moved = _try_detect_traits(model, loss, inputs, targets)
     failure = outcome if isinstance(outcome, ValueError) else None
     if moved:
         raise ValueError(
@@ -79,26 +79,26 @@ def inspect(
     return outcome
 
 
-def _attempt(
+def _try_detect_traits(
     model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
 ) -> tuple[Traits | ValueError, str]:
     """Return the traits or the refusal, and which global random state has changed; "" for none."""
     before = _global_states()
     try:
-        outcome = _traits(model, loss, inputs, targets)
+        outcome = _detect_traits(model, loss, inputs, targets)
     except ValueError as error:
         outcome = error
     after = _global_states()
     return outcome, next((name for name in before if before[name] != after[name]), "")
 
 
-def _traits(
+def _detect_traits(
     model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
 ) -> Traits:
     trained = DryRun(deep_copy(model), loss, inputs, targets)
-    before = _tensors(trained.model)
+    before = _clone_tensors(trained.model)
     first = trained.trial()
-    _check_written(trained.model, before)
+    _check_parameters_unchanged(trained.model, before)
     if not first.loss.requires_grad:
         raise ValueError(
             "the loss does not depend on the model's trained parameters: its output is"
@@ -112,11 +112,14 @@ def _traits(
         gradients = trained.gradients(first.loss)
     _check_dense(gradients)
     check_pairing(loss, first.output.detach(), targets)
-    changed = _changed(trained.model, before)
+    changed = _find_changed_buffers(trained.model, before)
     _check_repeatable(trained, before)
     evaluated = DryRun(deep_copy(model).eval(), loss, inputs, targets)
     second = evaluated.trial()
-    with torch.no_grad(), failing_as("the loss fails in evaluations, which run without gradients"):
+    with (
+        torch.no_grad(),
+        explain_failure("the loss fails in evaluations, which run without gradients"),
+    ):
         loss(second.output.detach().clone(), targets.clone())
     others = [each.__name__ for each in (*first.drawn, *second.drawn) if not is_keyed(each)]
     others += ["the backward pass"] if later.found else []
@@ -135,9 +138,11 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     count = max(2, len(dry_run.inputs) - 1)
     other = replace(dry_run, inputs=dry_run.inputs[:count], targets=dry_run.targets[:count])
     batches = (dry_run, dry_run, other, dry_run)
-    first, second, _, third = (_repeated(each, before) for each in batches)
+    first, second, _, third = (_repeat_trial(each, before) for each in batches)
     for again in (second, third):
-        if not (same(first.output, again.output) and same(first.loss, again.loss)):
+        if not (
+            are_identical(first.output, again.output) and are_identical(first.loss, again.loss)
+        ):
             raise ValueError(
                 "two calls of the model and the loss on the same batch give different outcomes with"
                 " the same parameters and buffers: the model or the loss keeps state; a model may"
@@ -146,14 +151,14 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
 
 
 @torch.no_grad()
-def _repeated(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
+def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
     """Call the model and the loss after restoring the initial buffers."""
     for name, buffer in dry_run.model.named_buffers():
         buffer.copy_(before[name])
     return dry_run.trial()
 
 
-def same(a: Tensor, b: Tensor) -> bool:
+def are_identical(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors have the same values, NaN included."""
     return a.shape == b.shape and torch.allclose(
         a.detach(), b.detach(), rtol=0, atol=0, equal_nan=True
@@ -166,10 +171,12 @@ def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
     Tensors that `forward` creates are allowed; a second call identifies them by creating new ones.
     """
     ours = {id(p) for p in dry_run.model.parameters()}
-    strangers = [leaf for leaf in _leaves(loss) if id(leaf) not in ours]
+    strangers = [leaf for leaf in _find_graph_leaves(loss) if id(leaf) not in ours]
     if not strangers:
         return
-    again = _leaves(replace(dry_run, model=deep_copy(dry_run.model, strangers)).trial().loss)
+    again = _find_graph_leaves(
+        replace(dry_run, model=deep_copy(dry_run.model, strangers)).trial().loss
+    )
     for stranger in strangers:
         if any(leaf is stranger for leaf in again):
             raise ValueError(
@@ -191,7 +198,7 @@ def _check_dense(gradients: dict[str, Tensor | None]) -> None:
             )
 
 
-def _leaves(value: Tensor) -> list[Tensor]:
+def _find_graph_leaves(value: Tensor) -> list[Tensor]:
     """Return the leaves of a tensor's graph that take a gradient."""
     leaves, seen, waiting = list[Tensor](), set[Any](), [value.grad_fn]
     while waiting:
@@ -207,18 +214,18 @@ def _leaves(value: Tensor) -> list[Tensor]:
     return leaves
 
 
-def _check_written(model: nn.Module, before: dict[str, Tensor]) -> None:
+def _check_parameters_unchanged(model: nn.Module, before: dict[str, Tensor]) -> None:
     for name, parameter in model.named_parameters():
         if not torch.equal(parameter.detach(), before[name]):
             raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
 
 
-def _changed(model: nn.Module, before: dict[str, Tensor]) -> tuple[str, ...]:
+def _find_changed_buffers(model: nn.Module, before: dict[str, Tensor]) -> tuple[str, ...]:
     """Return the names of the buffers that differ from before."""
-    return tuple(name for name, b in model.named_buffers() if not same(b, before[name]))
+    return tuple(name for name, b in model.named_buffers() if not are_identical(b, before[name]))
 
 
-def _tensors(model: nn.Module) -> dict[str, Tensor]:
+def _clone_tensors(model: nn.Module) -> dict[str, Tensor]:
     every = dict(model.named_parameters()) | dict(model.named_buffers())
     return {name: t.detach().clone() for name, t in every.items()}
 

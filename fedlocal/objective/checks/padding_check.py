@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from fedlocal.data.target_check import contains
 from fedlocal.objective.accuracy import ignored_target
-from fedlocal.objective.checks.rowwise_check import agree
+from fedlocal.objective.checks.rowwise_check import are_close
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import (
     MAE,
@@ -48,7 +48,7 @@ IGNORED = -100
 
 # Standard deviation of the perturbation of the parameters, and its key: at the start all outputs
 # may be equal, which would hide that they depend on each other.
-MOVED = 0.1
+PERTURBATION = 0.1
 KEY = 7
 
 
@@ -111,9 +111,9 @@ def padding_is_exact(
         torch.arange(width, device=x.device) < real,
         key=torch.tensor(KEY, device=x.device) if objective.random[0] else (),
     )
-    moved = MOVED * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
+    moved = PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
     full = replace(objective, precision="full")
     padded = full.gradient(x + moved, own, batch)
     plain = full.gradient(x + moved, own, batch._replace(indices=batch.indices[:real], mask=()))
     finite = all(bool(part.isfinite().all()) for part in leaves(tuple(plain)))
-    return finite and all(map(agree, leaves(tuple(padded)), leaves(tuple(plain))))
+    return finite and all(map(are_close, leaves(tuple(padded)), leaves(tuple(plain))))

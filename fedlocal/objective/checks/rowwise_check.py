@@ -44,10 +44,10 @@ def is_rowwise(model: nn.Module, inputs: Tensor) -> bool:
     except (RuntimeError, ValueError, IndexError):
         # A batch of another size fails, or its output has another number of dimensions.
         return False
-    return all(agree(apart[: len(outputs)], outputs) for outputs in together)
+    return all(are_close(apart[: len(outputs)], outputs) for outputs in together)
 
 
-def agree(a: Tensor, b: Tensor) -> bool:
+def are_close(a: Tensor, b: Tensor) -> bool:
     """Return whether two computations of one tensor differ by rounding only."""
     if a.shape != b.shape or a.dtype != b.dtype:
         return False

@@ -49,11 +49,11 @@ def probe_inputs(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tens
     if clients.here is None:
         return pool(np.arange(min(len(clients.x), max(WIDTHS))))[0]
     if not clients.here:
-        return drawn_examples(*pool(np.zeros(max(WIDTHS), int)))[0]
+        return draw_stand_ins(*pool(np.zeros(max(WIDTHS), int)))[0]
     return pool(np.concatenate([clients.examples(k) for k in clients.here])[: max(WIDTHS)])[0]
 
 
-def drawn_examples(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+def draw_stand_ins(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Draw random stand-ins for examples on other machines; zeros could hide buffer changes."""
     if not x.is_floating_point():
         return x, y

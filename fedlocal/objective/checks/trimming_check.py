@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)
 # Standard deviation of the change of the trained parameters: a layer that starts at zero would
 # hide what it reads.
-_MOVED = 0.02
+_PERTURBATION = 0.02
 # Largest magnitude with which a score enters the tolerance: an excluded class may have -1e9.
 _LARGEST_SCORE = 100.0
 # Number of token windows that are searched for padding tokens.
@@ -51,7 +51,7 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
     lengths: tuple[int, ...] = ()
     # If the model also fails on the run's own examples, the later dry runs report that.
     with suppress(Exception):
-        lengths = _equal_lengths(_moved(model), loss, _tokens(model, x))
+        lengths = _find_safe_lengths(_copy_with_noise(model), loss, _draw_tokens(model, x))
     if not lengths:
         log.info(_NOT_TRIMMED)
     return Trimming(lengths, x.shape[1], ignored) if lengths else None
@@ -73,9 +73,9 @@ def reads_padding(
     if not len(found):
         return False
     padding, counts = found.unique(return_counts=True)
-    model, length = _moved(model), trimming.lengths[0]
+    model, length = _copy_with_noise(model), trimming.lengths[0]
     ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
-    tokens = _tokens(model, found.new_empty(2, length))
+    tokens = _draw_tokens(model, found.new_empty(2, length))
     # The run reports a model that fails on its own padding.
     with suppress(Exception):
         if all(_is_causal(model.train(mode), tokens, ending) for mode in (False, True)):
@@ -93,16 +93,18 @@ def _padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
 
 
 @torch.no_grad()
-def _moved(model: nn.Module) -> nn.Module:
+def _copy_with_noise(model: nn.Module) -> nn.Module:
     """Return a copy of a model with noise on its trained parameters."""
     model, generator = deep_copy(model), torch.Generator().manual_seed(KEY)
     for parameter in model.parameters():
         if parameter.requires_grad:
-            parameter += _MOVED * torch.randn(parameter.shape, generator=generator).to(parameter)
+            parameter += _PERTURBATION * torch.randn(parameter.shape, generator=generator).to(
+                parameter
+            )
     return model
 
 
-def _tokens(model: nn.Module, like: Tensor) -> Tensor:
+def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
     """Draw two sequences of tokens that every embedding of the model has, [2, context].
 
     They end with the likely padding tokens, which a model may count and a draw would miss: 0, and
@@ -121,7 +123,7 @@ def _embeddings(model: nn.Module) -> list[nn.Embedding]:
 
 @comparable()
 @torch.no_grad()
-def _equal_lengths(
+def _find_safe_lengths(
     model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor
 ) -> tuple[int, ...]:
     """Return the lengths at which trimming keeps the outputs equal; this modifies the model."""
@@ -132,7 +134,7 @@ def _equal_lengths(
         if not lengths or not _is_causal(model, tokens[:, : lengths[0]]):
             return ()
         whole = _output(model, inputs)
-        lengths = [each for each in lengths if _is_equal(model, loss, inputs, each, whole)]
+        lengths = [each for each in lengths if _matches_untrimmed(model, loss, inputs, each, whole)]
     if lengths and _backward_reads_padding(model, tokens[:1, : lengths[0]]):
         return ()
     return tuple(lengths)
@@ -165,8 +167,8 @@ def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Ten
 def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -> bool:
     """Return whether the first half's outputs are bitwise independent of the second half.
 
-    This finds a dependence that is still below the tolerance of `_is_equal`, and may grow. The
-    tokens that replace the second half end with `ending`, if it is given.
+    This finds a dependence that is still below the tolerance of `_matches_untrimmed`, and may grow.
+    The tokens that replace the second half end with `ending`, if it is given.
     """
     length = tokens.shape[1]
     other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)
@@ -177,7 +179,7 @@ def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -
     return not changed.narrow(1 if changed.shape[1] == length else 2, 0, length // 2).any()
 
 
-def _is_equal(
+def _matches_untrimmed(
     model: nn.Module, loss: Callable[..., Tensor], inputs: Tensor, length: int, whole: Tensor
 ) -> bool:
     """Return whether trimmed inputs give the start of `whole`, in a shape that the loss takes."""

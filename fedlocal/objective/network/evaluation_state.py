@@ -21,7 +21,7 @@ from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import Tree, leaves, tree_map
 
 # Largest change of a parameter or buffer in the check.
-_MOVED = 0.02
+_PERTURBATION = 0.02
 
 
 class CopyingObjective(Objective):
@@ -119,7 +119,7 @@ def _check_frozen_parameters(model: nn.Module) -> None:
     with training_mode(trial):
         frozen = {name: one for name, one in trial.named_parameters() if not one.requires_grad}
         for parameter in (one for one in trial.parameters() if one.requires_grad):
-            parameter += _MOVED
+            parameter += _PERTURBATION
         before = {name: one.sum(dtype=torch.float32) for name, one in frozen.items()}
     for name, parameter in frozen.items():
         if not torch.allclose(parameter.sum(dtype=torch.float32), before[name], 0, 0, True):
@@ -143,7 +143,7 @@ def _is_stateless(objective: Objective, x: Tensor, own: LocalParts, inputs: Tens
         used.output(x, own, inputs, key)
         for vector in leaves((x, own)):
             # `data` keeps the address and the version, by which a cache may identify a tensor.
-            vector.data += _MOVED * torch.rand(vector.shape, generator=generator).to(vector)
+            vector.data += _PERTURBATION * torch.rand(vector.shape, generator=generator).to(vector)
         again = used.output(x, own, inputs, key)
         return torch.equal(again, _evaluate_copy(objective, x, own, inputs, key))
     except Exception:

@@ -14,10 +14,10 @@ def without_hub_kernels(copy: nn.Module) -> nn.Module:
     modules: list[Any] = [*copy.modules()]
     for module in modules:
         # A wrapper may pass on the attribute of the model inside it, but not an assignment.
-        if _is_of_transformers(module) and getattr(module, "use_kernels", False):
+        if _is_transformers_model(module) and getattr(module, "use_kernels", False):
             module.use_kernels = False
     return copy
 
 
-def _is_of_transformers(module: nn.Module) -> bool:
+def _is_transformers_model(module: nn.Module) -> bool:
     return any(base.__module__ == "transformers.modeling_utils" for base in type(module).__mro__)

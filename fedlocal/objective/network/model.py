@@ -120,7 +120,7 @@ def as_dtype(dtype: Any) -> torch.dtype | None:
     raise ValueError(f"dtype must be one of {allowed}, got {dtype!r}{advice}")
 
 
-def check_kept(dtype: torch.dtype) -> None:
+def check_parameter_dtype(dtype: torch.dtype) -> None:
     """Raise ValueError if the trained parameters have an unsupported dtype."""
     if dtype not in DTYPES:
         allowed = ", ".join(short(each) for each in DTYPES)
@@ -187,7 +187,7 @@ def split_parameters(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSp
     """Return the layouts of the shared and of the personal parameters."""
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
-        raise ValueError(_nothing_trained(model))
+        raise ValueError(_describe_untrainable_model(model))
     everything = select_parameters(model, "personal", personal)
     own = set(everything).intersection(trained)
     if everything and not own:
@@ -203,7 +203,7 @@ def split_parameters(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSp
     return ParamSpec.of(model, lambda n: n not in own), ParamSpec.of(model, lambda n: n in own)
 
 
-def in_train_mode(model: nn.Module, still: Sequence[str]) -> nn.Module:
+def set_train_mode(model: nn.Module, still: Sequence[str]) -> nn.Module:
     """Put the model into train mode, and the modules named `still` into eval mode."""
     model.train()
     for name in still:
@@ -217,7 +217,7 @@ def share_tensors(model: nn.Module) -> nn.Module:
     return deepcopy(model, {id(t): t for t in tensors})
 
 
-def _nothing_trained(model: nn.Module) -> str:
+def _describe_untrainable_model(model: nn.Module) -> str:
     frozen = next((name for name, _ in model.named_parameters()), None)
     if frozen is None:
         return "the model has no parameters; nothing would be trained"

@@ -38,7 +38,7 @@ class Keyed(TorchFunctionMode):
         given = kwargs or {}
         if function in COMPOSED:
             with self:
-                return _unchecked(function)(*args, **given)
+                return _copy_without_override_check(function)(*args, **given)
         draw = DRAWS.get(function)
         if draw is None:
             return function(*args, **given)
@@ -48,7 +48,7 @@ class Keyed(TorchFunctionMode):
 
 
 @cache
-def _unchecked(function: FunctionType) -> Callable[..., Any]:
+def _copy_without_override_check(function: FunctionType) -> Callable[..., Any]:
     """Return a function of torch.nn.functional whose inner calls reach the mode.
 
     Its own check for overrides is disabled, since it would call the mode again without end.

@@ -11,29 +11,31 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedlocal.objective.randomness.random_stream import Shape, Stream, precise
+from fedlocal.objective.randomness.random_stream import Shape, Stream, sampling_dtype
 
 
 def _dropout(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
-    return _dropped(k, input, p, training, inplace, tuple(input.shape))
+    return _apply_dropout(k, input, p, training, inplace, tuple(input.shape))
 
 
 def _feature_dropout_of(batched_dims: int) -> Callable[..., Tensor]:
     """Return dropout of whole channels, for inputs [N, C, ...] of `batched_dims` dimensions."""
 
     def draw(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
-        shape = _per_channel(input, batched_dims)
-        return _dropped(k, input, p, training, inplace, shape)
+        shape = _channel_mask_shape(input, batched_dims)
+        return _apply_dropout(k, input, p, training, inplace, shape)
 
     return draw
 
 
-def _per_channel(input: Tensor, batched_dims: int) -> Shape:
+def _channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
     lead = 1 if input.dim() < batched_dims else 2
     return tuple(input.shape[:lead]) + (1,) * (input.dim() - lead)
 
 
-def _dropped(k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape) -> Tensor:
+def _apply_dropout(
+    k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+) -> Tensor:
     _check_probability(p)
     if not training or p == 0:
         return x
@@ -46,14 +48,18 @@ SATURATED = -1.7580993408473766
 
 
 def _alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
-    return _alpha_dropped(k, input, p, training, inplace, tuple(input.shape))
+    return _apply_alpha_dropout(k, input, p, training, inplace, tuple(input.shape))
 
 
 def _feature_alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
-    return _alpha_dropped(k, input, p, training, inplace, _per_channel(input, input.dim()))
+    return _apply_alpha_dropout(
+        k, input, p, training, inplace, _channel_mask_shape(input, input.dim())
+    )
 
 
-def _alpha_dropped(k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape):
+def _apply_alpha_dropout(
+    k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+):
     """Apply the dropout that keeps mean and variance of self-normalizing networks.
 
     Reference: Klambauer et al. Self-Normalizing Neural Networks. 2017.
@@ -107,12 +113,12 @@ def _attention(
 
 
 def _rand(k: Stream, *size: Any, **options: Any) -> Tensor:
-    shape, dtype = _asked(size, options)
+    shape, dtype = _parse_shape_and_dtype(size, options)
     return k.uniform(shape, dtype)
 
 
 def _randn(k: Stream, *size: Any, **options: Any) -> Tensor:
-    shape, dtype = _asked(size, options)
+    shape, dtype = _parse_shape_and_dtype(size, options)
     return k.normal(shape, dtype)
 
 
@@ -124,7 +130,9 @@ def _randn_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, *
     return k.normal(tuple(input.shape), dtype or input.dtype)
 
 
-def _asked(size: tuple[Any, ...], options: dict[str, Any]) -> tuple[Shape, torch.dtype]:
+def _parse_shape_and_dtype(
+    size: tuple[Any, ...], options: dict[str, Any]
+) -> tuple[Shape, torch.dtype]:
     """Return the shape and dtype asked of a factory: sizes one by one, as a tuple, or by name."""
     shape = options.get("size", size[0] if len(size) == 1 and not _is_int(size[0]) else size)
     return tuple(shape), options.get("dtype") or torch.get_default_dtype()
@@ -147,7 +155,7 @@ def _bernoulli(k: Stream, input: Tensor, p: float | None = None) -> Tensor:
     )
 
 
-def _in_place(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Return a method that fills a tensor with the values that `draw` gives for its shape."""
 
     def fill(k: Stream, t: Tensor, *args: Any, **kwargs: Any) -> Tensor:
@@ -164,13 +172,13 @@ def _uniform_(u, k, t, low=0.0, high=1.0, **given):
 
 
 def _exponential_(u, k, t, lambd=1.0):
-    dtype = precise(t.dtype)
+    dtype = sampling_dtype(t.dtype)
     # Never 0, since gumbel_softmax takes the logarithm.
     drawn = k.uniform(tuple(t.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
     return (-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(t.dtype).tiny)
 
 
-def _batched(function: Any) -> Callable[..., Tensor]:
+def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
     return lambda k, *args, **kwargs: k.zeros_per_client(function(*args, **kwargs))
 
 
@@ -193,14 +201,14 @@ DRAWS: dict[Any, Callable[..., Any]] = {
     torch.randint: _randint,
     torch.bernoulli: _bernoulli,
     T.bernoulli: _bernoulli,
-    T.bernoulli_: _in_place(lambda u, k, t, p=0.5: u() < p),
-    T.uniform_: _in_place(_uniform_),
-    T.normal_: _in_place(
+    T.bernoulli_: _make_fill_method(lambda u, k, t, p=0.5: u() < p),
+    T.uniform_: _make_fill_method(_uniform_),
+    T.normal_: _make_fill_method(
         lambda u, k, t, mean=0.0, std=1.0: k.normal(t.shape, t.dtype) * std + mean
     ),
-    T.exponential_: _in_place(_exponential_),
-    torch.empty: _batched(torch.empty),
-    T.new_empty: _batched(T.new_empty),
+    T.exponential_: _make_fill_method(_exponential_),
+    torch.empty: _make_per_client_factory(torch.empty),
+    T.new_empty: _make_per_client_factory(T.new_empty),
 }
 
 

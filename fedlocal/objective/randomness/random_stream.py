@@ -31,7 +31,7 @@ class Stream:
         self._calls += 1
         index = self._elements(shape)
         stream = mix_bits(self._key + wrap_to_int64(self._calls * GOLDEN))
-        return _shifted(mix_bits(stream + (index + 1) * GOLDEN), 11)
+        return _shift_right_unsigned(mix_bits(stream + (index + 1) * GOLDEN), 11)
 
     def uniform(self, shape: Shape, dtype: torch.dtype) -> Tensor:
         """Draw uniforms in [0, 1), [*shape], of 53 random bits in float64, 24 in other dtypes."""
@@ -46,8 +46,10 @@ class Stream:
 
     def normal(self, shape: Shape, dtype: torch.dtype) -> Tensor:
         """Draw standard normals, [*shape], by the transform of Box and Muller."""
-        radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, precise(dtype))))
-        return (radius * torch.cos(2 * math.pi * self.uniform(shape, precise(dtype)))).to(dtype)
+        radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, sampling_dtype(dtype))))
+        return (radius * torch.cos(2 * math.pi * self.uniform(shape, sampling_dtype(dtype)))).to(
+            dtype
+        )
 
     def kept(self, like: Tensor, p: float, shape: Shape) -> Tensor:
         """Draw a mask that is 0 with probability p and else 1, [*shape], in the dtype of `like`."""
@@ -96,7 +98,7 @@ class TrimmedStream(Stream):
         return elements | 0
 
 
-def precise(dtype: torch.dtype) -> torch.dtype:
+def sampling_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype for sampling: half precision would cut off a distribution's tail."""
     return dtype if dtype == torch.float64 else torch.float32
 
@@ -112,11 +114,11 @@ def wrap_to_int64(value: int) -> int:
 
 def mix_bits(z: Tensor) -> Tensor:
     """Apply the finalizer of splitmix64 to each int64."""
-    z = (z ^ _shifted(z, 30)) * -4658895280553007687
-    z = (z ^ _shifted(z, 27)) * -7723592293110705685
-    return z ^ _shifted(z, 31)
+    z = (z ^ _shift_right_unsigned(z, 30)) * -4658895280553007687
+    z = (z ^ _shift_right_unsigned(z, 27)) * -7723592293110705685
+    return z ^ _shift_right_unsigned(z, 31)
 
 
-def _shifted(z: Tensor, by: int) -> Tensor:
+def _shift_right_unsigned(z: Tensor, by: int) -> Tensor:
     # Right shifts of int64 repeat the sign bit, which the mask clears.
     return (z >> by) & ((1 << (64 - by)) - 1)

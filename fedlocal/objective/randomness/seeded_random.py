@@ -27,17 +27,17 @@ def seed_generators(key: Tensor) -> Iterator[None]:
     """
     devices = {torch.device("cpu"), key.device}
     with _LOCK:
-        before = {device: _state(device) for device in devices}
+        before = {device: _get_rng_state(device) for device in devices}
         try:
             for device in devices:
-                _restore(device, torch.Generator(device).manual_seed(int(key)).get_state())
+                _set_rng_state(device, torch.Generator(device).manual_seed(int(key)).get_state())
             yield
         finally:
             for device, state in before.items():
-                _restore(device, state)
+                _set_rng_state(device, state)
 
 
-def _state(device: torch.device) -> Tensor:
+def _get_rng_state(device: torch.device) -> Tensor:
     """Return the state of torch's generator of a device."""
     if device.type == "cpu":
         return torch.get_rng_state()
@@ -45,7 +45,7 @@ def _state(device: torch.device) -> Tensor:
     return module.get_rng_state() if device.type == "mps" else module.get_rng_state(device)
 
 
-def _restore(device: torch.device, state: Tensor) -> None:
+def _set_rng_state(device: torch.device, state: Tensor) -> None:
     if device.type == "cpu":
         torch.set_rng_state(state)
         return
@@ -75,7 +75,7 @@ class DrawingFunctions(TorchFunctionMode):
         given = kwargs or {}
         if any(isinstance(each, torch.Generator) for each in (*args, *given.values())):
             refuse_generator(function)
-        outcome, draws = _watched(self._device, function, args, given)
+        outcome, draws = _call_and_detect_draws(self._device, function, args, given)
         if draws:
             self.found.append(function)
         return outcome
@@ -99,19 +99,19 @@ class DrawingOperations(OperationMode):
         self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         """Call the operation as it is."""
-        outcome, draws = _watched(self._device, operation, args, kwargs or {})
+        outcome, draws = _call_and_detect_draws(self._device, operation, args, kwargs or {})
         self.found |= draws
         return outcome
 
 
-def _watched(
+def _call_and_detect_draws(
     device: torch.device, function: Any, args: Any, kwargs: dict[str, Any]
 ) -> tuple[Any, bool]:
     """Call a function; return its result, and whether a generator of torch has moved."""
     devices = {torch.device("cpu"), device}
-    before = [_state(each) for each in devices]
+    before = [_get_rng_state(each) for each in devices]
     outcome = function(*args, **kwargs)
-    return outcome, not all(map(torch.equal, before, map(_state, devices)))
+    return outcome, not all(map(torch.equal, before, map(_get_rng_state, devices)))
 
 
 def refuse_generator(function: Any) -> None:

@@ -21,8 +21,8 @@ from fedlocal.objective.precision import Precision
 from fedlocal.objective.randomness.random_source import select_random_source
 from fedlocal.objective.steps.differentiation import (
     Point,
-    by_autograd,
-    by_transform,
+    differentiate_by_autograd,
+    differentiate_by_transform,
     is_transformed,
 )
 from fedlocal.objective.steps.trimming import Trimming
@@ -62,7 +62,7 @@ class BatchLoss:
         """Compute the gradient in one forward and backward pass; see `Objective.gradient_on`."""
         point, rest = (x, own.personal), (own.buffers, inputs, targets, batch)
         inside = in_transform() and any(map(is_transformed, leaves((point, rest))))
-        gradient = by_transform if inside else by_autograd
+        gradient = differentiate_by_transform if inside else differentiate_by_autograd
         before = self._tensors.held()
         # The backward pass may draw random numbers, and read the model's tensors again.
         try:

@@ -20,7 +20,7 @@ def is_transformed(tensor: Tensor) -> bool:
     return debug_unwrap(tensor, recurse=False) is not tensor
 
 
-def by_transform(value: Callable[..., Any], point: Point, rest: Tree) -> StepGradient:
+def differentiate_by_transform(value: Callable[..., Any], point: Point, rest: Tree) -> StepGradient:
     """Compute the gradient of `value` at `point` inside of vmap."""
 
     def of_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
@@ -33,7 +33,9 @@ def by_transform(value: Callable[..., Any], point: Point, rest: Tree) -> StepGra
     return StepGradient(shared, personal, loss, buffers)
 
 
-def by_autograd(value: Callable[..., Any], point: Point, rest: tuple[Tree, ...]) -> StepGradient:
+def differentiate_by_autograd(
+    value: Callable[..., Any], point: Point, rest: tuple[Tree, ...]
+) -> StepGradient:
     """Compute the gradient of `value` at `point`, outside of vmap.
 
     Gradients of torch.func can be differentiated again, which makes their backward passes slower.
@@ -60,7 +62,7 @@ def add_l2_gradient(grad: StepGradient, l2: float, point: Point) -> StepGradient
     return grad._replace(shared=shared, personal=personal)
 
 
-def clipped_together(grad: StepGradient, norm: float) -> dict[str, Tree]:
+def clip_joint_norm(grad: StepGradient, norm: float) -> dict[str, Tree]:
     """Clip the shared and the personal gradient so that their joint norm is at most `norm`."""
     if grad.personal == ():
         return {"shared": clip_to_norm(grad.shared, norm)}

@@ -60,7 +60,7 @@ class PrivateGradients:
             grad = gradient_on(x, own, example[None], target[None], single)
             return join_vectors((grad.shared, grad.personal)), grad.loss
 
-        rows, losses = of_each(of_example, *examples, stream.bits((len(examples[0]),)))
+        rows, losses = map_examples(of_example, *examples, stream.bits((len(examples[0]),)))
         point = join_vectors((x, own.personal))
         whole = self.mean(rows, batch.drawn, stream) + l2 * point
         # A loss that is not finite counts as zero, as its gradient does.
@@ -91,7 +91,9 @@ class PrivateGradients:
         return total / expected_size(drawn)
 
 
-def of_each(function: Callable[..., tuple[Tensor, ...]], *examples: Tensor) -> tuple[Tensor, ...]:
+def map_examples(
+    function: Callable[..., tuple[Tensor, ...]], *examples: Tensor
+) -> tuple[Tensor, ...]:
     """Apply a function to each example, vectorized if possible; the results are [B, ...]."""
     try:
         return map_rows(function)(*examples)  # type: ignore[return-value]

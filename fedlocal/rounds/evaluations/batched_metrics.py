@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.rowwise_check import agree
+from fedlocal.objective.checks.rowwise_check import are_close
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metric_counts import follow_from_counts
@@ -62,7 +62,7 @@ def part_size(
         return None
     size = min(size, batch_size)
     # A model's output may depend on the batch size, and this may change during a run.
-    if first.isfinite().any() and not agree(
+    if first.isfinite().any() and not are_close(
         first, objective.output(x, local, inputs[: max(size, 2)], ())[:1]
     ):
         return None

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, agree
+from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.precision import comparable
@@ -85,7 +85,7 @@ def _in_parts(
     count = min(others, size)
 
     def is_usual(first: Tensor) -> bool:
-        return agree(usual(inputs[:others])[:count], first[:count])
+        return are_close(usual(inputs[:others])[:count], first[:count])
 
     if not is_usual(parts[0]):
         # A GPU may use TF32 for batches of one size and not for those of another.

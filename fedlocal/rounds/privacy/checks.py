@@ -10,7 +10,7 @@ from torch import Tensor
 
 from fedlocal.data.clients import held_mask
 from fedlocal.data.target_check import blocks_of
-from fedlocal.objective.checks.dry_run import failing_as
+from fedlocal.objective.checks.dry_run import explain_failure
 from fedlocal.objective.checks.padding_check import is_mean
 from fedlocal.objective.context_argument import name_of
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
@@ -213,7 +213,7 @@ def _check_loss(sim: "Simulation") -> None:
     moved = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
     key = torch.tensor(0, device=targets.device) if any(objective.random) else ()
     failure = "privacy=example needs the loss of single examples, and computing it fails"
-    with objective.drawn_from(key), failing_as(failure):
+    with objective.drawn_from(key), explain_failure(failure):
         output = objective.output(sim.start + moved.to(sim.start), sim.own, objective.x[rows])
         together = objective.loss(output, targets)
         each = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])

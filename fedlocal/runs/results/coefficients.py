@@ -87,9 +87,9 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
         if terms[place].level is not None:
             commonest.setdefault(terms[place].column, place)
     others = [place for place in range(len(terms)) if place not in commonest.values()]
-    shares = Shares(clients, _independent(products, others))
-    fit = _in_units(_fit_model(shares), [terms[place] for place in shares.columns])
-    groups, rows = _groups(clients), []
+    shares = Shares(clients, _find_independent_inputs(products, others))
+    fit = _unscale_fit(_fit_model(shares), [terms[place] for place in shares.columns])
+    groups, rows = _count_groups(clients), []
     too_few = 0 < groups < max(FEWEST_GROUPS, 2 * len(shares.columns))
     for place in others:
         term, numbers = terms[place], dict.fromkeys(NUMBERS)
@@ -97,7 +97,11 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
         if place in shares.columns:
             at = shares.columns.index(place)
             note = SEPARATES * bool(fit.separating[at])
-            numbers = numbers if note else _numbers(fit.coefficients[at], fit.covariance[at, at])
+            numbers = (
+                numbers
+                if note
+                else _compute_wald_statistics(fit.coefficients[at], fit.covariance[at, at])
+            )
             if too_few and not note:
                 note = f"{groups} groups are too few for a confidence interval"
                 numbers |= dict.fromkeys(("low", "high", "p", "standard_error"))
@@ -113,7 +117,7 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
     return rows
 
 
-def _independent(products: FloatArray, places: Sequence[int]) -> list[int]:
+def _find_independent_inputs(products: FloatArray, places: Sequence[int]) -> list[int]:
     """Return the inputs that are linearly independent of the inputs before them."""
     rest, kept = products.copy(), list[int]()
     for place in places:
@@ -123,7 +127,7 @@ def _independent(products: FloatArray, places: Sequence[int]) -> list[int]:
     return kept
 
 
-def _groups(clients: Clients) -> int:
+def _count_groups(clients: Clients) -> int:
     """Return the number of groups that are trained on; 0 if no two examples share one."""
     ties = clients.ties
     count = 0 if ties is None else len(np.unique(ties.groups[clients.held]))
@@ -133,7 +137,7 @@ def _groups(clients: Clients) -> int:
 def _fit_model(shares: Shares) -> Fit:
     """Return the fit, with a cluster-robust covariance if the examples have groups."""
     fit, ties = newton(shares.sums, len(shares.columns)), shares.clients.ties
-    if ties is None or not (groups := _groups(shares.clients)):
+    if ties is None or not (groups := _count_groups(shares.clients)):
         return fit
     held, size = shares.clients.held, len(shares.columns)
     scores = np.zeros((ties.count, size))
@@ -144,7 +148,7 @@ def _fit_model(shares: Shares) -> Fit:
     return fit._replace(covariance=factor * fit.covariance @ scores.T @ scores @ fit.covariance)
 
 
-def _in_units(fit: Fit, terms: Sequence[Term]) -> Fit:
+def _unscale_fit(fit: Fit, terms: Sequence[Term]) -> Fit:
     """Return the fit for the values of the table in place of the scaled inputs."""
     change = np.diag([1 / term.scale for term in terms])
     change[0] -= [term.mean / term.scale for term in terms]
@@ -152,7 +156,7 @@ def _in_units(fit: Fit, terms: Sequence[Term]) -> Fit:
     return Fit(change @ fit.coefficients, change @ fit.covariance @ change.T, separating)
 
 
-def _numbers(coefficient: float, variance: float) -> dict[str, float]:
+def _compute_wald_statistics(coefficient: float, variance: float) -> dict[str, float]:
     error = sqrt(max(variance, 0.0))
     with np.errstate(over="ignore"):
         ratios = np.exp(coefficient + NORMAL * error * np.array([0, -1, 1])).tolist()

@@ -31,7 +31,7 @@ When = tuple[int, int]
 NEW = "the new client"
 
 
-def kept_with_result(sim: Simulation) -> Simulation:
+def strip_simulation(sim: Simulation) -> Simulation:
     """Return a run that trains in this process.
 
     The run has no examples, unless clients fine-tune personalized models on their examples.
@@ -110,19 +110,23 @@ def adapt_model(
 
 def fill_model(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
     """Return a copy of a model with these shared parameters [P], and the other parts if given."""
-    return fill(deepcopy(model), layout, x, parts)
+    return fill_model_in_place(deepcopy(model), layout, x, parts)
 
 
-def fill(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
+def fill_model_in_place(
+    model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts
+) -> nn.Module:
     """See `fill_model`; the model itself is changed and returned."""
     # The model may have cached values of its earlier parameters.
     with training_mode(model):
-        for spec, values in given_parts(layout, x, parts):
+        for spec, values in zip_parts_with_specs(layout, x, parts):
             assign(model, values, spec)
     return model
 
 
-def given_parts(layout: Layout, x: Tree, parts: LocalParts) -> Iterator[tuple[ParamSpec, Tensor]]:
+def zip_parts_with_specs(
+    layout: Layout, x: Tree, parts: LocalParts
+) -> Iterator[tuple[ParamSpec, Tensor]]:
     """Yield the parts of a user's model that are given, with their layouts."""
     for spec, values in zip(layout, (x, *parts), strict=True):
         if values != () and spec.names != (CLASS_MEANS,):

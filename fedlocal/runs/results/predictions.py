@@ -72,7 +72,7 @@ def _predict_sets(
     }
     if not evaluated or any(one.rule is None or not one.is_defined for one in evaluated.values()):
         return None
-    answers = {owner: _answers(one) for owner, one in evaluated.items()}
+    answers = {owner: _extract_classes_and_logits(one) for owner, one in evaluated.items()}
     classes, logits = next(iter(answers.values()))
     if len(classes) < len(targets):
         # The loss leaves some targets out.
@@ -97,7 +97,7 @@ def _outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
     return torch.cat([_outputs(sim, [sets[row] for row in rows], models[rows]) for rows in blocks])
 
 
-def _answers(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:
+def _extract_classes_and_logits(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:
     """Return the predicted classes [n], and the logits of class 1: [n], or [0] for more classes."""
     assert evaluated.rule is not None
     scores = evaluated.scores()[0].cpu().double()

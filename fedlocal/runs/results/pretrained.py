@@ -53,7 +53,7 @@ def save_pretrained(
     Raises:
         ValueError: The model contains no such model, or several.
     """
-    model = _with_changes(model, changes) if changes else model
+    model = _convert_changes_to_adapters(model, changes) if changes else model
     inner = _find_pretrained_module(model)
     is_peft = hasattr(inner, "peft_config")
     # "auto" asks the hub whether the vocabulary has grown.
@@ -66,7 +66,9 @@ def save_pretrained(
             if path.is_dir():
                 shutil.rmtree(folder / path.name, ignore_errors=True)
             path.replace(folder / path.name)
-    _check_whole(model, _of_adapters(inner) if is_peft else inner.state_dict(), trained, folder)
+    _warn_of_unsaved_tensors(
+        model, _collect_adapter_tensors(inner) if is_peft else inner.state_dict(), trained, folder
+    )
     if changes:
         size = sum(path.stat().st_size for path in folder.rglob("adapter_model.safetensors"))
         log.warning(
@@ -88,7 +90,7 @@ def _find_pretrained_module(model: nn.Module) -> Any:
     return model.get_submodule(found[0])
 
 
-def _with_changes(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
+def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
     """Return a model whose adapters are the changes, each as its product with an identity."""
     model = share_tensors(model)
     peft = _find_pretrained_module(model)
@@ -105,11 +107,13 @@ def _with_changes(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
         layer.r[key], layer.lora_alpha[key] = rank, rank**0.5 if config.use_rslora else rank
     for key, config in peft.peft_config.items():
         layers = {name: one for one, name in names.items() if key in getattr(one, "lora_alpha", ())}
-        _describe(config, {n: (one.r[key], one.lora_alpha[key]) for n, one in layers.items()})
+        _set_ranks_and_alphas(
+            config, {n: (one.r[key], one.lora_alpha[key]) for n, one in layers.items()}
+        )
     return model
 
 
-def _describe(config: Any, layers: Mapping[str, tuple[int, float]]) -> None:
+def _set_ranks_and_alphas(config: Any, layers: Mapping[str, tuple[int, float]]) -> None:
     """Write the rank and alpha of each layer into peft's configuration.
 
     vLLM ignores the patterns: it needs the largest rank as `r`, and scales all by `lora_alpha / r`.
@@ -120,14 +124,14 @@ def _describe(config: Any, layers: Mapping[str, tuple[int, float]]) -> None:
     config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in others.items()}
 
 
-def _of_adapters(model: Any) -> dict[str, Tensor]:
+def _collect_adapter_tensors(model: Any) -> dict[str, Tensor]:
     from peft import get_peft_model_state_dict
 
     each = (get_peft_model_state_dict(model, None, key, False, False) for key in model.peft_config)
     return {f"{at}.{name}": t for at, named in enumerate(each) for name, t in named.items()}
 
 
-def _check_whole(
+def _warn_of_unsaved_tensors(
     model: nn.Module, saved: Mapping[str, Tensor], trained: Collection[str], folder: Path
 ) -> None:
     """Warn if the run has changed a tensor that is not among those saved."""

@@ -39,7 +39,7 @@ def check_python_folder(folder: Path) -> None:
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
 
 
-def finite(values: dict[str, Any]) -> dict[str, Any]:
+def replace_non_finite(values: dict[str, Any]) -> dict[str, Any]:
     """Replace NaN and infinite values by None; `diverged` marks them. An infinite epsilon stays."""
     lost = [
         key
@@ -98,10 +98,10 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
     """Save tensors by name; tied tensors under each name, and complex128 as complex64."""
-    write_atomically(path, partial(save_file, storable(tensors, path)))
+    write_atomically(path, partial(save_file, prepare_for_safetensors(tensors, path)))
 
 
-def storable(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
+def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
     """Return the tensors as safetensors accepts them for this file; see `save_tensors`."""
     kept, places = dict[str, Tensor](), set[int]()
     for name, tensor in tensors.items():

@@ -15,7 +15,7 @@ from fedlocal.runs.results.result_files import (
     OPTIONAL,
     as_csv,
     check_python_folder,
-    finite,
+    replace_non_finite,
     write_summary,
 )
 from fedlocal.utils.atomic import write_atomically
@@ -55,4 +55,4 @@ def save_metrics(
         "config": settings,
         "clock_decided": "it was saved from Python, without the settings of its clock",
     }
-    write_summary(folder, finite(summary) | about)
+    write_summary(folder, replace_non_finite(summary) | about)

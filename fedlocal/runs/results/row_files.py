@@ -12,7 +12,7 @@ from typing import BinaryIO
 from safetensors.torch import save
 from torch import Tensor
 
-from fedlocal.runs.results.result_files import storable
+from fedlocal.runs.results.result_files import prepare_for_safetensors
 from fedlocal.utils.atomic import write_atomically
 
 
@@ -24,7 +24,9 @@ def save_rows(parts: Iterable[Mapping[str, Tensor]], count: int, path: Path) -> 
             done = 0
             for part in parts:
                 rows = max(map(len, part.values()), default=0)
-                _write_part(file, memoryview(save(storable(part, path))), done, rows, count)
+                _write_part(
+                    file, memoryview(save(prepare_for_safetensors(part, path))), done, rows, count
+                )
                 done += rows
 
     write_atomically(path, write)

@@ -14,7 +14,7 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.own_models import kept_with_result
+from fedlocal.runs.results.own_models import strip_simulation
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.sites import client_sites
@@ -47,13 +47,13 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
         to_target=sim.goal.summary(history),
         is_finished=is_finished(sim, progress),
         divergence=state.divergence,
-        best=None if best is None else _at(sim, progress, best.state),
+        best=None if best is None else _build_earlier_result(sim, progress, best.state),
         client_scores=_client_scores(sim, state, models, evaluate),
         seconds=state.seconds,
         privacy={} if sim.account is None else sim.account.report(state.round_index),
         companion=sim.strategy.companion,
-        sim=kept_with_result(sim),
-        separate=_separate(sim, state),
+        sim=strip_simulation(sim),
+        separate=_classify_separate_models(sim, state),
         merged=merged_changes(sim.objective.spec, sim.start, params),
     )
 
@@ -66,7 +66,7 @@ def _ledger(sim: Simulation, progress: Progress) -> Ledger:
     return Ledger(records, sim.widths, sim.batch_size or 0)
 
 
-def unfilled_model(sim: Simulation) -> nn.Module:
+def copy_initial_model(sim: Simulation) -> nn.Module:
     """Return a copy of the user's model in eval mode, with its initial values."""
     model = deepcopy(sim.objective.evaluated)
     if sim.hooks.exchanges is not None:
@@ -78,7 +78,7 @@ def unfilled_model(sim: Simulation) -> nn.Module:
 
 def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     """Return the evaluated model as a module in eval mode."""
-    model = unfilled_model(sim)
+    model = copy_initial_model(sim)
     with training_mode(model):
         if sim.hooks.exchanges is None:
             assign(model, consensus(sim, state), sim.objective.spec)
@@ -87,14 +87,14 @@ def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     return model
 
 
-def _separate(sim: Simulation, state: RunState) -> Separate:
+def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
     """See `Result.separate`."""
     if not have_own_rows(sim, state):
         return ""
     return "instead" if sim.hooks.suits_clients else "beside"
 
 
-def _at(sim: Simulation, progress: Progress, state: RunState) -> Result:
+def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) -> Result:
     """Return the result after an earlier round."""
     done = state.round_index
     before = progress._replace(

@@ -15,7 +15,7 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.population import local_parts
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.own_models import fill, given_parts, own_models
+from fedlocal.runs.results.own_models import fill_model_in_place, own_models, zip_parts_with_specs
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
@@ -84,7 +84,7 @@ class TrainedModels:
         """Return these clients' personal parameters and buffers by name, each [S, ...]."""
         models, kept = self._gather_unshared(clients)
         named = {}
-        for spec, rows in given_parts(self.layout, models, kept):
+        for spec, rows in zip_parts_with_specs(self.layout, models, kept):
             named |= spec.named(rows)
         return named
 
@@ -103,7 +103,7 @@ class TrainedModels:
             return
         model = deepcopy(self.model)
         for client in range(len(self.clients)):
-            yield fill(model, self.layout, *self.parts_of(client))
+            yield fill_model_in_place(model, self.layout, *self.parts_of(client))
 
     def _gather_unshared(self, clients: IntArray) -> tuple[Tree, LocalParts]:
         """Return what these clients' models do not share, every tensor [S, ...].
