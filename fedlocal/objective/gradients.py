@@ -38,7 +38,7 @@ class Batch(NamedTuple):
             personal parameters, []; () if it trains both.
         drawn: Actual and expected size of a batch whose size is random, [2]; the batch consists of
             the first entries of `indices`. () for other batches.
-        known: The client's tensors for a loss that takes a context (`loss_context.Known`); () for
+        known: The client's tensors for a loss that takes a context (`ClientContext`); () for
             other losses.
     """
 

@@ -20,7 +20,7 @@ from fedlocal.objective.randomness.seeded_random import DrawingFunctions, seed_g
 
 # torch's error message for an image whose number of channels does not match the layer.
 CHANNELS = re.compile(r"to have (\d+) channels, but got")
-# Beginning of torch's warning.
+# Beginning of torch's warning that a loss broadcasts its output and target.
 BROADCAST = "Using a target size"
 # End of the error message for a model that modifies its parameters in place.
 NOT_IN_PLACE = (
@@ -108,7 +108,7 @@ class DryRun:
         failing = explain_failure(about, partial(_loss_advice, self.loss, output, self.targets))
         try:
             with failing, warnings.catch_warnings():
-                # torch only warns where [n, 1] meets [n], and computes n x n differences.
+                # For shapes [n, 1] and [n], torch only warns, and computes n x n differences.
                 warnings.filterwarnings("error", message=BROADCAST)
                 value = self.loss(output, self.targets.clone())
         except ValueError as error:
@@ -149,7 +149,7 @@ def check_pairing(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) 
 
 
 def _loss_advice(loss: Any, output: Tensor, targets: Tensor, reason: str) -> str:
-    """Return advice on what torch's losses refuse; "" where there is none."""
+    """Return advice for a common error of a loss; "" if there is none."""
     # In evaluations the loss is a partial, with its context already bound to None.
     if "'NoneType' object" in reason and takes_context(getattr(loss, "func", loss)):
         return "; context is None in evaluations: compute the loss without the context then"
@@ -198,7 +198,7 @@ def deep_copy(model: nn.Module, kept: Sequence[Tensor] = ()) -> nn.Module:
 
 
 def _find_non_leaf_attribute(model: nn.Module) -> str | None:
-    """Return the name of an attribute that is part of a graph, which torch does not copy."""
+    """Return the name of an attribute that is in an autograd graph, and so cannot be copied."""
     for place, module in model.named_modules():
         for key, value in vars(module).items():
             if isinstance(value, Tensor) and not value.is_leaf:
@@ -208,7 +208,7 @@ def _find_non_leaf_attribute(model: nn.Module) -> str | None:
 
 @contextmanager
 def explain_failure(beginning: str, advice: Callable[[str], str] = lambda _: "") -> Iterator[None]:
-    """Turn what user code raises into a ValueError of one line.
+    """Convert an exception of the user's code to a one-line ValueError.
 
     Args:
         beginning: First words of the message, which name the call that failed.

@@ -28,11 +28,11 @@ _SHOWN = 4
 
 
 def check_keywords(dry_run: DryRun, options: ModelOptions) -> None:
-    """Warn about each keyword in `frozen` or `personal` that misjudges a layer of the model.
+    """Warn about each keyword in `frozen` or `personal` that selects the wrong layers.
 
     Args:
         dry_run: The model, which is not changed, with a loss and a batch.
-        options: The patterns.
+        options: The options with the `frozen` and `personal` patterns.
     """
     find_heads = cache(partial(_output_parameters, dry_run))
     for key, patterns in (("frozen", options.frozen), ("personal", options.personal)):
@@ -106,7 +106,7 @@ def _norm_parameters(model: nn.Module) -> list[str]:
 
 
 def _list_layers(parameters: Iterable[str]) -> str:
-    """Return the names of the parameters' modules; those of the root module are named directly."""
+    """List the parameters' modules; a parameter of the root module is listed by its own name."""
     names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameters)]
     more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
     return ", ".join(names[:_SHOWN]) + more

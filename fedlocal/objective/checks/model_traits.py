@@ -28,7 +28,7 @@ from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_
 from fedlocal.utils.determinism import cudnn_mode
 
 # Number of inspections in which a global random state has to change before the model is refused.
-# Other threads of the process may draw from it as well, as Flower's connections do.
+# Other threads, such as Flower's connections, may also draw from the global generators.
 ATTEMPTS = 3
 
 
@@ -59,7 +59,7 @@ def inspect(
         model: The model in train mode; it is not changed.
         loss: (output, targets) -> scalar.
         inputs: Inputs of the model, [B, ...].
-        targets: [B, ...].
+        targets: Targets of the loss, [B, ...].
 
     Raises:
         ValueError: The model or the loss fails, or is not reproducible; the message says why.
@@ -82,7 +82,7 @@ def inspect(
 def _try_detect_traits(
     model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
 ) -> tuple[Traits | ValueError, str]:
-    """Return the traits or the refusal, and which global random state has changed; "" for none."""
+    """Return the traits or the error, and the name of a global RNG that was used, or ""."""
     before = _global_states()
     try:
         outcome = _detect_traits(model, loss, inputs, targets)
@@ -131,7 +131,7 @@ def _detect_traits(
 def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     """Raise ValueError unless equal calls have equal outcomes, whatever is called in between.
 
-    Clients are computed in an order and number of calls that a run chooses. The comparison is
+    The runtime chooses the order of the clients and the number of calls. The comparison is
     exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail.
     """
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
@@ -199,14 +199,14 @@ def _check_dense(gradients: dict[str, Tensor | None]) -> None:
 
 
 def _find_graph_leaves(value: Tensor) -> list[Tensor]:
-    """Return the leaves of a tensor's graph that take a gradient."""
+    """Return the leaves of a tensor's graph that require a gradient."""
     leaves, seen, waiting = list[Tensor](), set[Any](), [value.grad_fn]
     while waiting:
         node = waiting.pop()
         if node is None or node in seen:
             continue
         seen.add(node)
-        # Only nodes that accumulate a leaf's gradient have one.
+        # Only nodes that accumulate a leaf's gradient have a `variable`.
         variable = getattr(node, "variable", None)
         if variable is not None:
             leaves.append(variable)

@@ -34,7 +34,7 @@ from fedlocal.objective.precision import comparable
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 
-# Means over examples, as long as they have no weights and leave no target out.
+# Losses that are means over examples, provided that they have no weights and ignore no target.
 FUNCTIONS = {
     cross_entropy, squared_error, F.binary_cross_entropy, F.binary_cross_entropy_with_logits,
     F.cross_entropy, F.huber_loss, F.l1_loss, F.mse_loss, F.nll_loss, F.smooth_l1_loss,
@@ -46,7 +46,7 @@ CLASSES = {
 # Target that torch's classification losses ignore by default.
 IGNORED = -100
 
-# Standard deviation of the perturbation of the parameters, and its key: at the start all outputs
+# Standard deviation of the perturbation of the parameters, and its seed: initially all outputs
 # may be equal, which would hide that they depend on each other.
 PERTURBATION = 0.1
 KEY = 7
@@ -102,9 +102,9 @@ def padding_is_exact(
     held = np.arange(len(objective.x)) if examples is None else examples
     real, width = min(widths), max(widths)
     if real == width:
-        # Full gradients are cut into parts although no batch is padded.
+        # No mini-batch is padded, but the chunks of a full gradient may be.
         real = max(1, width // 2)
-    # Spread over all clients, whose examples may be alike.
+    # Take examples from all clients, because the examples of one client may be alike.
     rows = held[np.linspace(0, len(held) - 1, width).astype(int)]
     batch = Batch(
         torch.from_numpy(rows).to(x.device),

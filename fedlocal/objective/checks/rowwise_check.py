@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective.precision import comparable
 
-# Number of examples whose outputs are compared, and numbers of examples in their batches.
+# Number of examples whose outputs are compared, and the batch sizes at which they are computed.
 SMALL_BATCH = 8
 WIDTHS = (1, SMALL_BATCH, 128)
 # Largest size of a batch of inputs, and of its outputs.

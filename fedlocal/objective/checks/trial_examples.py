@@ -45,7 +45,7 @@ def first_examples(clients: Clients, client: int, count: int) -> IntArray:
 
 
 def probe_inputs(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tensor]]) -> Tensor:
-    """Return inputs of examples that are in this process, or random ones where none are."""
+    """Return inputs of this process's examples, or random inputs if it has no examples."""
     if clients.here is None:
         return pool(np.arange(min(len(clients.x), max(WIDTHS))))[0]
     if not clients.here:

@@ -25,8 +25,8 @@ log = logging.getLogger(__name__)
 
 # The first prime after each power of two; `TrimmedStream` explains why they are primes.
 LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)
-# Standard deviation of the change of the trained parameters: a layer that starts at zero would
-# hide what it reads.
+# Standard deviation of the noise on the trained parameters: a layer that is initialized to zero
+# would hide its dependence on the padding.
 _PERTURBATION = 0.02
 # Largest magnitude with which a score enters the tolerance: an excluded class may have -1e9.
 _LARGEST_SCORE = 100.0
@@ -107,8 +107,8 @@ def _copy_with_noise(model: nn.Module) -> nn.Module:
 def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
     """Draw two sequences of tokens that every embedding of the model has, [2, context].
 
-    They end with the likely padding tokens, which a model may count and a draw would miss: 0, and
-    the `padding_idx` of the largest embedding.
+    The sequences end with the likely padding tokens: 0, and the `padding_idx` of the largest
+    embedding. A model may count these tokens, and random sequences would rarely contain them.
     """
     layers = sorted(_embeddings(model), key=lambda layer: layer.num_embeddings)
     count = max(2, layers[0].num_embeddings) if layers else 2

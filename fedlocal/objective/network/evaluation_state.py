@@ -133,7 +133,7 @@ def _check_frozen_parameters(model: nn.Module) -> None:
 def _is_stateless(objective: Objective, x: Tensor, own: LocalParts, inputs: Tensor) -> bool:
     """Return whether an output is bitwise independent of a call with other parameters before it.
 
-    An unclear outcome counts as state, because copies cost only time.
+    If the check fails to run, the model is treated as stateful: copying it costs only time.
     """
     key = torch.tensor(KEY, device=x.device) if objective.random[1] else ()
     x, own = tree_map(torch.clone, (x, own))

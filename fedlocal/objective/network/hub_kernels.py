@@ -13,7 +13,7 @@ def without_hub_kernels(copy: nn.Module) -> nn.Module:
     """Turn off downloaded kernels in each Transformers model of the module, in place."""
     modules: list[Any] = [*copy.modules()]
     for module in modules:
-        # A wrapper may pass on the attribute of the model inside it, but not an assignment.
+        # A wrapper may forward reads of the attribute to the inner model, but not assignments.
         if _is_transformers_model(module) and getattr(module, "use_kernels", False):
             module.use_kernels = False
     return copy

@@ -146,7 +146,7 @@ def place_model(model: nn.Module, device: torch.device, dtype: torch.dtype | Non
 
 
 def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
-    """Put a model's floating tensors into a dtype, and its complex ones into that precision.
+    """Cast a model's floating-point tensors to a dtype, and complex tensors to its precision.
 
     `model.to(dtype)` would drop the imaginary parts.
     """

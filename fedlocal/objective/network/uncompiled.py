@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-# Name of the module within a compiled one, and so the beginning of the names of its tensors.
+# Attribute of a compiled module that holds the original module; the prefix of its tensor names.
 INSIDE = "_orig_mod"
 
 

@@ -34,7 +34,7 @@ class Keyed(TorchFunctionMode):
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        """Replace random functions; call the others as they are."""
+        """Replace random functions; call all other functions unchanged."""
         given = kwargs or {}
         if function in COMPOSED:
             with self:
@@ -51,7 +51,7 @@ class Keyed(TorchFunctionMode):
 def _copy_without_override_check(function: FunctionType) -> Callable[..., Any]:
     """Return a function of torch.nn.functional whose inner calls reach the mode.
 
-    Its own check for overrides is disabled, since it would call the mode again without end.
+    The copy skips the check for overrides, which would call the mode in an infinite recursion.
     """
     asking = [name for name in function.__globals__ if name.startswith("has_torch_function")]
     never = {name: lambda *_: False for name in asking}

@@ -87,7 +87,7 @@ def _attention(
 ) -> Tensor:
     """Compute scaled dot-product attention; with dropout, compute the weights explicitly.
 
-    As in torch, a query that may see no key gives zeros.
+    As in torch, a query for which all keys are masked gives zeros.
 
     Reference: Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
     """
@@ -133,7 +133,7 @@ def _randn_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, *
 def _parse_shape_and_dtype(
     size: tuple[Any, ...], options: dict[str, Any]
 ) -> tuple[Shape, torch.dtype]:
-    """Return the shape and dtype asked of a factory: sizes one by one, as a tuple, or by name."""
+    """Return the shape and dtype of a call like `rand(2, 3)`, `rand((2, 3))` or `rand(size=s)`."""
     shape = options.get("size", size[0] if len(size) == 1 and not _is_int(size[0]) else size)
     return tuple(shape), options.get("dtype") or torch.get_default_dtype()
 

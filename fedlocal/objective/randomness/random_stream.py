@@ -12,7 +12,7 @@ Shape = tuple[int, ...]
 class Stream:
     """Random number stream that is derived from a key; every call returns new numbers.
 
-    Only integer arithmetic sees the key: under `torch.vmap` it is one number per client.
+    The key is used only in integer tensor operations, because `torch.vmap` batches it over clients.
 
     Args:
         key: int64, [].
@@ -60,7 +60,7 @@ class Stream:
         return torch.zeros_like(t) + (self._key & 0).to(t.dtype)
 
     def _elements(self, shape: Shape) -> Tensor:
-        """Return the number of each element of a draw, int64 [*shape]."""
+        """Return the flat index of each element of a draw, int64 [*shape]."""
         return torch.arange(math.prod(shape), device=self._key.device).reshape(shape)
 
 

@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.utils.torch_private import OperationMode
 
-# Runs in several threads of a process take turns.
+# The generators are global, so only one thread at a time may seed and use them.
 _LOCK = RLock()
 
 
@@ -23,7 +23,7 @@ def seed_generators(key: Tensor) -> Iterator[None]:
     """Seed torch's generators of the CPU and of the key's device; restore them afterwards.
 
     Args:
-        key: int64, [], with a value: not inside vmap or a trace.
+        key: int64, []. Its value is read, which is impossible inside vmap or a trace.
     """
     devices = {torch.device("cpu"), key.device}
     with _LOCK:
@@ -71,7 +71,7 @@ class DrawingFunctions(TorchFunctionMode):
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        """Call the function as it is."""
+        """Call the function, and record it if it draws random numbers."""
         given = kwargs or {}
         if any(isinstance(each, torch.Generator) for each in (*args, *given.values())):
             refuse_generator(function)
@@ -98,7 +98,7 @@ class DrawingOperations(OperationMode):
     def __torch_dispatch__(
         self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        """Call the operation as it is."""
+        """Call the operation, and record whether it draws random numbers."""
         outcome, draws = _call_and_detect_draws(self._device, operation, args, kwargs or {})
         self.found |= draws
         return outcome
@@ -107,7 +107,7 @@ class DrawingOperations(OperationMode):
 def _call_and_detect_draws(
     device: torch.device, function: Any, args: Any, kwargs: dict[str, Any]
 ) -> tuple[Any, bool]:
-    """Call a function; return its result, and whether a generator of torch has moved."""
+    """Call a function; return its result, and whether it advanced one of torch's generators."""
     devices = {torch.device("cpu"), device}
     before = [_get_rng_state(each) for each in devices]
     outcome = function(*args, **kwargs)

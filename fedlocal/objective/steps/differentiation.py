@@ -26,7 +26,7 @@ def differentiate_by_transform(value: Callable[..., Any], point: Point, rest: Tr
     def of_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
         return value(like(point, at), *like(rest, others))
 
-    # torch.func processes nested tuples at every call.
+    # The arguments are flat, because torch.func would traverse nested tuples at every call.
     aimed = grad_and_value(of_flat, has_aux=True)
     grads, (_, (loss, buffers)) = aimed(tuple(leaves(point)), *leaves(rest))
     shared, personal = like(point, grads)

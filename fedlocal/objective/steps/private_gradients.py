@@ -24,8 +24,8 @@ class PrivateGradients:
         clip: Clipping norm C of each per-example gradient.
         noise: Noise multiplier z; the noise of the sum has the standard deviation z C in each
             coordinate.
-        has_float64: Whether the device has float64. Server and nodes compare the repr of this
-            object, and may have different devices.
+        has_float64: Whether the device has float64. It is not in the repr, which the server and
+            the nodes compare, because their devices may differ.
     """
 
     clip: float
@@ -79,7 +79,7 @@ class PrivateGradients:
         """
         norms = length(rows)
         counts = is_drawn(rows, drawn) & norms.isfinite()
-        # Exactly 1 for a gradient that is short enough.
+        # The scale is exactly 1 for a gradient whose norm is at most `clip`.
         scales = torch.where(counts, self.clip / norms.clamp(min=self.clip), 0.0)
         # 0 times infinity is NaN, which nansum skips.
         total = (scales[:, None] * rows).nansum(0)
@@ -98,13 +98,13 @@ def map_examples(
     try:
         return map_rows(function)(*examples)  # type: ignore[return-value]
     except RuntimeError:
-        # torch.vmap refuses models and losses that look at values.
+        # torch.vmap fails if the model or the loss reads tensor values in Python.
         outcomes = [function(*one) for one in zip(*examples, strict=True)]
         return tuple(torch.stack(parts) for parts in zip(*outcomes, strict=True))
 
 
 def join_vectors(parts: Tree) -> Tensor:
-    """Return the vectors of a tree as one; a single one is not copied."""
+    """Concatenate the vectors of a tree; a single vector is not copied."""
     vectors = [*leaves(parts)]
     return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
 

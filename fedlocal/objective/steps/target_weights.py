@@ -49,9 +49,9 @@ def padding_target(loss: Any, targets: Tensor) -> int | None:
 
 
 def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
-    """Return the weight of each target, [n, ...]: 0 if it is left out, else that of its class or 1.
+    """Return the weight of each target, [n, ...]: 0 if it is ignored, else its class weight or 1.
 
-    A loss that names no `ignore_index` is taken to leave out -100, as torch's do.
+    A loss without an `ignore_index` is assumed to ignore -100, as torch's losses do.
 
     >>> target_weights(nn.CrossEntropyLoss(torch.tensor([1.0, 3.0])), torch.tensor([1, -100, 0]))
     tensor([3., 0., 1.])
@@ -66,7 +66,7 @@ def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
 
 
 def _class_weights(loss: Callable[..., Tensor]) -> Tensor | None:
-    """Return the weights [C] by whose sum over a batch a loss of torch divides; None for none."""
+    """Return the class weights [C] that normalize a torch loss's batch mean, or None."""
     if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss):
         return loss.weight
     is_torchs = getattr(loss, "func", None) in (F.cross_entropy, F.nll_loss)

@@ -1,8 +1,8 @@
 """Trimming of padded token sequences: a batch is computed only up to its last target.
 
-`trimming_check.py` decides whether model and loss allow it. Outside of vmap and traces, the
-objective reads the length from a batch's targets. Inside it cannot read values, so the batch
-carries the length as the shape of `Batch.draws`; see `with_length`.
+`trimming_check.py` decides whether model and loss allow it. In eager mode, the objective
+reads the length from a batch's targets. Under vmap and in traces it cannot read values, so the
+batch carries the length as the shape of `Batch.draws`; see `with_length`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -87,7 +87,8 @@ class Trimming:
 def with_length(batch: Batch, length: int) -> Batch:
     """Return batches [..., B] whose `draws` are the positions to keep, [..., B, length].
 
-    Trimmed runs have no augmentation, and traces are looked up by shapes: each length has its own.
+    `draws` is unused because trimmed runs have no augmentation. Traces are looked up by shape, so
+    each length gets its own trace.
     """
     positions = torch.arange(length, device=batch.indices.device)
     return batch._replace(draws=positions.expand(*batch.indices.shape, length))
@@ -99,7 +100,7 @@ class TrimmedGradient:
     """Gradient function that trims to a fixed length unless the batch carries its own.
 
     The fixed length is that of the longest example. It makes the plan of a runtime independent of
-    the batches that it measures, which are other ones after a resume.
+    the batches that the runtime measures, which differ after a resume.
 
     Attributes:
         function: `Objective.step` or `Objective.gradient`.

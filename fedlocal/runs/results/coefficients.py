@@ -22,11 +22,12 @@ log = logging.getLogger(__name__)
 
 INTERCEPT = Term("(intercept)")
 NORMAL = NormalDist().inv_cdf(0.975)
-# Most inputs, and most examples x inputs², for which a Newton step takes about a second.
+# Limits on inputs and on examples x inputs², at which a Newton step takes about a second.
 WIDEST, MOST_WORK = 1000, 2e10
-# Examples whose inputs are in float64 at once.
+# Number of examples that are converted to float64 at a time.
 AT_ONCE = 1 << 14
-# An input follows from earlier ones if they leave this share of its square; float32 leaves 1e-14.
+# An input is collinear with earlier inputs if its residual has at most this share of its sum of
+# squares. Rounding to float32 alone leaves a share of 1e-14.
 DEPENDENT = 1e-10
 # With fewer groups the sandwich estimate is far too small.
 FEWEST_GROUPS = 30
@@ -67,7 +68,7 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
     common level.
 
     Args:
-        clients: With the classes 0 and 1.
+        clients: The clients, whose targets are the classes 0 and 1.
         terms: Meaning of each input.
     """
     if len(terms) > WIDEST or len(clients.held) * len(terms) ** 2 > MOST_WORK:
@@ -78,7 +79,7 @@ def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, A
         )
         return []
     terms = [INTERCEPT, *terms]
-    # At 0 it is a quarter of the products of all inputs, whose first row counts the levels.
+    # At zero coefficients the information matrix is X'X / 4; row 0 of X'X counts each level.
     products = Shares(clients, [*range(len(terms))]).sums(np.zeros(len(terms))).information
     commonest = dict[str, int]()
     for place in sorted(
@@ -143,13 +144,13 @@ def _fit_model(shares: Shares) -> Fit:
     scores = np.zeros((ties.count, size))
     for rows, x, y in shares.parts():
         np.add.at(scores, ties.groups[rows], x * residuals(x @ fit.coefficients, y)[:, None])
-    # The sandwich of Liang and Zeger, with the usual factor for small samples.
+    # The sandwich estimator of Liang and Zeger, with the usual factor for small samples.
     factor = groups / max(1, groups - 1) * (len(held) - 1) / max(1, len(held) - size)
     return fit._replace(covariance=factor * fit.covariance @ scores.T @ scores @ fit.covariance)
 
 
 def _unscale_fit(fit: Fit, terms: Sequence[Term]) -> Fit:
-    """Return the fit for the values of the table in place of the scaled inputs."""
+    """Convert a fit on scaled inputs to the original units of the table."""
     change = np.diag([1 / term.scale for term in terms])
     change[0] -= [term.mean / term.scale for term in terms]
     separating = (change != 0) @ fit.separating

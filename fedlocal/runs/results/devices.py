@@ -1,4 +1,4 @@
-"""The devices of a run's server and nodes, for its first line and its summary."""
+"""The devices of a run's server and nodes, for the run's banner and summary."""
 
 import re
 from abc import ABC, abstractmethod
@@ -38,7 +38,7 @@ def node_devices(sim: Simulation) -> tuple[str, ...]:
 def describe_devices(sim: Simulation, engine: object = None) -> str:
     """Return a text such as "device cpu; nodes: 2 on cuda:0 (NVIDIA A100), 1 on cpu".
 
-    Until the nodes have reported their devices, it names those that the engine plans.
+    Until the nodes have reported their devices, the text has the engine's planned devices.
     """
     own, names = f"device {describe_device(sim.start.device)}", node_devices(sim)
     if not names and isinstance(engine, PlansDevices):

@@ -27,16 +27,16 @@ from fedlocal.vectors.trees import ParamSpec, Tree, assign, take
 
 # Number of finished rounds, and of local steps.
 When = tuple[int, int]
-# Owner of examples in messages.
+# How error messages refer to the client whose examples are used for fine-tuning.
 NEW = "the new client"
 
 
 def strip_simulation(sim: Simulation) -> Simulation:
-    """Return a run that trains in this process.
+    """Return the simulation that a result keeps for fine-tuning in this process.
 
-    The run has no examples, unless clients fine-tune personalized models on their examples.
+    The examples are dropped, unless clients fine-tune personalized models on their examples.
     """
-    # A runtime of several processes would wait for the others.
+    # A runtime of several processes would wait for the other processes.
     sim = replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
     if sim.adaptation is not None:
         return sim
@@ -62,9 +62,9 @@ def own_models(
         sim: The run; None where it is in another process.
         ids: The clients, [S].
         states: Their states, every tensor [S, ...].
-        received: Shared model that each would receive, [S, P].
+        received: Shared parameters that each client would receive, [S, P].
         parts: Other parts of the shared model, every tensor [S, ...].
-        when: End of the run.
+        when: Numbers of rounds and of local steps at the end of the run.
 
     Raises:
         ValueError: The models need fine-tuning on examples that are in another process.

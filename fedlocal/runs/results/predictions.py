@@ -28,13 +28,14 @@ Models = tuple[Tensor, LocalParts] | LazyRows
 def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
     """Return the predictions for the clients' own test examples, or else for the test set.
 
-    None without classes, for a private or diverged run, where examples or models are on other
-    machines, and for more than two classes on an ordinary test set.
+    Returns None if the targets are not classes, the run is private or has diverged, examples or
+    models are on other machines, or an ordinary test set has more than two classes.
 
     Args:
         sim: The run.
         result: Its result.
-        site: Name of a client whose examples are the test set, which then comes first.
+        site: Name of a client whose examples are the test set. If it is given, the test set is used
+            even if the clients have their own test examples.
     """
     y, by_clients = sim.objective.y, sim.client_test is not None and not site
     away = result.has_personal and not isinstance(result.clients, ClientTable)

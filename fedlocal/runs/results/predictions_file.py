@@ -10,9 +10,10 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.reading import parsing
 
-# Predicted class where a model has none.
+# Placeholder for the predictions of a model that the run does not have.
 NO_CLASS = -1
-# More clients are not told apart, and none of them is tested in the others.
+# With more clients, reports do not list each client, and no client's model is evaluated on the
+# other clients' test sets.
 MOST_CLIENTS = 20
 
 
@@ -25,10 +26,10 @@ class Predictions(NamedTuple):
     Attributes:
         names: Names of the test sets: one per client, or a single test set, [C].
         client: Index in `names` of each example's test set, [n].
-        target: Its class, [n].
+        target: True class of each example, [n].
         owners: The client that owns each model; "" for the first model, [M].
-        predicted: Classes, [M, n].
-        logit: Of class 1 against class 0, [M, n]; [0, n] for more classes.
+        predicted: Predicted classes, [M, n].
+        logit: Log-odds of class 1 against class 0, [M, n]; [0, n] for more classes.
     """
 
     names: NDArray[np.str_]
@@ -47,7 +48,7 @@ def load_predictions(path: Path) -> Predictions:
     """Read the file.
 
     Raises:
-        ValueError: It is damaged.
+        ValueError: The file is damaged.
     """
     check_unchanged(path)
     with parsing(path, "the predictions of a run"), np.load(path) as arrays:

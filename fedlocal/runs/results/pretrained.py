@@ -18,12 +18,12 @@ from fedlocal.vectors.trees import ParamSpec
 
 log = logging.getLogger(__name__)
 
-# Folder within that of the adapters, with a subfolder for each client's personalized model.
+# Subfolder of the adapter folder, with one folder for each client's personalized model.
 CLIENTS = "clients"
 
 
 def has_stored_base(model: nn.Module) -> bool:
-    """Return whether a run folder needs no more of a model than its adapters."""
+    """Return whether the base model is stored elsewhere, so that only adapters need saving."""
     return isinstance(model, CausalLM) and model.has_stored_base
 
 
@@ -33,7 +33,7 @@ def has_adapters(model: nn.Module) -> bool:
 
 
 def merged_changes(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Tensor]:
-    """Return what was merged into each layer between two vectors [P], as [outputs, inputs]."""
+    """Return each merged layer's weight change, [outputs, inputs], between two vectors [P]."""
     changes = spec.named(end - start) if spec.held else {}
     merged = (adapter for adapter in spec.adapters if adapter.merged)
     return {a.layer: changes[a.base].T if a.transposed else changes[a.base] for a in merged}
@@ -45,10 +45,10 @@ def save_pretrained(
     """Save a model's adapters or, if it has no adapters, the Transformers model in it.
 
     Args:
-        model: Is or holds a model of peft or Transformers.
+        model: A peft or Transformers model, or a module that contains one.
         trained: Names of the tensors that the run has changed.
         changes: See `merged_changes`.
-        folder: Created if there is none.
+        folder: The output directory, which is created if needed.
 
     Raises:
         ValueError: The model contains no such model, or several.
@@ -56,7 +56,7 @@ def save_pretrained(
     model = _convert_changes_to_adapters(model, changes) if changes else model
     inner = _find_pretrained_module(model)
     is_peft = hasattr(inner, "peft_config")
-    # "auto" asks the hub whether the vocabulary has grown.
+    # peft's default, "auto", asks the Hugging Face Hub whether the vocabulary has grown.
     options = {"save_embedding_layers": False} if is_peft and has_stored_base(model) else {}
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder, prefix=DRAFT) as draft:
@@ -91,7 +91,7 @@ def _find_pretrained_module(model: nn.Module) -> Any:
 
 
 def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
-    """Return a model whose adapters are the changes, each as its product with an identity."""
+    """Return a copy in which each adapter's factors are the weight change and an identity."""
     model = share_tensors(model)
     peft = _find_pretrained_module(model)
     names = {module: name for name, module in peft.get_base_model().named_modules()}
@@ -103,7 +103,7 @@ def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]
         layer.lora_A[key].weight, layer.lora_B[key].weight = (
             nn.Parameter(factor.contiguous()) for factor in (a, b)
         )
-        # The scale is 1.
+        # Choose alpha so that the adapter's scale is 1.
         layer.r[key], layer.lora_alpha[key] = rank, rank**0.5 if config.use_rslora else rank
     for key, config in peft.peft_config.items():
         layers = {name: one for one, name in names.items() if key in getattr(one, "lora_alpha", ())}

@@ -52,7 +52,7 @@ def replace_non_finite(values: dict[str, Any]) -> dict[str, Any]:
 
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Write the checksums of the run's files, and then its summary, which marks it as finished."""
-    # JSON has no word for infinity, and reads this number as such.
+    # JSON has no literal for infinity, but parsers read 1e999 as infinity.
     text = re.sub(r"\bInfinity(?=,?$)", "1e999", json.dumps(summary, indent=2), flags=re.M) + "\n"
     write_checksums(folder, {SUMMARY: text.encode()})
     write_atomically(folder / SUMMARY, text)

@@ -1,7 +1,8 @@
 """Write safetensors files with one row per client, a few rows at a time.
 
-The library needs all rows in memory. Here it serializes each part, whose bytes are then copied to
-their places. A file is the length of its header in 8 bytes, the header in JSON, and the tensors.
+safetensors needs all rows in memory, so each block of rows is serialized separately, and its bytes
+are copied to their offsets in the file. A file consists of the length of its header in 8 bytes, the
+header in JSON, and the tensors.
 """
 
 import json

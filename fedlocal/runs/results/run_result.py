@@ -29,7 +29,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
     Args:
         sim: The run.
         progress: Its progress.
-        evaluate: Whether to evaluate the clients where the run does so and the last round did not.
+        evaluate: Whether to compute the clients' test scores if the last round did not.
     """
     state, history, _, best, executor = progress
     models, params = lazy_client_models(sim, state), consensus(sim, state)
@@ -100,7 +100,7 @@ def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) 
     before = progress._replace(
         state=state, history=progress.history[:done], records=progress.records[:done], best=None
     )
-    # Machines of a deployment have no earlier state.
+    # Clients are not evaluated again, because the nodes of a deployment keep no earlier state.
     return result_of(sim, before, evaluate=False)
 
 

@@ -16,7 +16,7 @@ _LOSSES = ("train_loss", "test_loss", "client_loss_mean")
 
 
 def warn_of_earlier_scores(history: Sequence[Row]) -> None:
-    """Warn if a run has stopped after its last evaluation, whose scores the summary has."""
+    """Warn if the summary's scores are from an earlier round than the saved model."""
     evaluated = (row for row in reversed(history) if any(row.get(k) is not None for k in _LOSSES))
     if (last := next(evaluated, None)) is not None and last is not history[-1]:
         log.warning(

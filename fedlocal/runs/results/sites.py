@@ -20,7 +20,7 @@ class OnSites(ABC):
 
 
 def client_sites(sim: Simulation) -> tuple[str, ...] | None:
-    """Return the name of each client's site, [K]; None if that adds nothing to the client's."""
+    """Return the name of each client's site, [K]; None if unnamed or named like the clients."""
     names = sim.population._site_names(sim) if isinstance(sim.population, OnSites) else None
     return None if names == sim.clients.names else names
 
