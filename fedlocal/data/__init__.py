@@ -1,7 +1,6 @@
 """Dataset loaders; each is named after its value of `dataset=` and returns a `Dataset`.
 
-To add a loader, write a function in a file of `loaders/`, import it below, and add
-`conf/dataset/NAME.yaml`.
+CONTRIBUTING.md lists the steps to add a loader.
 
 `extract_features` is not a loader: it writes the features of a dataset to a file for `npz`.
 

@@ -37,7 +37,7 @@ FREE = (
     "rounds", "steps", "evaluate", "goal", "tracking", "checkpoint", "spill", "callbacks", "name",
     "baselines",
 )  # fmt: skip
-# Keys among them that decide which examples are trained on, or which columns there are.
+# Exceptions to `FREE`, which change the training examples or the columns of metrics.
 BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_steps")
 # Keys in other groups that may differ: how long a Flower run waits, and for how many nodes.
 WAITING = ("runtime.timeout_seconds", "runtime.patience_seconds", "runtime.min_nodes")

@@ -1,7 +1,7 @@
 """Train a large cohort in this process, consuming its results group by group.
 
 Each group's uploads go into running sums (`upload_sums.py`) and its states into the table, so
-memory follows the state of the method and not the size of the cohort. `retained.py` tells which
+memory follows the state of the method and not the size of the cohort. `memory_needs.py` tells which
 parts of a run need more.
 """
 

@@ -7,6 +7,7 @@ import inspect
 import json
 import warnings
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -151,3 +152,15 @@ def test_commands_and_files(state):
     for part, now in (("flags", surface.flags_of(ROOT)), ("files", surface.files_of(ROOT))):
         for name, was in released(state)[part].items():
             assert [one for one in was if one not in now.get(name, ())] == [], name
+
+
+def test_every_module_path_of_the_last_release_imports():
+    # A run's origin lists the source files of its release.
+    origin = json.loads(
+        (Path(__file__).parent / "409c62e/folders/finished/origin.json").read_text()
+    )
+    moved = [file for file in origin["code"] if not (ROOT / file).exists()]
+    assert "fedlocal/cli/run.py" in moved
+    for file in moved:
+        name = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        assert Path(import_module(name).__spec__.origin).is_file(), name

@@ -24,7 +24,7 @@ from fedlocal.vectors.trees import leaves
 
 # Number of values that are hashed at a time.
 _BLOCK = 1 << 18
-# Start of a digest of data that has the scans of token files in place of their windows.
+# Prefix of a data digest that covers the scans of token files instead of their windows.
 _SCANNED = "scanned:"
 
 
@@ -42,8 +42,8 @@ def _as_numpy(values: Tensor) -> NDArray[Any]:
 class Identity(NamedTuple):
     """Digests of everything that determines the numbers of a run.
 
-    run: Digest of model, method, loss, cohorts, clock and extensions, which only the
-        same code is sure to give again.
+    run: Digest of model, method, loss, cohorts, clock and extensions, which may differ
+        between versions for the same run.
     data: Digest of all examples; "" for none.
     threads: Number of threads, on which the rounding of some products depends.
     version: Version of fedlocal, since 0.6 with the digest of its code; checkpoints without a
@@ -90,7 +90,7 @@ def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
 
 
 def settings_digest(sim: Simulation, version: str = __version__) -> str:
-    """Return `Identity.run`; that of another version only if it described all parts alike."""
+    """Return `Identity.run`, which matches another `version` only if all reprs are unchanged."""
     # The default repr contains the address of the object, which differs between processes.
     plain = [describe_loss(e) if type(e).__repr__ is object.__repr__ else e for e in sim.extensions]
     around = (
@@ -117,7 +117,7 @@ def _data_digest(sim: Simulation, by_scans: bool) -> str:
     clients = sim.clients
     server = sim.find(ServerTrains)
     sets = [sim.test, sim.validation, None if server is None else server.root]
-    # Examples of other machines are placeholders, whose number alone is known here.
+    # Examples on other machines are placeholders; only their number is known here.
     arrays = [] if clients.here is not None else [clients.x, clients.y]
     arrays += [tensor for examples in sets if examples is not None for tensor in examples]
     if sim.client_test is not None and clients.here is None:
