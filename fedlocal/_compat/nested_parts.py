@@ -12,8 +12,10 @@ _OPAQUE = frozenset({"numpy", "pandas", "scipy", "torch", *sys.stdlib_module_nam
 def map_nested(function: Callable[[Any], Any], root: Any) -> Any:
     """Apply a function to an object and to all that it holds, the innermost objects first.
 
-    >>> map_nested(lambda part: 2 if part == 1 else part, [(1, 3), {"a": 1}])
-    [(2, 3), {'a': 2}]
+    >>> from collections import Counter, namedtuple
+    >>> pair = namedtuple("Pair", "x y")(1, (1, 3))
+    >>> map_nested(lambda part: 2 if part == 1 else part, [pair, Counter(a=1)])
+    [Pair(x=2, y=(2, 3)), Counter({'a': 2})]
     """
     results: dict[int, Any] = {}
 
@@ -29,20 +31,20 @@ def map_nested(function: Callable[[Any], Any], root: Any) -> Any:
 
 def map_children(function: Callable[[Any], Any], owner: Any) -> Any:
     """Apply a function to items or attributes; return the owner itself if none of them changes."""
-    kind = type(owner)
-    if kind in (list, tuple):
+    if isinstance(owner, list | tuple):
         children = dict(enumerate(owner))
-    elif kind is dict:
+    elif isinstance(owner, dict):
         children = owner
-    elif kind.__module__.partition(".")[0] in _OPAQUE or isinstance(owner, type):
+    elif type(owner).__module__.partition(".")[0] in _OPAQUE or isinstance(owner, type):
         return owner
     else:
         children = getattr(owner, "__dict__", {})
     mapped = {key: function(child) for key, child in children.items()}
     if all(mapped[key] is child for key, child in children.items()):
         return owner
-    if kind in (list, tuple, dict):
-        return mapped if kind is dict else kind(mapped.values())
+    if isinstance(owner, list | tuple):
+        # A named tuple takes an iterable only through `_make`.
+        return getattr(owner, "_make", type(owner))(mapped.values())
     changed = copy(owner)
-    vars(changed).update(mapped)
+    dict.update(changed if isinstance(changed, dict) else vars(changed), mapped)
     return changed

@@ -24,20 +24,9 @@ from fedlocal.utils.opt_in import opted_in
 # Extensions that read no more of an update than its norm and its loss, and no old client state.
 # Classes are compared exactly: a subclass, like any extension of a user, may read everything.
 READ_NEITHER = (
-    *(
-        AtQuorum,
-        AvailabilityFilter,
-        StopOnDivergence,
-        Epsilon,
-        Failures,
-        Guarded,
-        KnownMinimum,
-        SamplerFeedback,
-    ),
-    *(Polls, RegionLinks, SentStacks, ServerTrains, StillBusy, TrainedTokens),
-)
-# Extensions that may read single updates, but no old client state.
-READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
+    AtQuorum, AvailabilityFilter, Epsilon, Failures, Guarded, KnownMinimum, Polls, RegionLinks,
+    SamplerFeedback, SentStacks, ServerTrains, StillBusy, StopOnDivergence, TrainedTokens,
+)  # fmt: skip
 
 
 def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:

@@ -18,7 +18,9 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
 
 # A named tuple of values that `checkpoint.to_plain` accepts. The life cycle reads only its fields
-# `round_index`, `divergence`, `wall_seconds` and `evaluation_seconds`; see `RunState`.
+# `round_index`, `divergence`, `wall_seconds` and `evaluation_seconds`; see `RunState`. Snapshots
+# and the best round refer to a state, so later rounds must not write to its tensors. A resume
+# moves tensors in nested tuples to the run's device; those in lists and dicts stay memory-mapped.
 State = Any
 
 
@@ -52,8 +54,9 @@ class RunSettings:
 class Step(NamedTuple):
     """The outcome of one round.
 
-    state: State after the round. row: Its metrics, with the columns of `rounds/metrics.py`.
-    record: Its entry in the ledger. executor: Description of how the clients were trained.
+    state: State after the round. row: Its metrics, with the columns of `rounds/metrics.py`; the
+    driver's warnings read `local_loss` and `answered`. record: Its entry in the ledger.
+    executor: Description of how the clients were trained.
     """
 
     state: State

@@ -27,8 +27,8 @@ def ends(here):  # noqa: F811
 def test_a_run_ends_as_in_its_release_after_two_resumes(ends, caplog, case):
     assert train(case, 6) != ends[case] and "a fault" not in caplog.text
     train(case, 4, case)
-    assert caplog.text.count("keeps a fault of fedlocal 0.5") == 1
     assert train(case, 6, case) == ends[case]
+    assert caplog.text.count(f"{case} keeps a fault of versions before 0.6") == 2
 
 
 def test_all_jobs_of_a_sweep_keep_the_behavior(ends, cli):  # noqa: F811

@@ -43,6 +43,7 @@ from fedlocal.runs.checkpoints.fingerprint import identity_of
 from fedlocal.runs.checkpoints.private_resume import as_resumed
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.escaping import visible
@@ -211,7 +212,9 @@ class _ServerRun:
         self.registry.save()
         job, cfg = self._with_sites()
         if saved is not None:
-            state = saved.progress.state
+            # The new checkpoint states this version, so it must record any legacy behavior.
+            run = SlotTrainer(job.simulation).begin(saved.progress, saved.identity.version)
+            state = run.progress.state
             clients = state.clients._replace(machines=self.registry.machines())
             progress = saved.progress._replace(state=state._replace(clients=clients))
             checkpoint = Checkpoint(identity_of(job.simulation), progress)

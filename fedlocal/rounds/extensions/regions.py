@@ -19,6 +19,7 @@ from fedlocal.slots.capabilities import EndsAtQuorum, GroupsArrivals
 from fedlocal.slots.mixing.regions import AsynchronousRegions, InRegions
 from fedlocal.slots.period.around import layer_of
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.stable_repr import get_stored_name
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +116,7 @@ class RegionLinks(Extension):
                 server = _answered(sim, server, region)
                 down[region] += 1
                 arrives[region] = inf
-        kept = {**dict(state.extensions), type(self).__name__: Traffic(up, down, arrives)}
+        kept = {**dict(state.extensions), get_stored_name(self): Traffic(up, down, arrives)}
         return state._replace(server=server, extensions=kept)
 
 

@@ -32,6 +32,7 @@ from fedlocal.utils.formats import parse_release
 log = logging.getLogger(__name__)
 
 _CORRECTED_IN = (0, 6)
+_FAULT = "a fault of versions before 0.6: {}; run again in a new folder to correct it"
 
 
 def _drop_no_corrections(part: Any) -> Any:
@@ -100,28 +101,32 @@ def keep_legacy_behavior(
     """
     if version is None or parse_release(version) >= _CORRECTED_IN:
         state = state or initial_state(sim)
-        return restore_legacy_behavior(sim, state.extensions), state, []
-    found = {
-        key: behavior.description
+        return restore_legacy_behavior(sim, state.extensions), state, _describe_kept(state)
+    found = [
+        key
         for key, behavior in _BEHAVIORS.items()
         if parse_release(version) >= behavior.since
         and _map_components(sim, behavior.restore) is not sim
-    }
+    ]
     # Nodes build their components themselves, and never see the checkpoint.
-    kept = {} if is_on_nodes(sim) else found
+    kept = [] if is_on_nodes(sim) else found
     legacy = restore_legacy_behavior(sim, kept)
-    lost = [description for key, description in found.items() if key not in kept]
+    lost = [_BEHAVIORS[key].description for key in found if key not in kept]
     lost += _find_unrepeatable_behavior(legacy, is_stacked=hasattr(sim.runtime, "alone"))
     change = f"changes after round {state.round_index}" if state else "differs from earlier jobs"
     state = state or initial_state(legacy)
     if differs_from_legacy_count(legacy):
-        kept[LEGACY_COUNT] = "reports and broadcasts are not counted as messages of a server"
+        kept.append(LEGACY_COUNT)
     if kept:
         state = state._replace(extensions=dict(state.extensions) | dict.fromkeys(kept, ()))
-    fault = f"a fault of fedlocal {version}"
-    lines = [f"keeps {fault}: {description}" for description in kept.values()]
-    lines += [f"{change}, because it cannot keep {fault}: {description}" for description in lost]
-    return legacy, state, [f"{line}; run again in a new folder to correct it" for line in lines]
+    changes = [f"{change}, because it cannot keep {_FAULT.format(fault)}" for fault in lost]
+    return legacy, state, [*_describe_kept(state), *changes]
+
+
+def _describe_kept(state: RunState) -> list[str]:
+    faults = {key: behavior.description for key, behavior in _BEHAVIORS.items()}
+    faults[LEGACY_COUNT] = "reports and broadcasts are not counted as messages of a server"
+    return [f"keeps {_FAULT.format(faults[key])}" for key in faults if key in state.extensions]
 
 
 def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation:

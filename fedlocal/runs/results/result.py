@@ -129,7 +129,8 @@ class Result:
             params=self.params,
             rows=vars(self)["client_params"],
             averaged_buffers=averaged_buffers(self),
-            merged=self.merged,
+            # Results that 0.3 pickled lack this field.
+            merged=vars(self).get("merged", {}),
             clients=self.clients,
             companion=self.companion,
             separate=self.separate,
