@@ -27,6 +27,8 @@ READ_NEITHER = (
     AtQuorum, AvailabilityFilter, Epsilon, Failures, Guarded, KnownMinimum, Polls, RegionLinks,
     SamplerFeedback, SentStacks, ServerTrains, StillBusy, StopOnDivergence, TrainedTokens,
 )  # fmt: skip
+# Extensions that may read single updates, but no old client state.
+READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
 
 
 def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
