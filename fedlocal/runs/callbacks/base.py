@@ -79,6 +79,11 @@ def stored_progress(run: Snapshot) -> Progress:
     return progress._replace(history=history[: run.round], records=records[: run.round])
 
 
+def get_trainer(run: Snapshot) -> Trainer:
+    """Return the trainer of a snapshot's run."""
+    return run._trainer
+
+
 class Callback:
     """Base class of callbacks. Override the methods that you need; each receives a `Snapshot`.
 

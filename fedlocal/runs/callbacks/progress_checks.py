@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, stored_progress
+from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, get_trainer, stored_progress
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.changed_values import Changes
 
@@ -195,8 +195,9 @@ class ChangeCheck(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         # A resumed run may have another runner than the run that was built.
-        assert isinstance(run._trainer, SlotTrainer)
-        self._changes.check(run._trainer.runner)
+        trainer = get_trainer(run)
+        assert isinstance(trainer, SlotTrainer)
+        self._changes.check(trainer.runner)
 
 
 def snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
