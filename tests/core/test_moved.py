@@ -36,6 +36,8 @@ def test_a_former_module_has_the_present_names(former):
     names = [name for name in vars(present) if name[0] != "_" and f"{former}.{name}" not in NAMES]
     # Importing a former submodule binds its forwarding module to the former package.
     names = [name for name in names if f"{former}.{name}" not in sys.modules]
+    # The same happens in a present package that a submodule has left.
+    names = [name for name in names if f"{present.__name__}.{name}" not in MODULES]
     module, said = said_by(lambda: import_module(former))
     if former == "fedlocal.simulate":
         names = fedlocal.__all__
