@@ -20,6 +20,7 @@ import torch
 from hypothesis import settings
 
 from tests.composed_once import compose_once
+from tests.hydra_shortcuts import install_shortcuts
 from tests.tiers import mark_extended, select_first_tier
 from tests.tried_once import try_once
 
@@ -38,6 +39,7 @@ settings.register_profile("search", max_examples=300, deadline=None)
 settings.load_profile("fixed")
 
 compose_once()
+install_shortcuts()
 try_once()
 
 
@@ -52,6 +54,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """Keep the modules out of garbage collection."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def freeze_survivors() -> None:
+    """Keep what earlier test files have imported and cached out of garbage collection."""
     gc.collect()
     gc.freeze()
 

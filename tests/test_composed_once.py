@@ -1,14 +1,16 @@
 """Compositions that tests keep are equal to those of Hydra."""
 
 from collections.abc import Iterator
+from copy import deepcopy
 
 import pytest
-from hydra import compose, initialize_config_module
-from hydra._internal import config_loader_impl
+from hydra import compose, initialize_config_module, version
+from hydra._internal import config_loader_impl, defaults_list
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra._internal.config_repository import CachingConfigRepository, ConfigRepository
+from hydra.core.override_parser import overrides_parser
 from hydra.errors import HydraException
-from omegaconf import Container, ListConfig, Node, OmegaConf, open_dict
+from omegaconf import Container, ListConfig, Node, OmegaConf, _utils, base, open_dict
 
 from tests.strategies_in_conf import with_strategy
 
@@ -56,8 +58,15 @@ def as_users_do(monkeypatch):
                 (config_loader_impl, "create_defaults_list"),
                 (ConfigLoaderImpl, "_load_single_config"),
                 (ConfigLoaderImpl, "_compose_config_from_defaults_list"),
+                (defaults_list, "_create_interpolation_map"),
+                (overrides_parser, "create_functions"),
+                (overrides_parser.OverridesParser, "parse_rule"),
+                (version, "_get_version"),
+                (base, "parse"),
+                (_utils, "parse"),
             ):
                 patch.setattr(owner, name, getattr(owner, name).__wrapped__)
+            patch.delattr(base.Metadata, "__deepcopy__")
             return composed(line)
 
     return alone
@@ -69,6 +78,17 @@ def test_a_composition_that_is_kept_is_the_one_that_users_get(as_users_do):
         # Unresolved, and in the same order.
         assert OmegaConf.to_yaml(kept) == OmegaConf.to_yaml(alone)
         assert described(kept) == described(alone)
+
+
+def test_a_copy_shares_neither_flags_nor_resolved_values():
+    original = OmegaConf.create({"a": 1, "b": "x${a}"})
+    copied = deepcopy(original)
+    copied.a = 2
+    OmegaConf.set_readonly(copied, True)
+    OmegaConf.get_cache(copied)["now"][()] = "today"
+    assert (original.b, copied.b) == ("x1", "x2")
+    assert not OmegaConf.is_readonly(original) and not OmegaConf.get_cache(original)
+    assert deepcopy(copied)._metadata == copied._metadata
 
 
 # With rounds, since some strategies set their number.

@@ -34,9 +34,11 @@ def here(tmp_path, monkeypatch) -> Iterator[Path]:
     place = tmp_path / "here"
     place.mkdir()
     monkeypatch.chdir(place)
+    known = dict(sys.modules)
     yield place
     for name, module in [*sys.modules.items()]:
-        if str(getattr(module, "__file__", "")).startswith(str(place)):
+        is_new = known.get(name) is not module
+        if is_new and str(getattr(module, "__file__", "")).startswith(str(place)):
             del sys.modules[name]
 
 
