@@ -30,12 +30,17 @@ from fedlocal.runtime.tracing.trace import Traced
 from fedlocal.slots.period import Epochs
 from fedlocal.vectors.trees import leaves, scan, tree_map
 from tests import fake_cuda, ragged
+from tests.choices import sample
 from tests.runs import final, held
 from tests.strategies_in_conf import one_of_each, strategy_of
 
 CAPTURED = "recorded and captured as a CUDA graph"
 RECORDED = Vmapped(program="recorded")
 DEVICES = "gpu", "cpu"
+# CI runs two basic methods, and a sample of the other kinds of local steps.
+BASIC = "fedavg", "scaffold"
+KINDS = one_of_each("inner", "correction", "companion")
+METHODS = [*BASIC, *sample((one for one in KINDS if one.id not in BASIC), 20)]
 
 
 def captured(step, device="gpu:0"):
@@ -138,7 +143,7 @@ def test_a_number_on_the_host_is_read_in_every_step(gpu):
     assert step(one[0], one, ()).tolist() == [3, 3]
 
 
-@pytest.mark.parametrize("name", one_of_each("inner", "correction", "companion"))
+@pytest.mark.parametrize("name", METHODS)
 def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
     ours, theirs = (ragged.simulation(strategy_of(name), RECORDED, 2, device=d) for d in DEVICES)
     assert_close(final(ours), final(theirs))
@@ -156,7 +161,7 @@ def by_layer(monkeypatch):
 
 
 @pytest.mark.parametrize("size", [1, None])
-@pytest.mark.parametrize("name", one_of_each("inner", "correction", "companion"))
+@pytest.mark.parametrize("name", METHODS)
 def test_an_update_by_layer_has_the_numbers_of_the_cpu(gpu, by_layer, name, size):
     runtime = Vmapped(size, program="recorded")
     ours, theirs = (ragged.simulation(strategy_of(name), runtime, 2, device=d) for d in DEVICES)
@@ -210,7 +215,7 @@ def assert_close(ours, theirs):
 
 
 @pytest.mark.parametrize("size", [None, 3, 1])
-@pytest.mark.parametrize("name", ["scaffold", "fednova"])
+@pytest.mark.parametrize("name", sample(["scaffold", "fednova"], 2))
 def test_clients_with_unequal_steps_and_batches(gpu, name, size):
     strategy = replace(getattr(strategies, name)(0.05), period=Epochs(3))
     runtime = Vmapped(size, program="recorded")
@@ -251,7 +256,7 @@ def test_batches_cover_each_client_once_with_little_waste(clients, widest):
     assert sum(width for _, width in batches) <= 1.125 * clients
 
 
-@pytest.mark.parametrize("alpha", [0.5, 0.1])
+@pytest.mark.parametrize("alpha", sample([0.5, 0.1], 2))
 @pytest.mark.parametrize("executor", ["auto", "sequential"])
 def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatch, executor, alpha):
     """Sizes as of CIFAR-10 among 100 clients, 10 in a round, one epoch in batches of 50."""

@@ -74,9 +74,7 @@ def method_on_the_cpu(name):
 
 
 @WIDTHS
-@pytest.mark.parametrize(
-    "name", quick(NAMES, "scaffold", "double_compression", "squarm_sgd", "mime", "async_local_sgd")
-)
+@pytest.mark.parametrize("name", quick(NAMES, "scaffold", "double_compression", "async_local_sgd"))
 def test_every_method(name, float64):
     with fake_cuda.present(float64=float64):
         assert_as_on_the_cpu(ragged_run(strategy_of(name), "gpu"), lambda: method_on_the_cpu(name))

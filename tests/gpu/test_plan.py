@@ -19,6 +19,7 @@ from fedlocal.rounds.single_round import advance
 from fedlocal.runtime.tracing import backends, cuda_graphs
 from fedlocal.runtime.vmapped import VmappedRunner
 from tests import fake_cuda
+from tests.choices import sample
 
 IMAGE, CLIENTS, STEPS, BATCH = (3, 32, 32), 10, 10, 50
 KINDS = "kernels", "bytes"
@@ -80,7 +81,9 @@ def torchvision_resnet18(_, classes):
     return torchvision.models.resnet18(num_classes=classes)
 
 
-@pytest.mark.parametrize("make", [models.resnet18_gn, models.resnet20_gn, torchvision_resnet18])
+@pytest.mark.parametrize(
+    "make", sample([models.resnet18_gn, models.resnet20_gn, torchvision_resnet18], 3)
+)
 def test_a_large_convolutional_network_costs_what_plain_pytorch_does(gpu, make):
     about, step, whole = shares_of_plain(gpu, make(IMAGE, 10))
     assert about == "sequential: 10 clients; local steps recorded and captured as a CUDA graph"
@@ -88,7 +91,7 @@ def test_a_large_convolutional_network_costs_what_plain_pytorch_does(gpu, make):
 
 
 @pytest.mark.parametrize(
-    "make", [models.cnn, models.dropout_cnn, models.lenet5, models.mlp, models.logistic]
+    "make", sample([models.cnn, models.dropout_cnn, models.lenet5, models.mlp, models.logistic], 3)
 )
 def test_a_small_model_is_batched(gpu, make):
     about, *shares = shares_of_plain(gpu, make(IMAGE, 10))

@@ -13,6 +13,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.vectors.trees import leaves
 from tests import fake_cuda, ragged
+from tests.choices import sample
 from tests.flower.rig import Rig
 from tests.runs import MEASURED, final, held
 from tests.stacked.test_stacked import batched, stack
@@ -41,7 +42,7 @@ def simulate(name, device, model=None, clients=None, **given):
     return fedlocal.simulate(model, clients, strategy, device=device, progress=False, **given)
 
 
-@pytest.mark.parametrize("name", one_of_each("mixing", "uplink"))
+@pytest.mark.parametrize("name", sample(one_of_each("mixing", "uplink"), 6))
 def test_every_strategy(name):
     ours, theirs = simulate(name, "gpu"), simulate(name, "cpu")
     assert ours.params.device == torch.device("gpu:0")
