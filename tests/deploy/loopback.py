@@ -49,6 +49,7 @@ class LocalDeployment:
         supernodes: int = 2,
         node_configs: Sequence[Mapping[str, Value]] = (),
         insecure: bool = False,
+        node_folders: Sequence[Path] = (),
     ) -> None:
         """Describe a deployment; `with` starts it.
 
@@ -58,12 +59,16 @@ class LocalDeployment:
             node_configs: Settings of each node besides partition-id and num-partitions; empty for
                 none.
             insecure: Whether to use neither encryption nor authentication.
+            node_folders: Folder of each node, if the sites have made their own keys.
         """
         self.folder = folder.absolute()
         self._home = programs.home_of(self.folder / folders.SUPERLINK)
         self._state = self.folder / folders.SUPERLINK / programs.STATE
         self._insecure = insecure
         self._node_configs = list(node_configs) or [{}] * supernodes
+        self._node_folders = list(node_folders) or [
+            self.folder / folders.NODES / str(index) for index in range(len(self._node_configs))
+        ]
         self.mark = new_mark()
         self._port = 0
         self._superlink: Running | None = None
@@ -213,7 +218,7 @@ class LocalDeployment:
             return False
 
     def _launch_node(self, index: int) -> None:
-        folder = self.folder / folders.NODES / str(index)
+        folder = self._node_folders[index]
         settings = load_node(folder)
         config = {**settings.node_config, **self._node_configs[index]}
         settings = replace(settings, superlink=self.address, node_config=config)
