@@ -33,7 +33,7 @@ RUN = (
     " checkpoint.every=1 dataset.token_dtype=uint16"
 )
 WINDOWS = 80_000
-DIGESTS = "rounds.checkpoints.fingerprint"
+DIGESTS = "runs.checkpoints.fingerprint"
 CLIENTS = "evaluate.clients=true evaluate.client_fraction=0.001"
 WITH_FLWR_DATASETS = [
     pytest.mark.skipif(find_spec("flwr_datasets") is None, reason="an extra"),

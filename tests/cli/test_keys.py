@@ -140,7 +140,7 @@ def test_a_link_that_the_strategy_would_leave_aside(monkeypatch):
     from fedlocal.slots.compress import TopK
 
     cfg = compose(f"{SMALL} strategy=minibatch_sgd uplink=topk").cfg
-    make = components.made
+    make = components.instantiate_group
 
     def with_link(name, *args, **kwargs):
         made = make(name, *args, **kwargs)
@@ -148,7 +148,7 @@ def test_a_link_that_the_strategy_would_leave_aside(monkeypatch):
             return made
         return lambda **given: components.replace(made(**given), uplink=TopK(0.5))
 
-    monkeypatch.setattr(components, "made", with_link)
+    monkeypatch.setattr(components, "instantiate_group", with_link)
     with pytest.raises(ValueError) as caught:
         components.strategy_of(cfg)
     assert str(caught.value) == (
