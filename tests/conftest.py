@@ -9,6 +9,7 @@ import logging
 import os
 import sys
 from contextlib import redirect_stderr, suppress
+from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -21,7 +22,7 @@ from hypothesis import settings
 
 from tests.composed_once import compose_once
 from tests.hydra_shortcuts import install_shortcuts
-from tests.tiers import mark_extended, select_first_tier
+from tests.tiers import is_left_out, mark_extended, select_first_tier
 from tests.tried_once import try_once
 
 # absl, which dp-accounting brings, keeps the stderr of its import and closes it when logging is
@@ -45,6 +46,11 @@ try_once()
 
 def pytest_configure(config: pytest.Config) -> None:
     select_first_tier(config)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    # None leaves the decision to pytest's other rules.
+    return is_left_out(collection_path, config) or None
 
 
 @pytest.hookimpl(tryfirst=True)
