@@ -161,7 +161,12 @@ def test_a_hub_out_of_reach_is_one_line(shell, here):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         hub = {"HF_ENDPOINT": f"http://127.0.0.1:{closed.getsockname()[1]}", "NO_PROXY": "*"}
-        outcome = shell(*RUN, "model.name=some/model", HF_HOME=str(here), no_proxy="*", **hub)
+        # The Hub's client reads its address at import, and pauses between its retries.
+        program = (
+            "import time; time.sleep = lambda _: None; from fedlocal.cli.main import main; main()"
+        )
+        given = "-c", program, *RUN, "model.name=some/model"
+        outcome = shell(*given, command=sys.executable, HF_HOME=str(here), no_proxy="*", **hub)
     assert "or a name on Hugging Face if the Hub is reachable" in outcome.refused
 
 

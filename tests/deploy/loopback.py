@@ -6,16 +6,19 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import psutil
+
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.machine_settings import Value, address, load_node
 from fedlocal.flower.deploy.network_checks import ask
-from fedlocal.flower.deploy.processes import Program, Running, kill, new_mark
+from fedlocal.flower.deploy.processes import Program, Running, find_marked, kill, new_mark
 from fedlocal.flower.isolation import free_port
 from tests.deploy import runs
 from tests.deploy.logs import latest_log, pause, start_logged, whole_log
@@ -216,6 +219,16 @@ class LocalDeployment:
             return bool(ask(_HOST, self._port, ca))
         except (OSError, ValueError):
             return False
+
+    def find_processes(self, word: str) -> list[psutil.Process]:
+        """Return the deployment's running processes that have a word in their command line."""
+        found = []
+        for process in find_marked(self.mark):
+            # The process of a message may end at any moment.
+            with suppress(psutil.NoSuchProcess):
+                if word in " ".join(process.cmdline()):
+                    found.append(process)
+        return found
 
     def _launch_node(self, index: int) -> None:
         folder = self._node_folders[index]

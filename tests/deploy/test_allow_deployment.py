@@ -11,7 +11,6 @@ from fedlocal.flower.deploy.allow.app_hash import app_hash, build_bundle
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import own_folders
-from fedlocal.flower.deploy.processes import find_marked
 from fedlocal.flower.deploy.submitted_app import store_app
 from tests.deploy.hosts import until
 from tests.deploy.loopback import LocalDeployment
@@ -121,8 +120,7 @@ def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
         entries = [*map(json.loads, (node / "audit.jsonl").read_text().splitlines())]
         assert [entry["refusal"] is None for entry in entries] == [False] * 4 + [True]
 
-        marked = find_marked(deployment.mark)
-        launchers = [one for one in marked if "allow.launcher" in " ".join(one.cmdline())]
+        launchers = deployment.find_processes("allow.launcher")
         min(launchers, key=lambda one: one.create_time()).kill()
         assert deployment._nodes[0].process.wait(60) == 1
         assert "the launcher has ended" in deployment.logs(0)

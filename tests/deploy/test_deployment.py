@@ -219,10 +219,7 @@ def examine_node(deployment):
 
 def a_node_ends_gracefully_with_its_worker(deployment, worker):
     """A node ends gracefully at SIGTERM, and leaves no process."""
-
-    def running(word):
-        return [one for one in find_marked(deployment.mark) if word in " ".join(one.cmdline())]
-
+    running = deployment.find_processes
     # One process has answered all messages.
     assert len(running(worker + " ")) == 1
     for one in running("flower-supernode"):

@@ -9,7 +9,6 @@ from safetensors.torch import load_file
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
-from fedlocal.flower.deploy.processes import find_marked
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
 from tests.deploy.loopback import LocalDeployment
@@ -59,9 +58,7 @@ def test_a_link_that_is_cut_for_a_minute_costs_nothing_but_time(tmp_path):
     app = write_app(tmp_path / "app", "faults", SERVER_APP, CLIENT_APP, config)
     with LocalDeployment(tmp_path / "keys", 2, folders(tmp_path)) as deployment:
         # Everything between the nodes and the SuperLink passes through the proxy.
-        (proxy,) = (
-            one for one in find_marked(deployment.mark) if "proxy_server" in " ".join(one.cmdline())
-        )
+        (proxy,) = deployment.find_processes("proxy_server")
         for line in deployment.run(app):
             print(line)
             if line.startswith("round 2/7"):
