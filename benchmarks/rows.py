@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from benchmarks.problems import BATCH, LR, Cell, Problem, problem
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation
+from fedlocal.api.definition import Algorithm, Environment, Observation
 from fedlocal.api.definition import Problem as RunProblem
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import cross_entropy
@@ -38,7 +38,7 @@ def simulation(
     given = problem(cell)
     return prepare(
         RunProblem(given.model, given.clients, loss),
-        Method(strategy, NEVER, BATCH),
+        Algorithm(strategy, NEVER, BATCH),
         Environment(runtime, cell.device),
         Observation(Evaluate(every=NEVER)),
     )

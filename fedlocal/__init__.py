@@ -12,6 +12,7 @@ from fedlocal.utils.lazy_imports import lazy
 if TYPE_CHECKING:
     from fedlocal.api import simulate
     from fedlocal.data.clients import Clients
+    from fedlocal.methods.method import Method
     from fedlocal.objective.augment import (
         Augment,
         CropFlip,
@@ -127,6 +128,7 @@ __all__ = [
     "Markov",
     "MeanAbsoluteError",
     "MeanSquaredError",
+    "Method",
     "Mimic",
     "MinMax",
     "MovesTargets",
@@ -210,6 +212,7 @@ HOMES = {
     "Markov": "rounds.extensions.availability",
     "MeanAbsoluteError": "objective.metrics",
     "MeanSquaredError": "objective.metrics",
+    "Method": "methods.method",
     "Mimic": "rounds.attacks",
     "MinMax": "rounds.attacks",
     "MovesTargets": "objective.augment",

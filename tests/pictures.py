@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.augment import Augment, NoAugment
 from fedlocal.objective.losses import cross_entropy
@@ -46,7 +46,7 @@ def simulation(
     return prepare(
         Problem(model or picture_model(), picture_clients() if clients is None else clients, loss),
         # Batches larger than the smallest client, so that they are ragged too.
-        Method(strategy, rounds, 5, seed=3, steps=StepOptions(augment or NoAugment(), **steps)),
+        Algorithm(strategy, rounds, 5, seed=3, steps=StepOptions(augment or NoAugment(), **steps)),
         Environment(runtime or Loop(), "cpu", dtype),
         Observation(),
     )

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import Loss
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -84,7 +84,7 @@ def simulation(
     return prepare(
         Problem(model, ragged_clients(), loss, options=options or ModelOptions()),
         # Batches larger than the smallest client, so that they are ragged too.
-        Method(strategy, rounds, 6, participation, 3),
+        Algorithm(strategy, rounds, 6, participation, 3),
         Environment(runtime or Loop(), device, dtype, faults=faults),
         Observation(Evaluate(every=every)),
     )

@@ -23,6 +23,7 @@ ROOMS = (
     {"slots", "data"},
     {"models", "objective"},
     {"rounds"},
+    {"methods"},
     {"runtime"},
     {"runs"},
     {"api"},
@@ -139,7 +140,7 @@ def test_rooms_import_those_above():
 
 def test_every_room_has_its_line_and_they_are_few():
     entries = {path.stem for path in (ROOT / "fedlocal").glob("[!_]*")} | {"_compat"}
-    assert entries == {room for rooms in ROOMS for room in rooms} and len(entries) + 1 <= 18
+    assert entries == {room for rooms in ROOMS for room in rooms} and len(entries) + 1 <= 19
 
 
 def test_data_has_few_files_at_its_own_level():

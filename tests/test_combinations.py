@@ -11,7 +11,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.config.components import strategy_of
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.rounds.single_round import advance
@@ -49,7 +49,7 @@ def run(cfg: DictConfig, participation: float = 1.0) -> list[dict]:
     strategy = strategy_of(cfg)
     sim = prepare(
         Problem(model_for(strategy), ragged_clients()),
-        Method(strategy, 3, 6, participation),
+        Algorithm(strategy, 3, 6, participation),
         Environment(
             device="cpu", dtype=torch.float32, clock=instantiate(cfg.clock),
             faults=instantiate(cfg.faults), deadline=instantiate(cfg.deadline),

@@ -291,6 +291,7 @@ MODULES = {
 
 # Names in modules, where they differ from those that the table of modules gives.
 NAMES = {
+    "fedlocal.api.definition.Method": "fedlocal.api.definition.Algorithm",
     "fedlocal.client.Begun": "fedlocal.rounds.client.RoundStart",
     "fedlocal.client.Inbox": "fedlocal.rounds.client.Broadcast",
     "fedlocal.client.Local": "fedlocal.rounds.client.LocalState",

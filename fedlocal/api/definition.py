@@ -1,9 +1,9 @@
-"""Definition of a run in four groups: problem, method, environment and observation.
+"""Definition of a run in four groups: problem, algorithm, environment and observation.
 
 `fedlocal.simulate` describes each of their fields.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from fedlocal.data.clients import Clients
+from fedlocal.methods.method import Method
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.attacks import Attack
@@ -41,7 +42,7 @@ class Problem:
         set_aside: See `fedlocal.rounds.privacy.leakage.learnt_by_choice`.
     """
 
-    model: nn.Module
+    model: nn.Module | Callable[[int], nn.Module]
     clients: Iterable[Any] | Clients
     loss: Loss | None = None
     test: Any = None
@@ -50,13 +51,15 @@ class Problem:
     client_test: Any = None
     learnt: Sequence[PrivacyCost] = ()
     set_aside: Sequence[str] | None = None
+    public: Any = None
+    stream: bool = False
 
 
 @dataclass(frozen=True, eq=False)
-class Method:
+class Algorithm:
     """The federated algorithm, with its number of rounds, batch size and participation."""
 
-    strategy: Strategy
+    strategy: Strategy | Method
     rounds: int = 50
     batch_size: int | None = 32
     participation: float = 1.0
@@ -69,7 +72,7 @@ class Method:
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""
-        if not isinstance(self.strategy, Strategy):
+        if not isinstance(self.strategy, Strategy | Method):
             raise ValueError(_no_strategy(self.strategy))
         if isinstance(self.companion, Strategy):
             raise ValueError(
@@ -87,11 +90,13 @@ class Method:
             check_whole("batch_size", self.batch_size, 0, "; 0 takes the full batch")
         check_seed(self.seed)
         check_participation(self.participation)
-        self.complete.check_participation(self.participation)
+        if isinstance(self.strategy, Strategy):
+            self.complete.check_participation(self.participation)
 
     @property
     def complete(self) -> Strategy:
         """The strategy, completed with the components that are given as separate arguments."""
+        assert isinstance(self.strategy, Strategy)
         whole = self.strategy.beside(self.mixing, self.sampling, self.companion)
         if self.privacy is None or self.sampling is not None:
             return whole
@@ -105,6 +110,8 @@ class Method:
             away: Whether the examples are on remote machines, each of which decides whether it can
                 hold out a test example.
         """
+        if isinstance(self.strategy, Method):
+            return False
         return self.complete.suits_clients and (away or any(size > 1 for size in sizes))
 
     def goal_column(self, of_clients: bool) -> str:
@@ -113,6 +120,8 @@ class Method:
         Args:
             of_clients: Whether every client is evaluated.
         """
+        if isinstance(self.strategy, Method):
+            return Goal().column
         # Under privacy the clients' examples decide nothing.
         personal = of_clients and self.complete.companion is not None and self.privacy is None
         return CLIENT_ACCURACY if personal else Goal().column
@@ -183,6 +192,8 @@ class Observation:
 
 
 def _no_strategy(value: Any) -> str:
+    if isinstance(value, type) and issubclass(value, Method):
+        return f"strategy is the class {value.__name__}; write {value.__name__}(lr=0.1)"
     if callable(value) and hasattr(value, "__name__"):
         return (
             f"strategy is the function {value.__name__}, which has not been called yet; write"

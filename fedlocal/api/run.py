@@ -8,9 +8,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from fedlocal.api.definition import Environment, Method, Observation, Problem
-from fedlocal.api.preparation import prepare
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.api.preparation import prepare_any
 from fedlocal.data.clients import Clients
+from fedlocal.methods.method import Method
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.augment import Augment, NoAugment
 from fedlocal.objective.options import Buffers, ModelOptions
@@ -27,6 +28,7 @@ from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.privacy import Privacy
 from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks import OnRound, check_callbacks
 from fedlocal.runs.callbacks.progress_checks import ChangeCheck
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
@@ -39,9 +41,9 @@ from fedlocal.utils.determinism import cudnn_mode
 
 
 def simulate(
-    model: nn.Module,
+    model: nn.Module | Callable[[int], nn.Module],
     clients: Iterable[Any] | Clients,
-    strategy: Strategy,
+    strategy: Strategy | Method,
     rounds: int = 50,
     batch_size: int | None = 32,
     loss: Loss | None = None,
@@ -84,6 +86,8 @@ def simulate(
     extensions: Sequence[Extension] = (),
     accumulate: int = 1,
     deterministic: bool | None = None,
+    stream: bool = False,
+    public: Any = None,
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -91,11 +95,14 @@ def simulate(
 
     Args:
         model: The initial model, which is not modified. Local steps run it in train mode and
-            evaluations in eval mode. Parameters without `requires_grad` keep their values.
+            evaluations in eval mode. Parameters without `requires_grad` keep their values. With a
+            `Method`, it may be a function of the client's id that returns the client's model.
         clients: The training data. For each client, either a pair (x [n_i, ...], y [n_i, ...]) of
             tensors or numpy arrays, or a map-style Dataset of items (x, y). A prepared `Clients`
-            object is also accepted.
-        strategy: The federated method, as returned by a function of `strategies`.
+            object is also accepted. A `Method` also takes `DataLoader`s and examples of any
+            structure.
+        strategy: The federated method, as returned by a function of `strategies`, or an instance
+            of `fedlocal.Method`.
         rounds: Number of communication rounds. A strategy with a fixed number of rounds
             (`one_shot`) ends earlier.
         batch_size: Number of examples in a local step; None or 0 uses the full batch. A client with
@@ -166,6 +173,10 @@ def simulate(
         deterministic: True asks cuDNN for deterministic kernels, for reproducibility. False turns
             on `torch.backends.cudnn.benchmark`. Both flags are restored after the run. None leaves
             the flags unchanged.
+        stream: For a `Method`: read each batch of a Dataset when it is needed, with its transforms
+            drawn anew. `DataLoader`s and examples that cannot be stacked are always read this way.
+        public: For a `Method`: unlabeled inputs that all may use, as `server.public` and
+            `client.public`.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -185,9 +196,13 @@ def simulate(
     options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
     steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
     with cudnn_mode(deterministic):
-        sim = prepare(
-            Problem(model, clients, loss, test, options, validation, client_test),
-            Method(
+        sim = prepare_any(
+            Problem(
+                *(model, clients, loss, test, options, validation, client_test),
+                public=public,
+                stream=stream,
+            ),
+            Algorithm(
                 *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
                 privacy=privacy,
                 companion=companion,
@@ -199,7 +214,8 @@ def simulate(
             ),
             Observation(evaluate, diagnostics, goal, metrics or {}, checkpoint),
         )
-        if users_callbacks:
+        if users_callbacks and isinstance(sim, Simulation):
+            assert isinstance(model, nn.Module)
             users_callbacks.append(
                 ChangeCheck(Changes(sim, model, sim.objective.loss if loss is None else loss))
             )

@@ -2,8 +2,10 @@
 
 import logging
 
+from fedlocal._compat.member_clashes import ours
 from fedlocal.objective.context_argument import name_of
 from fedlocal.rounds.attacks import Attack, NoAttack
+from fedlocal.rounds.clock import Clock, Law
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
@@ -19,6 +21,12 @@ def check_run(sim: Simulation) -> None:
     _check_buffers(sim)
     _check_context(sim)
     _check_pairs(sim)
+
+
+def check_clock(clock: Clock, count: int) -> None:
+    """Raise ValueError if the clock's law does not fit this number of clients."""
+    if isinstance(clock.law, Law):
+        ours(clock.law).check(count)
 
 
 def check_cohorts(hooks: Hooks, count: int, participation: float, attack: Attack | None) -> None:

@@ -9,6 +9,7 @@ from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import line_name
 from fedlocal.report.show import show_published_run, show_rounds, time_spent
 from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_bar import rate, status
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.outputs import NOTICES
@@ -29,7 +30,8 @@ def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> Non
         )
     if sweep is not None:
         return
-    if mixing := job.simulation.strategy.mixing.describe(len(job.simulation.clients)):
+    sim = job.simulation
+    if isinstance(sim, Simulation) and (mixing := sim.strategy.mixing.describe(len(sim.clients))):
         print(visible(mixing))
     if job.engine is not None:
         # The output of the engine's server process is not shown.
@@ -65,7 +67,7 @@ def print_result(
             note = f" (finished before, and keeps its name {old or '(unnamed)'})"
     if sweep is None:
         show_rounds(history)
-        if executor := job.simulation.cohort.about:
+        if isinstance(job.simulation, Simulation) and (executor := job.simulation.cohort.about):
             print(executor)
         if PUBLISHED in description:
             show_published_run(folder)
@@ -78,7 +80,7 @@ def print_result(
 
 
 def _select_comparable_metrics(job: Job, row: Row) -> Row:
-    if job.simulation.has_personal:
+    if isinstance(job.simulation, Simulation) and job.simulation.has_personal:
         # A mean over personalized models on the data of all clients compares with no other run.
         row = row | {"test_accuracy": None, "test_r2": None}
     if isinstance(job.tested, Site):

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, cast
 
 from fedlocal.config.build import Job
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 from fedlocal.runtime.stacked.batcher import SweepBatcher
@@ -37,14 +38,16 @@ MAY_DIFFER = (
 
 def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
     """Return the job as part of a stack if possible; `name` is the name of its folder."""
-    runtime = job.simulation.runtime
-    if job.engine is not None or not isinstance(runtime, Vmapped):
+    sim = job.simulation
+    if job.engine is not None or not isinstance(sim, Simulation):
+        return job
+    if not isinstance(runtime := sim.runtime, Vmapped):
         return job
     key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in SAME}
     # The noise may follow from the number of rounds, so equal settings do not suffice.
-    key["privacy"] = repr(job.simulation.objective.private)
-    batched = BatchedRuntime(runtime, job.simulation.objective, key, name)
-    return replace(job, simulation=replace(job.simulation, runtime=batched))
+    key["privacy"] = repr(sim.objective.private)
+    batched = BatchedRuntime(runtime, sim.objective, key, name)
+    return replace(job, simulation=replace(sim, runtime=batched))
 
 
 def train_stacked(jobs: Sequence[Callable[[], T]]) -> list[T]:

@@ -23,7 +23,7 @@ TEXTS = re.compile(
 )
 MULTIRUN = {"-m", "--multirun", "hydra.mode=MULTIRUN"}
 # Keys of the group dataset that choose among the examples of any loader.
-OF_EVERY_DATASET = ("limit", "train_limit", "folds", "fold", "held_out")
+OF_EVERY_DATASET = ("limit", "train_limit", "folds", "fold", "held_out", "public_examples")
 # Groups that may have several options in a run.
 OF_SEVERAL = ("metrics", "experiment")
 # Quotes and brackets, whose commas separate no values of a sweep.

@@ -10,11 +10,13 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.named_clients import assume_count
+from fedlocal.config.own_method import build_own_method
 from fedlocal.config.unused_settings import unread
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.slots.inner.muon import Muon
+from fedlocal.slots.period import period_of
 
 Settings = dict[str, Any]
 
@@ -40,6 +42,10 @@ class Training(NamedTuple):
 def describe_training(cfg: DictConfig) -> Training:
     """Build the strategy of a job, and return how its clients train."""
     with assume_count(cfg):
+        if (method := build_own_method(cfg)) is not None:
+            # Its optimizer is in its own code, so the baselines keep theirs.
+            steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
+            return Training(cfg, {}, method.lr, cfg.rounds, steps)
         make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make()
         if cfg.get("inner") is None or is_standard(cfg):

@@ -29,11 +29,13 @@ from fedlocal.data.held_out import hold_out
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
+from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.utils.plurals import count_of
 
 log = logging.getLogger(__name__)
 
-VALIDATION = "validation_fraction"
+VALIDATION, PUBLIC = "validation_fraction", "public_examples"
 # Arguments of loaders: the share that they test on, and examples in its place, by which those that
 # fit their inputs are loaded a second time.
 FRACTION, ROWS = "test_fraction", "test_rows"
@@ -235,6 +237,28 @@ def digest_of(dataset: Dataset) -> Callable[[], str]:
 def pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
     """Return inputs and targets of a set; None if the dataset has none."""
     return None if x is None or y is None else (x, y)
+
+
+def split_public(
+    cfg: DictConfig, dataset: Dataset
+) -> tuple[Tensor | None, tuple[Tensor, Tensor] | None]:
+    """Return the public inputs, a fixed random part of the validation set, and the rest of it.
+
+    Raises:
+        ValueError: The validation set has too few examples.
+    """
+    count, validation = _chosen(cfg.dataset).get(PUBLIC), pair(dataset.x_val, dataset.y_val)
+    if not count:
+        return None, validation
+    size = 0 if validation is None else len(validation[0])
+    if validation is None or not 0 < count <= size:
+        raise ValueError(
+            f"dataset.{PUBLIC}={count} takes its inputs from the validation set, which has"
+            f" {count_of(size, 'example')}; raise dataset.validation_fraction, or take fewer"
+        )
+    x, y = validation
+    public, rest = map(np.sort, np.split(np.random.default_rng(0).permutation(size), [count]))
+    return subset_of(x, public), (subset_of(x, rest), subset_of(y, rest)) if len(rest) else None
 
 
 def clients_of(dataset: Dataset, partition: Partition) -> Clients:

@@ -18,6 +18,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal._compat.added_keys import is_added
 from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
+from fedlocal.config.dotted_strategy import allow_strategy_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import with_method_settings
 from fedlocal.config.named_clients import mark_open_settings
@@ -167,7 +168,7 @@ class Loader(ConfigLoaderImpl):
         if variables := known | {*users_variables(given, repo)}:
             repo.delegate.variables = variables
         led = [namespace_user_keys(one, variables) for one in given]
-        if (lines := [*map(_with_optional_plus, led)]) != given:
+        if (lines := allow_strategy_keys([*map(_with_optional_plus, led)])) != given:
             parsed = OverridesParser.create().parse_overrides(lines)
             for one, line in zip(parsed, led, strict=True):
                 # Runs store what was given.

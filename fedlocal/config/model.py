@@ -41,14 +41,14 @@ RUN_KEYS = (*MODEL_OPTIONS, "initial_weights")
 _RESCALING = ("fedlocal.models.torchvision", "fedlocal.models.timm")
 
 
-def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
-    """Build the model for the shapes of the dataset.
+def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None = None) -> nn.Module:
+    """Build the model for the shapes of the dataset, and for a client if it `takes_client_id`.
 
     Raises:
         FileNotFoundError: There is no file of initial weights.
         ValueError: Its constructor, the kind of its inputs or the initial weights do not fit.
     """
-    make = model_maker(cfg)
+    make = model_maker(cfg) if client is None else partial(model_maker(cfg), client_id=client)
     if cfg.model._target_ in _RESCALING and "scaling" not in cfg.model:
         pixels = scaling_of(dataset)
         make = partial(make, scaling=None if pixels is None else asdict(pixels))
@@ -64,7 +64,7 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
     except TypeError as error:
         raise ValueError(
             f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), which"
-            f" fails: {error}"
+            f" fails: {error}{'; only a fedlocal.Method gives client_id' * takes_client_id(cfg)}"
         ) from error
     # A run copies its model, and without a GPU both stay in the host's memory.
     copies = 1 if torch.accelerator.is_available() else 2
@@ -86,6 +86,12 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss) -> nn.Module:
     elif str(cfg.model._target_).startswith("fedlocal.models."):
         _check_word_vectors(cfg, dataset)
     return model
+
+
+def takes_client_id(cfg: DictConfig) -> bool:
+    """Return whether the chosen model has an argument `client_id` without a value."""
+    found = inspect.signature(model_maker(cfg)).parameters.get("client_id")
+    return found is not None and "client_id" not in cfg.model
 
 
 def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:

@@ -7,10 +7,13 @@ the method. A recipe's settings are not stored as overrides, so reports have no 
 
 import re
 from collections.abc import Collection, Mapping, Sequence
+from importlib.resources import files
 from typing import Any, NamedTuple
 
 from fedlocal.config.arguments import override_text, with_limit
 from fedlocal.config.baselines import override_key
+from fedlocal.config.dotted_strategy import DOTTED
+from fedlocal.config.known_keys import top_level
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import flatten
 
@@ -45,7 +48,21 @@ def method_setting(override: str) -> MethodSetting | None:
     MethodSetting(strategy='fedprox', key='strategy.mu', value='0.01')
     """
     found = _OVERRIDE.fullmatch(override)
-    return MethodSetting(*found.groups()) if found else None
+    return MethodSetting(*_split_name(found[1], found[2]), found[3]) if found else None
+
+
+def _split_name(first: str, rest: str) -> tuple[str, str]:
+    """Return the strategy and the key; a dotted strategy ends where a key of fedlocal begins.
+
+    >>> _split_name("mine", "Mine.strategy.mu"), _split_name("fedavg", "variable.lr")
+    (('mine.Mine', 'strategy.mu'), ('fedavg', 'variable.lr'))
+    """
+    parts, known = rest.split("."), {name for names in top_level() for name in names}
+    start = next((at for at, part in enumerate(parts) if part in known), 0)
+    is_builtin = start and files("fedlocal.conf").joinpath(f"strategy/{first}.yaml").is_file()
+    if is_builtin and not parts[start - 1][:1].isupper():
+        return first, rest
+    return ".".join([first, *parts[:start]]), ".".join(parts[start:])
 
 
 def ordinary(overrides: Sequence[str]) -> list[str]:
@@ -80,7 +97,7 @@ def method_settings(
         if (one.strategy, one.key) not in taken and one.key not in keys
     ]
     for one in (settings := [*from_files, *typed]):
-        if one.strategy not in strategies:
+        if one.strategy not in strategies and not DOTTED.fullmatch(one.strategy):
             near = did_you_mean(one.strategy, strategies)
             raise ValueError(f"{one.override}: there is no strategy={one.strategy}{near}")
         if _FIXED.fullmatch(one.key):
@@ -95,7 +112,7 @@ def _of_recipe(recipe: Any) -> list[MethodSetting]:
             f" got {override_text(recipe)}"
         )
     return [
-        MethodSetting(strategy, key, override_text(value))
+        MethodSetting(*_split_name(strategy, key), override_text(value))
         for strategy, settings in recipe.items()
         for key, value in flatten(settings).items()
     ]

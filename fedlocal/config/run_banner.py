@@ -10,6 +10,7 @@ from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.extensions.attack import attack_of
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
 from fedlocal.runs.results.devices import describe_devices
 from fedlocal.slots import Period
@@ -80,7 +81,7 @@ def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
 def _describe_evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
     """Return a line on the evaluation size, for datasets that evaluate a subset by default."""
     sim = job.simulation
-    if choices["dataset"] not in ("tokens", "instructions"):
+    if not isinstance(sim, Simulation) or choices["dataset"] not in ("tokens", "instructions"):
         return ()
     sets = {"training": sim.train, "test": sim.test, "validation": sim.validation}
     sizes = {name: one.y for name, one in sets.items() if one is not None}
@@ -99,7 +100,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
 
     sim = job.simulation
     members = ceil(sim.participation * len(sim.clients))
-    if not is_large(members, len(sim.start)):
+    if not isinstance(sim, Simulation) or not is_large(members, len(sim.start)):
         return
     runtime = (
         [] if job.engine is None and trains_in_groups(sim) else [f"runtime={choices['runtime']}"]
@@ -136,14 +137,22 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     loss = f", loss {choices['loss']}" if choices.get("loss", "auto") != "auto" else ""
     held_out = [] if sim.client_test is None else sim.client_test.rows
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
-    note = PERSONAL if sim.has_personal and not held_out else ""
-    note += "" if (attack := attack_of(sim)) is None else f"; {_describe_attack(attack, choices)}"
+    if isinstance(sim, Simulation):
+        note = PERSONAL if sim.has_personal and not held_out else ""
+        note += (
+            "" if (attack := attack_of(sim)) is None else f"; {_describe_attack(attack, choices)}"
+        )
+        parameters = count_of(len(sim.start), "parameter", ",")
+    else:
+        note = "; each client keeps its own model" * sim.keeps_models
+        parameters = count_of(sim.trained_size, "parameter", ",") + " on client 0" * (
+            sim.model is None
+        )
     examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")
-    parameters = count_of(len(sim.start), "parameter", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {count_of(len(sim.clients), 'client')} by {split} partition, {method},"
-        f" {_describe_period(sim.strategy.period)}, {count_of(sim.rounds, 'round')}{note};"
+        f" {_describe_period(sim.period)}, {count_of(sim.rounds, 'round')}{note};"
         f" {describe_devices(sim, job.engine)}"
     )
 

@@ -14,7 +14,7 @@ from fedlocal.config.errors import OURS
 from fedlocal.utils.flat_config import flatten
 
 if TYPE_CHECKING:
-    from fedlocal.rounds.simulation import Simulation
+    from fedlocal.methods.simulation import AnySimulation
 
 log = logging.getLogger(__name__)
 
@@ -151,9 +151,9 @@ def used(cfg: DictConfig) -> dict[str, Any]:
     }
 
 
-def with_lengths(used: Mapping[str, Any], sim: "Simulation") -> dict[str, Any]:
+def with_lengths(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
     """Return `used` with the local steps of the run, and of a round if each has as many."""
-    steps_in, rounds = sim.strategy.period.steps_in, sim.rounds
+    steps_in, rounds = sim.period.steps_in, sim.rounds
     steps, first = steps_in(rounds), steps_in(1)
     found = {"steps": steps, "H": first if first and steps == rounds * first else None}
     return {key: found.get(key, value) for key, value in used.items()}

@@ -6,7 +6,6 @@ that crosses from one side to the other. Here the immutable bytes of arrays are 
 takes microseconds for models of any size.
 """
 
-import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy, deepcopy
@@ -14,7 +13,6 @@ from dataclasses import dataclass
 from logging import getLogger
 
 import numpy as np
-import torch
 from flwr.app import (
     ArrayRecord,
     ConfigRecord,
@@ -30,6 +28,7 @@ from flwr.clientapp import ClientApp
 from fedlocal.flower.app_bundle import plain_config
 from fedlocal.flower.flower_internals import name_by_content
 from fedlocal.flower.wire_numbers import ErrorCode
+from fedlocal.vectors.global_rng import seed_globals
 
 log = getLogger("flwr")
 
@@ -160,15 +159,5 @@ def own_randomness(*key: int) -> Iterator[None]:
     or draws would change which clients a strategy samples next.
     """
     word = int(np.random.SeedSequence(key).generate_state(1)[0])
-    of_python, of_numpy = random.getstate(), np.random.get_state()
-    with torch.random.fork_rng(()):
-        try:
-            random.seed(word)
-            np.random.seed(word)
-            # `torch.manual_seed` also visits all devices, which takes half a millisecond per
-            # message.
-            torch.default_generator.manual_seed(word)
-            yield
-        finally:
-            random.setstate(of_python)
-            np.random.set_state(of_numpy)
+    with seed_globals(word):
+        yield

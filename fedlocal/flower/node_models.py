@@ -1,7 +1,7 @@
 """Write the trained model into a node's folder, when the server sends its closing message."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +9,7 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor, nn
 
 from fedlocal.config.compose import compose, describe_run
+from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
 from fedlocal.rounds.messages.payload import pack_model, unpack_model
@@ -27,55 +28,78 @@ CLOSING, GLOBAL_MODEL = "closing", "global-model"
 LONGEST_NAME = 60
 
 
-def closing_records(
-    sim: Simulation, name: str, round_index: int, is_finished: bool, params: Tensor | None
-) -> RecordDict:
-    """Return the records of the closing message.
+def closing_records(name: str, is_finished: bool) -> RecordDict:
+    """Return the records that make a request the closing message.
 
     Args:
-        sim: The run.
-        name: Its name, for the folder at the sites.
-        round_index: Number of completed rounds.
+        name: Name of the run, for the folder at the sites.
         is_finished: False if the run was stopped.
-        params: The global model, [P]; None if each client has its own model.
     """
-    records = RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished})})
-    if params is not None:
-        data = pack_model(sim.messages.model, params, 0, round_index)
-        records[GLOBAL_MODEL] = ArrayRecord({GLOBAL_MODEL: bytes_array(data)})
-    return records
+    return RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished})})
+
+
+def write_global_model(sim: Simulation, params: Tensor, round_index: int) -> RecordDict:
+    """Return the closing message's record with the global model [P] after these rounds."""
+    data = pack_model(sim.messages.model, params, 0, round_index)
+    return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_array(data)})})
 
 
 def keep_models(
     node: Node, state: NodeState, request: TrainRequest, content: RecordDict, site: str, home: Path
 ) -> None:
-    """Write `models/RUN/` in the node's folder `home`.
-
-    A node with several personalized models gives each client a subfolder.
+    """Write the global model of the closing message, or the members' own models, into `home`.
 
     Raises:
         KeyError, ValueError: The message is broken.
         LostError: The node has lost its clients' states.
     """
-    sim, plan, closing = node.sim, request.delivery.plan, content.config_records[CLOSING]
-    params = _global_model(sim, content, plan.round_index)
+    sim, layout = node.sim, node.sim.objective.layout
+    params = _global_model(sim, content, request.delivery.plan.round_index)
+    trained = sorted({name for spec in layout for name in spec.names} - layout.shared.held)
+    models = (
+        (model, trained, merged_changes(sim.objective.spec, sim.start, shared))
+        for model, shared in _models(node, state, request, params)
+    )
+    write_models(models, params is None, node.preparation, request, content, site, home)
+
+
+def write_models(
+    models: Iterable[tuple[nn.Module, Sequence[str], Mapping[str, Tensor]]],
+    is_personalized: bool,
+    preparation: Preparation | None,
+    request: TrainRequest,
+    content: RecordDict,
+    site: str,
+    home: Path,
+) -> None:
+    """Write `models/RUN/` in a node's folder; several personalized models get a subfolder each.
+
+    Args:
+        models: For each member, the arguments of `write_site_model` that describe its model.
+        is_personalized: Whether these are the members' own models.
+        preparation: Preprocessing of the site's table; None for other data.
+        request: The request of the closing message.
+        content: All records of that message.
+        site: Name of the site.
+        home: The node's folder.
+    """
+    plan, closing = request.delivery.plan, content.config_records[CLOSING]
     folder = _folder(home / MODELS, str(closing["name"]), request.run)
     config = _for_predictions(describe_run(compose(request.run_spec.overrides))["config"])
     members = plan.members.tolist()
-    is_shared = params is not None or len(members) == 1
-    for client, (model, shared) in zip(members, _models(node, state, request, params), strict=True):
+    is_shared = not is_personalized or len(members) == 1
+    for client, model in zip(members, models, strict=True):
         about_model = SiteModel(
             run=request.run,
             site=site,
             clients=members if is_shared else [client],
             round=plan.round_index,
             is_finished=bool(closing["finished"]),
-            is_personalized=params is None,
+            is_personalized=is_personalized,
             config=config,
         )
-        merged = merged_changes(sim.objective.spec, sim.start, shared)
         place = folder if is_shared else folder / str(client)
-        write_site_model(place, model, sim.objective.layout, merged, node.preparation, about_model)
+        write_site_model(place, *model, preparation, about_model)
         if is_shared:
             break
     print(visible(f"the model after round {plan.round_index} is in {folder}"), flush=True)

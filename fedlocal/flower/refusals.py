@@ -8,7 +8,7 @@ from fedlocal.utils.version import __version__
 
 # Causes of refusals.
 STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
-OTHER_DATA, OUT_OF_RANGE = "other data", "out of range"
+OTHER_DATA, OUT_OF_RANGE, HOOK_FAILED = "other data", "out of range", "hook failed"
 # Causes after which a new handshake tells what has changed at the site.
 CHANGES = (DIFFERENT, OTHER_DATA)
 # Characters of a refusal that are shown.
@@ -17,6 +17,10 @@ LONGEST_REASON = 500
 
 class Refused(Exception):
     """The site declines a request; the message tells the server why."""
+
+
+class HookFailed(Exception):
+    """A hook of a `fedlocal.Method` raised an error; the message tells the server where."""
 
 
 def write_refusal(cause: str, text: str) -> RecordDict:

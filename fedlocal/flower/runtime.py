@@ -17,6 +17,7 @@ from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_shares import placed
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
+from fedlocal.methods.simulation import get_device
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
@@ -80,9 +81,9 @@ class FlowerEngine(Engine, PlansDevices):
             EngineError: The run failed; the message contains the end of its log.
         """
         if self.secure_aggregation:
-            check_maskable(job.simulation)
-            check_sites(job.simulation, self.supernodes, self.min_nodes)
-        engine = placed(self, about["config"]["device"], job.simulation.start.device)
+            check_maskable(job.slots)
+            check_sites(job.slots, self.supernodes, self.min_nodes)
+        engine = placed(self, about["config"]["device"], get_device(job.simulation))
         config = {
             "overrides": shlex.join(about["overrides"]),
             "folder": str(folder.absolute()),

@@ -17,6 +17,7 @@ from fedlocal.jobs.provenance import (
     other_settings,
     same_part,
 )
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.privacy.checks import is_on_nodes
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, restarted
 from fedlocal.rounds.progress import Progress
@@ -119,9 +120,9 @@ def _earlier_intervals(origin: Origin) -> list[int]:
     return [*given, ceil(first / CHECKPOINTS)]
 
 
-def as_finished(folder: Path, job: Job) -> Simulation:
+def as_finished(folder: Path, job: Job) -> AnySimulation:
     """Return the run with its restarts in the summary; their privacy cost may shorten it."""
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}
-    return restarted(job.simulation, [Restart(**each) for each in report.get(RESTARTS, ())])
+    return restarted(job.slots, [Restart(**each) for each in report.get(RESTARTS, ())])

@@ -17,9 +17,9 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.changed_draws import changed_draws
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.resume import ResumeRules, resume_run
-from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
@@ -57,7 +57,7 @@ def resume_job(folder: Path, job: Job, origin: Origin, unread: Collection[str]) 
                 " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
             )
     began = record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
-    return resume_run(SlotTrainer(job.simulation), _JobRules(folder, job, origin, unread), began)
+    return resume_run(create_trainer(job.simulation), _JobRules(folder, job, origin, unread), began)
 
 
 @dataclass(frozen=True)

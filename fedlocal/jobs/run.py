@@ -21,9 +21,11 @@ from fedlocal.jobs.job_names import line_name
 from fedlocal.jobs.provenance import Origin, origin_of, save_origin
 from fedlocal.jobs.resume import resume_job
 from fedlocal.jobs.run_files import write_data, write_outcome
+from fedlocal.methods.errors import MethodError
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.callbacks.progress_checks import (
     ChangeCheck,
@@ -31,6 +33,7 @@ from fedlocal.runs.callbacks.progress_checks import (
 from fedlocal.runs.checkpoints.checkpoint import copy_progress
 from fedlocal.runs.checkpoints.private_resume import as_resumed
 from fedlocal.runs.driver import drive_run
+from fedlocal.runs.method_trainer import MethodTrainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -88,14 +91,14 @@ def _lock_run(folder: Path) -> Iterator[None]:
     """Lock the folder, and remove the temporary files of a process that was killed in it.
 
     Raises:
-        ConfigError: Another process uses the folder, a file in it is damaged, or it cannot be
-            written any more.
+        ConfigError: Another process uses the folder, a file in it is damaged, it cannot be
+            written any more, or a hook of the user's method breaks a rule.
     """
     try:
         with lock_folder(folder):
             remove_drafts(folder)
             yield
-    except (BlockingIOError, FileRefused) as error:
+    except (BlockingIOError, FileRefused, MethodError) as error:
         raise ConfigError(str(error)) from error
     except OSError as error:
         if error.errno not in UNWRITABLE and folder.exists():
@@ -114,12 +117,12 @@ def _run(
     about = about | {"used": with_lengths(about["used"], job.simulation)}
     choose_threads(job.simulation)
     run = resume_job(folder, job, origin, about["used"])
-    if isinstance(job.simulation.runtime, Distributed):
-        _share_progress(job.simulation.runtime, run and run.progress, job.simulation.start.device)
+    if (processes := _find_processes(job)) is not None:
+        _share_progress(processes, run and run.progress, job.slots.start.device)
     if run is None:
         remove_checkpoint(job, folder)
         return read_rows(folder)
-    assert isinstance(run.trainer, SlotTrainer)
+    assert isinstance(run.trainer, SlotTrainer | MethodTrainer)
     job = replace(job, simulation=run.trainer.sim)
     if sweep is None:
         print_first_lines(job, about)
@@ -169,16 +172,22 @@ def _write_start(job: Job, origin: Origin, folder: Path, is_alone: bool) -> None
 
 def run_without_files(job: Job) -> None:
     """Take part in a multi-process run; rank 0 owns the folder and sends the starting point."""
-    if not isinstance(job.simulation.runtime, Distributed):
+    if (processes := _find_processes(job)) is None:
         raise ConfigError("torchrun started several processes; they need runtime=distributed")
     choose_threads(job.simulation)
-    progress = _share_progress(job.simulation.runtime, None, job.simulation.start.device)
+    progress = _share_progress(processes, None, job.slots.start.device)
     if progress is not None:
-        run = ActiveRun(SlotTrainer(as_resumed(job.simulation, progress)), progress)
+        run = ActiveRun(SlotTrainer(as_resumed(job.slots, progress)), progress)
         # Every process must leave tracing at the same moment.
         checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
         with cudnn_mode(job.deterministic):
             drive_run(run, checks, warns=False)
+
+
+def _find_processes(job: Job) -> Distributed | None:
+    """Return the runtime of a run in several processes; None for any other run."""
+    runtime = job.simulation.runtime if isinstance(job.simulation, Simulation) else None
+    return runtime if isinstance(runtime, Distributed) else None
 
 
 def _share_progress(

@@ -12,8 +12,10 @@ from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.config.protocol import with_examples
 from fedlocal.data.folds import Fold, Site
 from fedlocal.jobs.provenance import Origin, code_sha256
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import coefficients_of
@@ -76,7 +78,7 @@ def write_outcome(
     # Remove stale predictions: an extended run may diverge, and then writes no new ones.
     (folder / PREDICTIONS).unlink(missing_ok=True)
     site = str(job.tested.client) if isinstance(job.tested, Site) else ""
-    if (predictions := predictions_of(sim, result, site)) is not None:
+    if isinstance(sim, Simulation) and (predictions := predictions_of(sim, result, site)):
         write_atomically(folder / PREDICTIONS, predictions.save)
     if job.terms and sim.account is not None:
         log.warning(
@@ -87,7 +89,7 @@ def write_outcome(
         write_atomically(folder / COEFFICIENTS, as_csv(rows))
     summary = replace_non_finite(_build_summary(job, result, origin)) | about
     if PUBLISHED in about:
-        tests = 0 if sim.test is None else len(sim.test.y)
+        tests = _count_tests(sim)
         summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)
     if alone:
         run = FinishedRun(folder, summary["name"], result.history, summary)
@@ -122,7 +124,12 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     }
 
 
-def _describe_fold(fold: Fold, sim: Simulation) -> dict[str, int]:
+def _describe_fold(fold: Fold, sim: AnySimulation) -> dict[str, int]:
     """Return the fold's index and its numbers of training and test examples."""
-    assert sim.test is not None
-    return {"fold": fold.fold, "train": len(sim.clients.held), "test": len(sim.test.y)}
+    return {"fold": fold.fold, "train": len(sim.clients.held), "test": _count_tests(sim)}
+
+
+def _count_tests(sim: AnySimulation) -> int:
+    if sim.test is None:
+        return 0
+    return len(sim.test.y if isinstance(sim.test, Examples) else sim.test.rows)

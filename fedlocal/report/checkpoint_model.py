@@ -22,13 +22,13 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.own_clients import TABLE
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.report.selection.hydra_records import read_record
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.progress import with_whole_stacks
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import identity_of
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.utils.formats import (
     check_format,
     with_former_settings,
@@ -87,15 +87,19 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
             ) from error
         saved = _checkpoint(folder)
     assert job.preparation is not None
-    is_here = isinstance(saved.progress.state.clients, ClientTable)
-    if not is_here and has_own_models(job.simulation):
+    sim, is_here = job.simulation, isinstance(saved.progress.state.clients, ClientTable)
+    if isinstance(sim, MethodSimulation):
+        is_here = not hasattr(saved.progress.state.clients, "machines")
+    if not is_here and (
+        sim.keeps_models if isinstance(sim, MethodSimulation) else has_own_models(sim)
+    ):
         raise ValueError(
             f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
             " after `fedlocal-deploy stop`, predict with models/ at a site"
         )
     kept = saved.progress.best
     progress = saved.progress if best else saved.progress._replace(best=None)
-    result = result_of(job.simulation, with_whole_stacks(progress))
+    result = create_trainer(sim).build_result(with_whole_stacks(progress))
     result.save_files(into)
     (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
     rounds = len((result.best or result).history)
@@ -152,7 +156,10 @@ def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     with chdir(began if is_there else "."):
         job = build(deepcopy(cfg), reading)
     saved = _checkpoint(folder)
-    if saved.identity.data not in ("", identity_of(job.simulation, saved.identity).data):
+    if saved.identity.data not in (
+        "",
+        create_trainer(job.simulation).identify(saved.identity).data,
+    ):
         source = cfg.dataset.get("path") or cfg.dataset.get("repo") or "the dataset"
         raise ConfigError(f"{source} has changed, or is read differently now; restore it")
     return job, saved
@@ -182,7 +189,10 @@ def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
         job = build(DictConfig(plain | changes))
     except ConfigError:
         return None
-    hooks, companion = job.simulation.hooks, job.simulation.strategy.companion
+    if isinstance(job.simulation, MethodSimulation):
+        # Its setup hooks may read the examples.
+        return None
+    hooks, companion = job.slots.hooks, job.slots.strategy.companion
     if hooks.clients_choose or (companion is not None and companion.tuning_steps):
         return None
     return replace(job, preparation=preparation)

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from fedlocal.config.components import loss_function
-from fedlocal.config.model import load_weights, model_maker
+from fedlocal.config.model import load_weights, model_maker, takes_client_id
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import read_sheet
 from fedlocal.data.tables.preparation import Preparation, read_preparation
@@ -26,6 +26,7 @@ from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.checkpoint_model import export_checkpoint
 from fedlocal.report.runs import read_runs
 from fedlocal.runs.results.client_names import read_client_names
+from fedlocal.runs.results.method_files import get_client_file
 from fedlocal.runs.results.site_folder import read_site_model
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import csv_cell
@@ -93,7 +94,8 @@ def predict(
                 f"{folder} holds only the model of site {stored.site} after round {stored.round};"
                 " leave out best=True, or give the run folder"
             )
-        return _predict(folder, folder, {"config": stored.config}, rows, None, best)
+        about = {"config": stored.config, "client": stored.clients[0]}
+        return _predict(folder, folder, about, rows, None, best)
     if (folder / SUMMARY).exists() or not (folder / ORIGIN).exists():
         return _predict(folder, folder, read_runs([folder])[0].summary, rows, client, best)
     with TemporaryDirectory() as place:
@@ -125,16 +127,46 @@ def _predict(
     with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preparation.encoded(sheet.frame))
     log_schema_warnings(sheet, preparation)
-    model = _model(files / insert_suffix(MODEL, suffix), cfg, preparation)
-    # Folders of earlier versions do not say what clients have of their own.
-    if number is not None or summary.get("own_models") != "beside":
-        personal = files / insert_suffix(PERSONAL, suffix)
-        _take_own(model, folder, personal, number, "own_models" in summary)
+    model = _choose_model(folder, files, suffix, summary, cfg, preparation, number)
     with torch.no_grad():
         outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
     if not np.isfinite(outputs).all():
         raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
     return preparation.answers(outputs, sheet.frame.index if sheet.places is None else sheet.places)
+
+
+def _choose_model(
+    folder: Path,
+    files: Path,
+    suffix: str,
+    summary: Mapping[str, Any],
+    cfg: DictConfig,
+    preparation: Preparation,
+    client: int | None,
+) -> nn.Module:
+    """Return the global model or a client's; `suffix` chooses the round."""
+    # Folders of earlier versions do not say what clients have of their own.
+    is_global = client is None and summary.get("own_models") == "beside"
+    if get_client_file(files, 0, suffix).exists() and not is_global:
+        if client is None:
+            raise _ask_for_client(folder, cfg.K)
+        return _model(get_client_file(files, client, suffix), cfg, preparation, client)
+    path, personal = (files / insert_suffix(name, suffix) for name in (MODEL, PERSONAL))
+    if "own_models" in summary and not (is_global or personal.exists()):
+        raise ValueError(
+            f"{folder}: the personalized models are on the clients' machines, and not in this"
+            " folder; each site has its own in models/"
+        )
+    model = _model(path, cfg, preparation, summary.get("client", 0))
+    if personal.exists() and not is_global:
+        _take_own(model, folder, personal, client)
+    return model
+
+
+def _ask_for_client(folder: Path, count: int) -> ValueError:
+    return ValueError(
+        f"{folder}: each client has a personalized model; give client=0 to {count - 1}, got None"
+    )
 
 
 def _choose_round(folder: Path, best_round: int | None, best: bool | None) -> str:
@@ -202,15 +234,16 @@ def _preparation(folder: Path) -> Preparation:
     return read_preparation(path)
 
 
-def _model(path: Path, cfg: DictConfig, preparation: Preparation) -> nn.Module:
-    """Return the trained model in eval mode."""
+def _model(path: Path, cfg: DictConfig, preparation: Preparation, client: int) -> nn.Module:
+    """Return the trained model in eval mode, in a client's architecture if these differ."""
     classes = preparation.target.classes
     binary = cfg.get("loss") and isinstance(loss_function(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
+    own = {"client_id": client} if takes_client_id(cfg) else {}
     # As in the run: the file lacks random tensors that are no part of the model's state_dict.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(cfg.get("seed") or 0)
-        model = model_maker(cfg)((len(preparation.feature_names),), outputs).float()
+        model = model_maker(cfg)((len(preparation.feature_names),), outputs, **own).float()
     check_unchanged(path)
     load_weights(model, path)
     # After loading: `eval()` may cache values of the weights.
@@ -256,22 +289,10 @@ def _tested_clients(files: Path) -> dict[str, int]:
         return {row["name"]: int(row["client"]) for row in csv.DictReader(text) if "name" in row}
 
 
-def _take_own(
-    model: nn.Module, folder: Path, personal: Path, client: int | None, expected: bool
-) -> None:
-    """Load a client's personalized tensors into the model, if the client has any."""
-    if not (personal.exists() or expected):
-        return
-    if not personal.exists():
-        raise ValueError(
-            f"{folder}: the personalized models are on the clients' machines, and not in this"
-            " folder; each site has its own in models/"
-        )
+def _take_own(model: nn.Module, folder: Path, personal: Path, client: int | None) -> None:
+    """Load a client's personalized tensors into the model."""
     check_unchanged(personal)
     parts: dict[str, Any] = load_file(personal)
     if client is None:
-        last = len(next(iter(parts.values()))) - 1
-        raise ValueError(
-            f"{folder}: each client has a personalized model; give client=0 to {last}, got None"
-        )
+        raise _ask_for_client(folder, len(next(iter(parts.values()))))
     model.load_state_dict({name: part[client] for name, part in parts.items()}, strict=False)

@@ -30,14 +30,21 @@ def over_clients(sim: Simulation, scores: Sequence[ClientScore]) -> Columns:
     """Return statistics of each metric over the clients for whom it is defined."""
     columns: Columns = {}
     for name, larger in client_metrics(sim).items():
-        values = [value for one in scores if (value := one.values[name]) is not None]
-        for statistic, of in statistics(larger).items():
-            # The deviation of infinite losses is NaN, without a warning for every round.
-            with np.errstate(invalid="ignore"):
-                columns[client_column(name, statistic)] = float(of(values)) if values else None
+        columns |= summarize_clients(name, larger, [one.values[name] for one in scores])
         if is_pooled(sim, name):
             columns[client_column(name, "pooled")] = _pooled(sim, name, scores)
     return columns
+
+
+def summarize_clients(name: str, larger: bool | None, values: Sequence[float | None]) -> Columns:
+    """Return the statistics of one metric; `larger` says whether larger values are better."""
+    defined = [value for value in values if value is not None]
+    # The deviation of infinite losses is NaN, without a warning for every round.
+    with np.errstate(invalid="ignore"):
+        return {
+            client_column(name, statistic): float(of(defined)) if defined else None
+            for statistic, of in statistics(larger).items()
+        }
 
 
 def _pooled(sim: Simulation, name: str, scores: Sequence[ClientScore]) -> float | None:
@@ -49,6 +56,11 @@ def _pooled(sim: Simulation, name: str, scores: Sequence[ClientScore]) -> float 
     if _plain(name) != "accuracy":
         tested = sum(one.values["loss"] is not None for one in scores)
         return sim.metrics.of_states(_plain(name), states) if len(states) == tested else None
+    return pool_accuracy(states)
+
+
+def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
+    """Return the accuracy on all examples, from each client's `Count` as a dict."""
     counted = sum(state["counted"] for state in states)
     return sum(state["right"] for state in states) / counted if counted else None
 

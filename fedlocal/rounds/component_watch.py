@@ -29,7 +29,7 @@ _CLIENT_SLOTS = ("inner", "correction", "uplink", "companion")
 _CLIENT_HOOKS_OF_MIXING = ("begin", "transmitted_model", "end")
 
 
-class _Part(NamedTuple):
+class _Watched(NamedTuple):
     """A watched object. on_clients: Whether a client's round calls the component in its slot."""
 
     slot: str
@@ -87,12 +87,12 @@ class ComponentWatch:
             for _, snapshot in before:
                 snapshot.restore()
 
-    def _record_in_round(self) -> list[tuple[_Part, Snapshot]]:
+    def _record_in_round(self) -> list[tuple[_Watched, Snapshot]]:
         # A deep record of a component that holds a network can take longer than a round.
         is_deep = self._rounds.bit_count() <= 1
         return [(part, part.record(_COPIED_OFTEN, is_deep)) for part in self._unreported]
 
-    def _report(self, before: list[tuple[_Part, Snapshot]]) -> None:
+    def _report(self, before: list[tuple[_Watched, Snapshot]]) -> None:
         for part, snapshot in before:
             others = [other for other in self._unreported if other is not part]
             if len(others) == len(self._unreported) or not (path := snapshot.find_change()):
@@ -127,15 +127,15 @@ def needs_watch(strategy: Strategy) -> bool:
     return bool(_find_parts(strategy))
 
 
-def _find_parts(strategy: Strategy) -> list[_Part]:
+def _find_parts(strategy: Strategy) -> list[_Watched]:
     """Return the outermost objects in each slot whose classes are not in `fedlocal`."""
-    parts: list[_Part] = []
+    parts: list[_Watched] = []
     for slot, component in strategy.components():
         on_clients = slot in _CLIENT_SLOTS or _has_client_hooks(component)
         nested = set[int]()
         for value in walk_fields(component):
             if id(value) not in nested and _is_foreign(value):
-                parts.append(_Part(slot, value, on_clients))
+                parts.append(_Watched(slot, value, on_clients))
                 nested |= set(map(id, walk_fields(value)))
     return parts
 

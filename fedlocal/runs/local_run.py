@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.call_settings import find_changed_settings, save_settings
@@ -28,10 +29,10 @@ from fedlocal.runs.dp_resume import (
     mark_killed,
 )
 from fedlocal.runs.driver import drive_run
+from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import check_python_folder
 from fedlocal.runs.resume import ResumeRules, resume_run
-from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -40,7 +41,7 @@ from fedlocal.utils.version import __version__
 
 
 def run_to_result(
-    sim: Simulation,
+    sim: AnySimulation,
     callbacks: Sequence[Any],
     schedule: Checkpointing | None,
     resume: str | Path | None,
@@ -61,9 +62,9 @@ def run_to_result(
     with lock as existed, _keep_thread_count(), defer_signals([signal.SIGINT]) as held:
         if folder is not None and existed:
             check_python_folder(folder)
-            run = resume_run(SlotTrainer(sim), _CallRules(folder, sim, schedule.every))
+            run = resume_run(create_trainer(sim), _CallRules(folder, sim, schedule.every))
         else:
-            run = SlotTrainer(sim).begin()
+            run = create_trainer(sim).begin()
         if folder is not None:
             save_settings(folder / CHECKPOINT, sim)
         try:
@@ -96,7 +97,7 @@ class _CallRules(ResumeRules):
         every: Rounds between the checkpoints of this call.
     """
 
-    sim: Simulation
+    sim: AnySimulation
     every: int
 
     def build_error(self, reason: str) -> ValueError:
@@ -137,8 +138,9 @@ class _CallRules(ResumeRules):
             raise self._refuse_other_run("; ".join(changes[:3]))
 
     def find_lost_attempt(self) -> str | None:
-        is_private = self.sim.account is not None
-        return "another version" if is_private and has_lost_attempt(self.sim, self.folder) else None
+        if not isinstance(self.sim, Simulation) or self.sim.account is None:
+            return None
+        return "another version" if has_lost_attempt(self.sim, self.folder) else None
 
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         if saved is None:
@@ -153,7 +155,7 @@ class _CallRules(ResumeRules):
 
 
 @contextmanager
-def _lock_run(folder: Path, sim: Simulation) -> Iterator[bool]:
+def _lock_run(folder: Path, sim: AnySimulation) -> Iterator[bool]:
     """Lock the folder of a run, and yield whether the folder already existed."""
     existed, was_killed = folder.exists(), has_lock_of_other_version(folder)
     folder.mkdir(parents=True, exist_ok=True)

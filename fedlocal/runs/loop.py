@@ -29,6 +29,7 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
         if settings.goal.met(run.progress.history) and not settings.is_evaluated(state):
             # A goal on `local_loss` can end the run between two evaluations.
             row |= {k: v for k, v in run.trainer.evaluate(state).items() if row.get(k) is None}
+        _add_columns(run.progress.history)
         append_record(run.progress.records, record)
         best = _choose_best(settings.keep_best, run.progress.best, state, row)
         run.progress = run.progress._replace(state=state, best=best, executor=executor)
@@ -37,6 +38,13 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
             return_freed()
     if settings.model_nbytes > LARGEST_BLOCK:
         return_freed()
+
+
+def _add_columns(history: list[Row]) -> None:
+    """Give the earlier rows empty cells for the columns that the last row is the first to have."""
+    if new := [column for column in history[-1] if column not in history[0]]:
+        for row in history[:-1]:
+            row.update({column: row.get(column) for column in new})
 
 
 def _choose_best(keep: KeepBest | None, best: Best | None, state: State, row: Row) -> Best | None:

@@ -5,7 +5,7 @@ from math import ceil
 
 import torch
 
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 
 # Multiplications of a cohort's local step. Below, threads wait for one another longer than they
@@ -13,7 +13,7 @@ from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 SMALL = 4e6
 
 
-def choose_threads(sim: Simulation) -> None:
+def choose_threads(sim: AnySimulation) -> None:
     """Use one thread for small perceptrons, and torch's own number for everything else.
 
     It follows from the configuration, since the rounding of some products depends on it.
@@ -33,7 +33,11 @@ def _threads_of_process() -> int:
     return torch.get_num_threads()
 
 
-def _is_small(sim: Simulation) -> bool:
+def _is_small(sim: AnySimulation) -> bool:
+    if isinstance(sim, MethodSimulation):
+        x = sim.clients.x
+        is_flat = x.dim() == 2 and x.is_floating_point()
+        return is_flat and int(sim.data.widths.max()) * sim.trained_size < SMALL
     x = sim.objective.x
     stacked = isinstance(sim.runtime, BatchedRuntime)
     if stacked or x.dim() != 2 or not x.is_floating_point():

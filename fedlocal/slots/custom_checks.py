@@ -18,6 +18,13 @@ _DECLARATIONS = {"batched_fields", "breaks", "learns", "requires", "unstated"}
 # Similarity from which a method's name is taken for a misspelled hook.
 _MISSPELLED = 0.85
 _NEAREST = 3
+# Names that other frameworks give to the hooks of a `fedlocal.Method`.
+_ALIASES = {
+    **dict.fromkeys(("fit", "local_train", "client_update", "local_update"), "train"),
+    **dict.fromkeys(("eval", "test"), "evaluate"),
+    "server_update": "aggregate",
+    "setup": "setup_server",
+}
 
 # The client optimizers and periods of strategies that weight clients by their examples, by id.
 # `dataclasses.replace` hands only the components on to the new strategy, so they carry this fact.
@@ -81,9 +88,26 @@ def _describe_unused(kind: type) -> str:
         )
         advice = advice or f"its hooks are {', '.join(hooks)}"
         return f"overrides no hook, so it acts as a plain {base.__name__}; {advice}"
+    return _describe_misnamed(unused, own, hooks)
+
+
+def find_misnamed_hook(kind: type, hooks: list[str]) -> str:
+    """Return a warning about a member of a user's class that nearly has a hook's name, or ""."""
+    own = _collect_members(kind)
+    called = {name for value in own.values() for name in _list_names(value)}
+    unused = [name for name in own if name[0] != "_" and name not in {*hooks, *called}]
+    aliases = (name for name in unused if _ALIASES.get(name, name) not in own)
+    if name := next(aliases, None):
+        return f"has the method {name}, which is not a hook; did you mean {_ALIASES[name]}?"
+    return _describe_misnamed(unused, own, hooks, 0.75)
+
+
+def _describe_misnamed(
+    unused: list[str], own: dict[str, Any], hooks: list[str], least: float = _MISSPELLED
+) -> str:
     for name in unused:
         nearest = _rank_hooks(name, hooks)[0]
-        if nearest not in own and _compare_names(name, nearest) >= _MISSPELLED:
+        if nearest not in own and _compare_names(name, nearest) >= least:
             return f"has the method {name}, which is not a hook; did you mean {nearest}?"
     return ""
 

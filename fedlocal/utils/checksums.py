@@ -6,17 +6,19 @@ from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import CHECKSUMS
+from fedlocal.utils.run_layout import CHECKSUMS, CLIENT_MODELS
 
 
 def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
     """Write the checksums of all files in the folder, except for hidden ones.
 
     Args:
-        folder: The folder; its subfolders are left out, except for those of adapters.
+        folder: The folder; its subfolders are left out, except for those of adapters and of
+            the clients' models.
         planned: Contents of files that will be written afterwards, by name.
     """
     paths = [*folder.glob("[!.]*"), *folder.glob("adapter*/adapter_*")]
+    paths += folder.glob(f"{CLIENT_MODELS}*/*")
     names = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
     digests = {name: _digest(folder / name) for name in names - planned.keys() - {CHECKSUMS}}
     digests |= {name: hashlib.sha256(content).hexdigest() for name, content in planned.items()}

@@ -36,6 +36,8 @@ KILLED = "killed"
 MODEL = "model.safetensors"
 PERSONAL = "personal.safetensors"
 ADAPTER = "adapter"
+# A folder with a file for each client of a `fedlocal.Method` that keeps its model.
+CLIENT_MODELS = "client_models"
 LEDGER = "ledger.npz"
 CLIENT_SCORES = "clients.csv"
 PREDICTIONS = "predictions.npz"

@@ -35,6 +35,8 @@ class Purpose(IntEnum):
     AVAILABILITY = 17
     COIN = 18
     EPOCHS = 19
+    HOOKS = 20
+    TRANSFORMS = 21
 
 
 def generator(

@@ -13,7 +13,7 @@ from torch import Tensor
 
 import fedlocal.rounds.client_table
 from fedlocal.api import prepare, simulate
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import initial_state
@@ -164,7 +164,7 @@ STRATEGIES = {
 def sampled(strategy, spill=None, participation=0.4, rounds=9):
     return prepare(
         Problem(small_model(), ragged_clients()),
-        Method(strategy, rounds, 4, participation),
+        Algorithm(strategy, rounds, 4, participation),
         Environment(device="cpu", spill=spill),
         Observation(),
     )

@@ -7,7 +7,7 @@ import torch
 
 import partitions
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.data.clients import Clients
 from fedlocal.models import logistic
 from fedlocal.rounds.simulation import initial_state
@@ -29,7 +29,7 @@ def calls(scheme: str, num_clients: int, folder) -> int:
         save_npz(folder / "partition.npz", split, labels)
         sim = prepare(
             Problem(logistic((1,), 2), Clients(x, y, split.chunks, credit(split))),
-            Method(local_sgd(0.1, 2), 1, 4, 10 / num_clients),
+            Algorithm(local_sgd(0.1, 2), 1, 4, 10 / num_clients),
             Environment(),
             Observation(),
         )

@@ -37,7 +37,7 @@ def public(module: ModuleType) -> dict[str, object]:
         return {name: getattr(module, name) for name in module.__all__}
     return {
         name: value
-        for name, value in vars(module).items()
+        for name, value in vars(module).copy().items()
         if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__
     }
 

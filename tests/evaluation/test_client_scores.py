@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 
 import fedlocal
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.data.clients import Clients
 from fedlocal.data.held_out import hold_out
 from fedlocal.objective.metrics import MacroF1
@@ -80,7 +80,7 @@ def simulation(strategy, runtime=None, options=None, steps: int = 2, **evaluate)
     given = Evaluate(every=2, clients=True, fine_tune_steps=steps, **evaluate)
     return prepare(
         Problem(small_model(), ragged_clients(), options=options or ModelOptions()),
-        Method(strategy, 4, 6, 1.0, 3),
+        Algorithm(strategy, 4, 6, 1.0, 3),
         Environment(runtime or Loop(), "cpu", torch.float64),
         Observation(given, metrics={"f1": MacroF1()}),
     )

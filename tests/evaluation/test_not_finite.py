@@ -12,7 +12,7 @@ from torchmetrics.classification import MulticlassAccuracy
 import fedlocal
 from fedlocal import Checkpointing, Evaluate, Goal, Guard
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective.losses import BinaryCrossEntropy, accuracy, cross_entropy
 from fedlocal.objective.metrics import (
     AUROC,
@@ -155,7 +155,7 @@ def test_a_client_without_predictions_leaves_the_clients_without_a_mean():
     sims = [
         prepare(
             Problem(Root(*small_model()), clients, client_test=tests),
-            Method(local_sgd(0.1, 3), 1, 6, 1.0, 3),
+            Algorithm(local_sgd(0.1, 3), 1, 6, 1.0, 3),
             Environment(runtime, "cpu", torch.float64),
             Observation(metrics={"theirs": MulticlassAccuracy(3, average="micro")}),
         )

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_state
 from fedlocal.objective.losses import CrossEntropy
@@ -77,7 +77,7 @@ def simulation(
     clients = ragged_clients()
     return prepare(
         Problem(made(layers), clients, loss, clients[0], options),
-        Method(strategy, rounds, 6, participation, 3),
+        Algorithm(strategy, rounds, 6, participation, 3),
         Environment(runtime or Loop(), "cpu", torch.float64, **given),
         Observation(diagnostics=diagnostics),
     )
@@ -326,7 +326,7 @@ def digest_of(change, options: ModelOptions, dtype: torch.dtype | None = None) -
         change(model)
     sim = prepare(
         Problem(model, ragged_clients(), CrossEntropy(), options=options),
-        Method(local_sgd(0.1, 3), 1, 6, seed=3),
+        Algorithm(local_sgd(0.1, 3), 1, 6, seed=3),
         Environment(Loop(), "cpu", dtype),
         Observation(),
     )

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import char_gru, char_transformer, text_cnn
 from fedlocal.runtime import Loop
 from fedlocal.vectors.trees import leaves
@@ -30,7 +30,7 @@ def simulation(name, dtype):
     ]
     return prepare(
         Problem(model, clients, test=clients[0]),
-        Method(vrl_sgd(0.1, 2), 2, 5, seed=3),
+        Algorithm(vrl_sgd(0.1, 2), 2, 5, seed=3),
         Environment(Loop(), "cpu", dtype),
         Observation(),
     )

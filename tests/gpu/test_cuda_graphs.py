@@ -16,7 +16,7 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import gpt
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.simulation import initial_state
@@ -264,7 +264,7 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
     sizes = np.maximum((shares.sum(0) * 5000).astype(int), 10)
     clients = [(torch.randn(n, 8), torch.randint(10, (n,))) for n in sizes]
     # The default plan of a long run, of which 30 rounds are counted.
-    method = Method(strategies.fedavg(epochs=1), 1000, 50, 0.1, 0)
+    method = Algorithm(strategies.fedavg(epochs=1), 1000, 50, 0.1, 0)
     environment = Environment(Vmapped(executor=executor), "gpu")
     sim = prepare(Problem(nn.Linear(8, 10), clients), method, environment, Observation())
     sim, on_host, computed, counted = replace(sim, train=None), fake_cuda._on_host, [], 0
@@ -295,7 +295,7 @@ def test_padded_texts_need_three_graphs_for_each_length(gpu):
             clients.append((ids[:, :-1], targets))
         model = gpt((64,), 9, 9, layers=1, heads=1, width=4).double()
         problem = Problem(model, clients, CrossEntropy(class_dim=-1, ignore_index=-100))
-        method = Method(strategies.fedavg(epochs=1), 3, 2)
+        method = Algorithm(strategies.fedavg(epochs=1), 3, 2)
         sim = prepare(problem, method, Environment(RECORDED, device), Observation())
         return final(sim), len(sim.objective.trimming.lengths) + 1
 

@@ -10,7 +10,7 @@ from torch import nn
 
 import strategies
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.cli.check.cases import all_cases
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.config.build import build
@@ -119,7 +119,7 @@ def models_of_a_round(gpu, strategy, clients):
     """Return what a round of 10 members copies to the host and the device, and holds there."""
     examples = [(torch.randn(2, 8), torch.arange(2))] * clients
     problem = Problem(nn.Sequential(nn.Linear(8, 100), nn.Linear(100, 2)), examples)
-    method = Method(strategy, 1000, 2, 10 / clients, 0)
+    method = Algorithm(strategy, 1000, 2, 10 / clients, 0)
     sim = prepare(problem, method, Environment(Vmapped(program="direct"), "gpu"), Observation())
     rig = Rig(replace(sim, train=None), 2)
     with rig.grid.running():

@@ -10,7 +10,7 @@ from torch import nn
 import strategies
 from fedlocal import models
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import construction
 from fedlocal.objective.checks import trial_examples
 from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -42,7 +42,7 @@ def only_counted(monkeypatch):
 
 def first_round(model):
     clients = [(torch.randn(BATCH, *IMAGE), torch.randint(10, (BATCH,)))] * CLIENTS
-    method = Method(strategies.fedavg(0.01, STEPS), 1000, BATCH, 1.0, 0)
+    method = Algorithm(strategies.fedavg(0.01, STEPS), 1000, BATCH, 1.0, 0)
     observation = Observation(Evaluate(every=1000))
     sim = prepare(Problem(model, clients), method, Environment(device="gpu"), observation)
     return sim, advance(sim, initial_state(sim))[0]

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 from fedlocal import Checkpointing, Evaluate, simulate
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import CausalLM
 from fedlocal.objective import construction
 from fedlocal.objective.checks.trimming_check import LENGTHS, trimming_of
@@ -87,7 +87,7 @@ def run(model=None, lengths=MIXED, strategy=None, rounds=2, **options):
 def prepared(lengths, runtime, strategy=None, rounds=2):
     return prepare(
         Problem(made(), [*map(padded, lengths)], LOSS, test=padded((3, 20, 17, 9))),
-        Method(strategy or fedavg(0.1, 3), rounds, 2),
+        Algorithm(strategy or fedavg(0.1, 3), rounds, 2),
         Environment(runtime, "cpu"),
         Observation(),
     )

@@ -9,7 +9,7 @@ import torch
 from omegaconf import OmegaConf
 
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.config.errors import instantiate_group
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run
@@ -36,7 +36,7 @@ def simulation(name, group, path, participation):
     around = part if group == "availability" else {}
     return prepare(
         Problem(model_for(strategy_of(name)), ragged_clients()),
-        Method(strategy_of(name), 3, 6, participation, **method),
+        Algorithm(strategy_of(name), 3, 6, participation, **method),
         Environment(Vmapped(), "cpu", torch.float64, **around),
         Observation(),
     )

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.messages.payload import check_messages
@@ -317,7 +317,7 @@ def test_dishonest_candidates_report_the_loss_of_what_they_train_on():
     attack = LabelFlip(clients=(1,))
     sim = prepare(
         Problem(ragged.small_model(), ragged.ragged_clients()),
-        Method(METHOD),
+        Algorithm(METHOD),
         Environment("loop", "cpu", torch.float64, attack=attack),
         Observation(),
     )

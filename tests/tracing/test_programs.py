@@ -9,7 +9,7 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import lenet5
 from fedlocal.objective import StepOptions
 from fedlocal.rounds.simulation import initial_state
@@ -105,7 +105,7 @@ def test_updates_of_large_models_in_blocks_differ_only_by_the_rounding_of_produc
     def run():
         sim = prepare(
             Problem(small_model(), ragged_clients()),
-            Method(strategy, 2, batch_size, steps=StepOptions(clip_norm=clip_norm)),
+            Algorithm(strategy, 2, batch_size, steps=StepOptions(clip_norm=clip_norm)),
             Environment(Vmapped(1, program="recorded"), "cpu", torch.float64),
             Observation(),
         )

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from fedlocal import simulate
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import initial_state
@@ -266,7 +266,7 @@ def test_full_gradients_are_those_of_the_loss_of_all_examples(name, runtime):
     pairs = clients(case.kind)
     sim = prepare(
         Problem(network(*case.last), pairs, case.loss),
-        Method(local_sgd(case.rate, plain.STEPS), 1, plain.BATCH),
+        Algorithm(local_sgd(case.rate, plain.STEPS), 1, plain.BATCH),
         Environment(RUNTIMES[runtime], "cpu"),
         Observation(),
     )

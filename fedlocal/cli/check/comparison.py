@@ -85,7 +85,7 @@ def described(error: Exception) -> str:
 def _result(overrides: str) -> Result:
     job = build(compose(overrides).cfg)
     with cudnn_mode(job.deterministic):
-        return result_of(job.simulation, run(job.simulation, initial_progress(job.simulation)))
+        return result_of(job.slots, run(job.slots, initial_progress(job.slots)))
 
 
 def _numbers(result: Result, dtype: str) -> list[Tensor]:

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 from fedlocal import models
 from fedlocal.api import prepare
-from fedlocal.api.definition import Environment, Method, Observation, Problem
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.cli.check.peak_memory import peak_memory
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.simulation import initial_state
@@ -94,7 +94,7 @@ def _our_rounds(
     strategy = Strategy(SGD(_LEARNING_RATE), ConstantPeriod(steps))
     sim = prepare(
         Problem(workload.model(), clients),
-        Method(strategy, _LONG, workload.batch),
+        Algorithm(strategy, _LONG, workload.batch),
         Environment(device=str(device)),
         Observation(Evaluate(every=_LONG)),
     )

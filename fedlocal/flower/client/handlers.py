@@ -6,6 +6,7 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.client.masked_replies import agree, masker_of, new_offer
+from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_build import node_of, restarted
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.handshake import read_token, write_greeting
@@ -26,21 +27,24 @@ from fedlocal.flower.records import (
 from fedlocal.flower.refusals import (
     BROKEN,
     DIFFERENT,
+    HOOK_FAILED,
     LOST,
     OTHER_DATA,
     STALE,
+    HookFailed,
     Refused,
     kept_at_site,
     with_sender,
     write_refusal,
 )
+from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.secure.messages import NEW_OFFER, write_masked
 from fedlocal.flower.transport import Machine
+from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
 from fedlocal.rounds.run_state import Upload
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import describe_device
 from fedlocal.utils.escaping import visible
@@ -60,7 +64,7 @@ def answer(node_request: NodeRequest, site: OwnSite) -> tuple[RecordDict, Record
 
 
 def answer_as(
-    node: Node, digest: str, node_request: NodeRequest, site: OwnSite
+    node: Node | MethodNode, digest: str, node_request: NodeRequest, site: OwnSite
 ) -> tuple[RecordDict, RecordDict]:
     """Return the reply of a given node; see `answer`."""
     kept = RecordDict(dict(node_request.kept))
@@ -72,6 +76,8 @@ def answer_as(
         reply = write_refusal(STALE, str(error))
     except (LostError, FileRefused) as error:
         reply = write_refusal(LOST, str(error))
+    except HookFailed as error:
+        reply = write_refusal(HOOK_FAILED, str(error))
     except Refused as error:
         print(visible(f"this site refuses the request: {error}"), flush=True)
         reply = write_refusal(DIFFERENT, str(error))
@@ -80,7 +86,7 @@ def answer_as(
     return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
 
 
-def _failure(node: Node, error: Exception) -> str:
+def _failure(node: Node | MethodNode, error: Exception) -> str:
     """Return what the server learns of an error; raise it again for Flower to report it."""
     if node.is_masked:
         return kept_at_site(error)
@@ -89,7 +95,7 @@ def _failure(node: Node, error: Exception) -> str:
     return f"the message cannot be read: {error}"
 
 
-def _reply(node: Node, node_request: NodeRequest, site: OwnSite) -> RecordDict:
+def _reply(node: Node | MethodNode, node_request: NodeRequest, site: OwnSite) -> RecordDict:
     """Do what a message asks for; `node_request.kept` is updated in place."""
     content, kept = node_request.content, node_request.kept
     masker = masker_of(node, node_request, site)
@@ -98,7 +104,7 @@ def _reply(node: Node, node_request: NodeRequest, site: OwnSite) -> RecordDict:
         machine = Machine(
             0, node_request.partition, node_request.num_partitions, rows, node.outline
         )
-        device = describe_device(node.sim.start.device)
+        device = describe_device(get_device(node.sim))
         return write_greeting(machine, device, version, keeps_models=bool(site.folder))
     if masker is not None and NEW_OFFER in content:
         return write_masked([], new_offer(masker, kept))
@@ -106,33 +112,54 @@ def _reply(node: Node, node_request: NodeRequest, site: OwnSite) -> RecordDict:
     if rows and not is_closing and content.config_records[DATA] != expected_data(rows, version):
         return write_refusal(OTHER_DATA, f"its data have changed, and now have {rows} rows")
     request = read_train_request(content)
-    if (seed := read_restart_seed(content)) is not None:
-        node = restarted(node, seed)
     file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
-    state = _stored_state(node, load_records(file) if file else kept, request.run)
-    delivery = request.delivery
+    before = load_records(file) if file else kept
+    if isinstance(node, Node) and (seed := read_restart_seed(content)) is not None:
+        node = restarted(node, seed)
     if is_closing and site.folder:
-        keep_models(node, state, request, content, site.name, Path(site.folder))
-        return write_answer([b"\1"] * len(delivery.plan.members))
-    if delivery.plan.scores:
-        return write_answer([write_score(score) for score in node.scores(state, delivery)])
-    agreed = masker and agree(masker, node, node_request, request)
-    if node_request.kind == "evaluate":
-        return _vectors(node, request, node.models(state, delivery))
-    if delivery.plan.gradients_only:
-        gradients = node.gradients(state, delivery)
-        return agreed.mask_gradients(gradients) if agreed else _vectors(node, request, gradients)
-    after, uploads = node.train(state, delivery)
-    reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
-    records = write_state(request.run, after)
-    if file is None:
-        kept.update(records)
+        closing = content, site.name, Path(site.folder)
+        if isinstance(node, Node):
+            keep_models(node, _stored_state(node, before, request.run), request, *closing)
+        else:
+            node.keep_models(request, before, *closing)
+        return write_answer([b"\1"] * len(request.delivery.plan.members))
+    if isinstance(node, Node):
+        reply, after = _run_slots(node, node_request, request, before, masker)
+    elif request.delivery.plan.scores:
+        reply, after = node.score(request, before), None
     else:
-        save_records(records, file)
+        reply, after = node.train(request, before)
+    if after is not None and file is not None:
+        save_records(after, file)
+    elif after is not None:
+        kept.update(after)
     return reply
 
 
-def _own_data(node: Node, node_request: NodeRequest) -> tuple[int, int]:
+def _run_slots(
+    node: Node,
+    node_request: NodeRequest,
+    request: TrainRequest,
+    records: RecordDict,
+    masker: Masker | None,
+) -> tuple[RecordDict, RecordDict | None]:
+    """Return the reply to a request, and the node's new records if its clients have trained."""
+    state, delivery = _stored_state(node, records, request.run), request.delivery
+    if delivery.plan.scores:
+        return write_answer([write_score(score) for score in node.scores(state, delivery)]), None
+    agreed = masker and agree(masker, node, node_request, request)
+    if node_request.kind == "evaluate":
+        return _vectors(node, request, node.models(state, delivery)), None
+    if delivery.plan.gradients_only:
+        gradients = node.gradients(state, delivery)
+        reply = agreed.mask_gradients(gradients) if agreed else _vectors(node, request, gradients)
+        return reply, None
+    after, uploads = node.train(state, delivery)
+    reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
+    return reply, write_state(request.run, after)
+
+
+def _own_data(node: Node | MethodNode, node_request: NodeRequest) -> tuple[int, int]:
     """Return the number of rows and the version of the node's local data; zeros without any."""
     if not node.data_digest:
         return 0, 0
@@ -150,7 +177,7 @@ def _mismatch(own: str, other: str) -> RecordDict | None:
     )
 
 
-def _held(sim: Simulation, client: int) -> int:
+def _held(sim: AnySimulation, client: int) -> int:
     """Count the examples of a client, including its held-out examples."""
     held_out = 0 if sim.client_test is None else len(sim.client_test.rows[client])
     return len(sim.clients.examples(client)) + held_out

@@ -7,6 +7,7 @@ import numpy as np
 from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
+from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.handshake import read_token
 from fedlocal.flower.node import Node, StaleError
@@ -23,7 +24,7 @@ from fedlocal.vectors.trees import Tree
 SECRET = "mask-secret"
 
 
-def masker_of(node: Node, request: NodeRequest, site: OwnSite) -> Masker | None:
+def masker_of(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> Masker | None:
     """Return the site's masker, or None in a run without masks.
 
     Raises:

@@ -12,16 +12,19 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.nodes.on_nodes import OwnTableError
 from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_run_spec
 from fedlocal.flower.refusals import Refused, kept_at_site
 from fedlocal.flower.runtime import is_masked
-from fedlocal.runs.checkpoints.fingerprint import examples_digest, shared_digest
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.runs.checkpoints.method_identity import digest_shared_run
 from fedlocal.utils.escaping import visible
 
 
-def node_of(request: NodeRequest) -> tuple[Node, str, bool | None]:
+def node_of(request: NodeRequest) -> tuple[Node | MethodNode, str, bool | None]:
     """Return the node of a message's run, the run's digest, and its `deterministic`.
 
     Raises:
@@ -88,19 +91,22 @@ def _job(overrides: str, partition: int, data: str, classes: str, columns: str) 
 @lru_cache(maxsize=64)
 def _node(
     overrides: str, partition: int, num_partitions: int, data: str, classes: str, columns: str
-) -> tuple[Node, str, bool | None]:
+) -> tuple[Node | MethodNode, str, bool | None]:
     # Nodes in one process share the dataset, except data of their own.
     job = _job(overrides, partition if data else 0, data, classes, columns)
     sim = job.simulation
     clients = clients_of(len(sim.clients), partition, num_partitions)
     held_out = sim.client_test if data and sim.clients.ties is not None else None
     tested = None if held_out is None else len(held_out.rows[partition])
-    node = Node(sim, clients, preparation=job.preparation, is_masked=is_masked(job))
+    if isinstance(sim, MethodSimulation):
+        node = MethodNode(sim, clients, preparation=job.preparation)
+    else:
+        node = Node(sim, clients, preparation=job.preparation, is_masked=is_masked(job))
     if data:
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
         digest = examples_digest(sim.clients.x, sim.clients.y, *tests)
         node = replace(node, outline=outline(job.preparation, tested), data_digest=digest)
-    return node, shared_digest(sim), job.deterministic
+    return node, digest_shared_run(sim), job.deterministic
 
 
 @lru_cache(maxsize=64)

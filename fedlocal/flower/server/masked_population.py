@@ -18,6 +18,7 @@ from fedlocal.flower.server.masked_rounds import MaskedRounds
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.round_requests import RemoteClients, round_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.extensions.guard import Guarded, guard_of
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
@@ -57,7 +58,7 @@ class MaskedNodes(FlowerNodes):
             mean = torch.where(torch.from_numpy(failed), nan, 0.0).to(mean)[:, None]
         return plan.members, mean.expand(len(plan.members), len(sim.start))
 
-    def _summary(self, sim: Simulation, ledger: Ledger) -> dict[str, Any]:
+    def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
         return super()._summary(sim, ledger) | {"secure_aggregation": True}
 
     @cached_property

@@ -1,6 +1,7 @@
 """Send the closing message, on which each site writes its trained model."""
 
 import logging
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -8,12 +9,16 @@ from flwr.app import RecordDict
 from safetensors.torch import load_file
 from torch import Tensor
 
+from fedlocal.flower.method_payloads import NOTHING
 from fedlocal.flower.node import FRESH, clients_of
-from fedlocal.flower.node_models import closing_records
-from fedlocal.flower.server.quorum import gather
+from fedlocal.flower.node_models import closing_records, write_global_model
+from fedlocal.flower.server.method_population import MethodNodes
+from fedlocal.flower.server.quorum import Write, gather
 from fedlocal.flower.server.round_requests import Request, request_contents, round_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import named
+from fedlocal.methods.server import ServerRunner
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.rounds.evaluations.evaluated_model import (
     consensus,
     evaluation_plan,
@@ -22,15 +27,16 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.trainer import State
 from fedlocal.utils.run_layout import MODEL
 
 log = logging.getLogger(__name__)
 
 
 def deliver_models(
-    sim: Simulation,
+    sim: AnySimulation,
     registry: SiteRegistry,
-    state: RunState,
+    state: State,
     folder: Path,
     name: str,
     is_finished: bool,
@@ -54,15 +60,19 @@ def deliver_models(
     clients = {partition: ids for partition, ids in clients.items() if len(ids)}
     if not clients:
         return True
-    params = None if is_personalized(sim, state) else _global_model(sim, state, folder)
-    closing = closing_records(sim, name, done, is_finished, params)
+    ids, closing = np.concatenate([*clients.values()]), closing_records(name, is_finished)
+    if isinstance(sim, MethodSimulation):
+        is_personal = sim.keeps_models
+        requests, write_requests = _prepare_method_requests(sim, state, ids.tolist())
+    else:
+        if not (is_personal := is_personalized(sim, state)):
+            closing.update(write_global_model(sim, _global_model(sim, state, folder), done))
+        requests = round_requests(sim, state.clients, evaluation_plan(state, ids))
+        write_requests = partial(request_contents, sim, state, registry.run_spec, sites=sites)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
-        contents = request_contents(sim, state, registry.run_spec, requests, sites)
-        return {p: RecordDict({**content, **closing}) for p, content in contents.items()}
+        return {p: RecordDict({**one, **closing}) for p, one in write_requests(requests).items()}
 
-    plan = evaluation_plan(state, np.concatenate([*clients.values()]))
-    requests = round_requests(sim, state.clients, plan)
     written, _ = gather(
         sim, registry, "evaluate", requests, write, lambda *_: True, least=0, may_reset=False
     )
@@ -73,11 +83,25 @@ def deliver_models(
     if served:
         print(f"the model is in the node's folder models/ at {named(sites[p] for p in served)}")
     untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == FRESH).any()]
-    if params is None and untrained:
+    if is_personal and untrained:
         log.warning("the personal parts at %s were never trained", named(untrained))
     if lacking := [sites[p] for p in clients if p not in served]:
         log.warning("the model has not reached %s; repeat the command later", named(lacking))
     return not lacking
+
+
+def _prepare_method_requests(
+    sim: MethodSimulation, state: MethodState, ids: list[int]
+) -> tuple[dict[int, Request], Write]:
+    """Return the requests that carry the global model, or nothing if clients keep their own."""
+    nodes, model = sim.population, NOTHING
+    assert isinstance(nodes, MethodNodes)
+    if not sim.keeps_models:
+        server = ServerRunner(sim)
+        server.load(state.server)
+        model = server.pack_model()
+    write = partial(nodes.write_requests, state, dict.fromkeys(ids, model))
+    return nodes.create_requests(sim, state, ids, scores=True), write
 
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:

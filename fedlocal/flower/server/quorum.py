@@ -13,7 +13,7 @@ from fedlocal.flower.server.round_requests import Read, Request, settle
 from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.flower.sites import named
 from fedlocal.flower.transport import exchange
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.plurals import count_of
 
@@ -27,7 +27,7 @@ Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
 
 
 def gather(
-    sim: Simulation,
+    sim: AnySimulation,
     registry: SiteRegistry,
     kind: str,
     requests: dict[int, Request],

@@ -25,6 +25,7 @@ from fedlocal.flower.server.round_requests import (
 from fedlocal.flower.server.site_data import DataChanged, unadopted
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import are_numbered
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import client_metrics
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
@@ -40,7 +41,7 @@ from fedlocal.vectors.trees import expand, stack
 
 
 @dataclass(frozen=True, eq=False)
-class FlowerNodes(OnSites):
+class RemoteSites(OnSites):
     """Clients spread over W sites, in blocks of nearly equal size.
 
     Attributes:
@@ -57,10 +58,35 @@ class FlowerNodes(OnSites):
         """The device that each site has reported, [W]."""
         return tuple(site.device for site in self.registry.sites)
 
+    def create_clients(self, count: int) -> RemoteClients:
+        """Return the server's state of this many clients before the first round."""
+        return RemoteClients(self.registry.token, self.registry.machines(), np.full(count, FRESH))
+
+    def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+        sites = self.registry.sites
+        entries: dict[str, Any] = {"sites": site_entries(sites, ledger.records, len(sim.clients))}
+        if sim.clients.here is not None and not all(site.examples for site in sites):
+            weights = zip(sites, sim.clients.counts.tolist(), strict=True)
+            entries["client_weights"] = [
+                count if site.examples else None for site, count in weights
+            ]
+        if any(site.data_changes for site in sites):
+            entries["clock_decided"] = "the data of a site changed during the run"
+        return entries
+
+    def _site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
+        sites = self.registry.sites
+        places = partitions_of(len(sim.clients), len(sites)).tolist()
+        return None if are_numbered(sites) else tuple(sites[place].name for place in places)
+
+
+@dataclass(frozen=True, eq=False)
+class FlowerNodes(RemoteSites):
+    """The `Population` of a `Strategy`'s run on Flower."""
+
     def init(self, sim: Simulation) -> RemoteClients:
         """See `Population.init`."""
-        registry = self.registry
-        return RemoteClients(registry.token, registry.machines(), np.full(len(sim.clients), FRESH))
+        return self.create_clients(len(sim.clients))
 
     def train(
         self, sim: Simulation, state: RunState, plan: RoundPlan
@@ -123,23 +149,6 @@ class FlowerNodes(OnSites):
         scores, _ = self._gather("evaluate", sim, state, plan, read, self.min_nodes)
         return {int(client): scores[client] for client in ids if client in scores}
 
-    def _summary(self, sim: Simulation, ledger: Ledger) -> dict[str, Any]:
-        sites = self.registry.sites
-        entries: dict[str, Any] = {"sites": site_entries(sites, ledger.records, len(sim.clients))}
-        if sim.clients.here is not None and not all(site.examples for site in sites):
-            weights = zip(sites, sim.clients.counts.tolist(), strict=True)
-            entries["client_weights"] = [
-                count if site.examples else None for site, count in weights
-            ]
-        if any(site.data_changes for site in sites):
-            entries["clock_decided"] = "the data of a site changed during the run"
-        return entries
-
-    def _site_names(self, sim: Simulation) -> tuple[str, ...] | None:
-        sites = self.registry.sites
-        places = partitions_of(len(sim.clients), len(sites)).tolist()
-        return None if are_numbered(sites) else tuple(sites[place].name for place in places)
-
     def _train(
         self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read
     ) -> tuple[dict[int, Any], IntArray]:
@@ -175,9 +184,9 @@ class FlowerNodes(OnSites):
         return request_contents(sim, state, registry.run_spec, requests, registry.sites)
 
 
-def needs_all_sites(sim: Simulation) -> bool:
+def needs_all_sites(sim: AnySimulation) -> bool:
     """Return whether the rounds or their evaluations need every client."""
-    return sim.strategy.needs_everyone or has_own_models(sim)
+    return isinstance(sim, Simulation) and (sim.strategy.needs_everyone or has_own_models(sim))
 
 
 def count_uploads(

@@ -12,9 +12,11 @@ from torch import Tensor
 from fedlocal.flower.node import FRESH, Delivery, clients_of
 from fedlocal.flower.node_data import DATA, expected_data
 from fedlocal.flower.records import RunSpec, TrainRequest, read_answer, write_train_request
-from fedlocal.flower.refusals import CHANGES, LOST, STALE, read_refusal
+from fedlocal.flower.refusals import CHANGES, HOOK_FAILED, LOST, STALE, read_refusal
 from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
@@ -103,10 +105,16 @@ def request_contents(
             payloads=tuple(pack(int(row), request.whole, plan.gradients_only) for row in rows),
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
-        contents[partition] = write_train_request(train_request, sim.restart_seed)
-        if (site := sites[partition]).examples:
-            contents[partition][DATA] = expected_data(site.examples, site.data_version)
+        content = write_train_request(train_request, sim.restart_seed)
+        contents[partition] = state_expected_data(content, sites[partition])
     return contents
+
+
+def state_expected_data(content: RecordDict, site: Site) -> RecordDict:
+    """Add to a request which local data the run uses at a site, if any; return the content."""
+    if site.examples:
+        content[DATA] = expected_data(site.examples, site.data_version)
+    return content
 
 
 def upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
@@ -139,7 +147,7 @@ class Settled(NamedTuple):
 
 
 def settle(
-    sim: Simulation,
+    sim: AnySimulation,
     pending: dict[int, Request],
     replies: dict[int, RecordDict],
     read: Read,
@@ -152,6 +160,7 @@ def settle(
 
     Raises:
         RuntimeError: A node has lost a state that the method needs.
+        MethodError: A hook of a `fedlocal.Method` has failed on a node.
     """
     values: dict[int, Any] = {}
     reached, again = np.array([], dtype=np.int64), {}
@@ -176,7 +185,7 @@ class Outcome(NamedTuple):
 
 
 def _outcome(
-    sim: Simulation,
+    sim: AnySimulation,
     request: Request,
     content: RecordDict | None,
     read: Read,
@@ -188,6 +197,9 @@ def _outcome(
     again = request._replace(attempts=request.attempts + 1)
     if (refused := read_refusal(content)) is not None:
         cause, text = refused
+        if cause == HOOK_FAILED and not isinstance(sim, Simulation):
+            # Asking again would fail again, and continuing without the site would hide a bug.
+            raise MethodError(f"at site {site}, {text}")
         if cause not in CHANGES:
             log.warning("site %s cannot run %s: %s", site, _round(request.plan), text)
         if cause == STALE and not request.whole:
@@ -223,14 +235,14 @@ def _round(plan: RoundPlan) -> str:
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
-def _afresh(sim: Simulation, request: Request, text: str, site: str) -> Request:
+def _afresh(sim: AnySimulation, request: Request, text: str, site: str) -> Request:
     """Return the request to start from initial states, where the method allows it.
 
     A lost residual or momentum buffer costs some progress; a drift, a control variate or a model
     that the client keeps must match state on the server, and cannot be reset.
     """
-    kept = sim.fresh_client()
-    if any(True for _ in leaves((kept.correction, kept.mixing, kept.own))):
+    kept = sim.fresh_client() if isinstance(sim, Simulation) else None
+    if kept is None or any(True for _ in leaves((kept.correction, kept.mixing, kept.own))):
         raise RuntimeError(
             f"the run cannot continue: at site {site}, {text}, and the method needs that state."
             " Start SuperNodes with 'state=FOLDER' in --node-config, so that the state survives a"

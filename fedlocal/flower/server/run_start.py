@@ -18,11 +18,12 @@ from fedlocal.flower.server.round_requests import RemoteClients
 from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, load_sites, named
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.metrics import check_measured, empty_columns
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import shared_digest
+from fedlocal.runs.checkpoints.method_identity import digest_shared_run
 from fedlocal.utils.run_layout import CHECKPOINT, SUMMARY
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,15 @@ def create_registry(
         ConfigError: The run cannot use secure aggregation.
     """
     sim = job.simulation
-    if is_masked(job):
+    if isinstance(sim, Simulation):
+        _check_slots(sim, is_masked(job))
+    run_spec = RunSpec(with_preparation(overrides), digest_shared_run(sim))
+    own = outline(job.preparation)
+    return SiteRegistry(grid, run_spec, timeout_seconds, patience_seconds, outline=own)
+
+
+def _check_slots(sim: Simulation, has_masks: bool) -> None:
+    if has_masks:
         check_maskable(sim)
     check_messages(sim)
     check_measured(sim, away=True)
@@ -48,9 +57,6 @@ def create_registry(
             "the columns %s stay empty: personalized parts of the model never leave their machines",
             ", ".join(empty_columns(sim, away=True)),
         )
-    run_spec = RunSpec(with_preparation(overrides), shared_digest(sim))
-    own = outline(job.preparation)
-    return SiteRegistry(grid, run_spec, timeout_seconds, patience_seconds, outline=own)
 
 
 def restore_sites(registry: SiteRegistry, folder: Path) -> int:
@@ -89,7 +95,7 @@ def meet_sites(
 
     def needed(count: int) -> int:
         if is_masked(job):
-            check_sites(sim, count, min_nodes)
+            check_sites(job.slots, count, min_nodes)
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
             return count if reason or min_nodes is None else min_nodes
@@ -103,7 +109,7 @@ def meet_sites(
         log.warning("%s can join later; the next line counts one example for each", named(late))
 
 
-def _check_min_nodes(sim: Simulation, min_nodes: int | None, count: int) -> None:
+def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> None:
     if min_nodes is None or min_nodes == count:
         return
     if min_nodes > count:

@@ -16,6 +16,7 @@ from fedlocal.config.unused_settings import with_lengths
 from fedlocal.flower.runtime import FlowerEngine, is_masked
 from fedlocal.flower.server.attendance import attendance_lines, site_entries
 from fedlocal.flower.server.masked_population import with_masks
+from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import create_registry, meet_sites, restore_sites
@@ -30,20 +31,22 @@ from fedlocal.flower.sites import Stopped
 from fedlocal.jobs.kept_settings import keep_settings
 from fedlocal.jobs.provenance import check_same, load_origin, origin_of
 from fedlocal.jobs.run import remove_checkpoint, run_job
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.ledger import RoundRecord, load_ledger
-from fedlocal.rounds.progress import with_whole_stacks
+from fedlocal.rounds.progress import Progress, with_whole_stacks
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import (
     Checkpoint,
     has_checkpoint,
     load_checkpoint,
     save_checkpoint,
 )
-from fedlocal.runs.checkpoints.fingerprint import identity_of
 from fedlocal.runs.checkpoints.private_resume import as_resumed
+from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.results.run_result import result_of
-from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.escaping import visible
@@ -154,12 +157,12 @@ class _ServerRun:
         # An operator who stops the run does not want to wait for absent sites.
         self.registry.patience_seconds = 0
         try:
-            result_of(job.simulation, progress, evaluate=False).save_files(folder)
+            _build_result(job.simulation, progress).save_files(folder)
         except (TimeoutError, DataChanged):
             log.warning(
                 "no global model is written: it is a mean over all sites, and one is absent"
             )
-            if not is_personalized(job.simulation, progress.state):
+            if not is_personalized(job.slots, progress.state):
                 return
         self._deliver(job, saved, is_finished=False)
 
@@ -187,10 +190,13 @@ class _ServerRun:
     def _with_sites(self) -> tuple[Job, DictConfig]:
         """Return the job on the sites as they are now, and its configuration."""
         job, cfg = build_with_counts(self.job, self.composed.cfg, self.registry.sites)
-        sim = replace(job.simulation, population=FlowerNodes(self.registry, self.min_nodes or 1))
-        if is_masked(job):
-            sim = with_masks(sim, self.registry)
-        if has_own_models(sim):
+        sim, least = job.simulation, self.min_nodes or 1
+        if isinstance(sim, MethodSimulation):
+            sim = replace(sim, population=MethodNodes(self.registry, least))
+        else:
+            sim = replace(sim, population=FlowerNodes(self.registry, least))
+            sim = with_masks(sim, self.registry) if is_masked(job) else sim
+        if _has_models_on_nodes(sim):
             sim = replace(sim, keep_best=None)
         job = replace(
             job,
@@ -213,19 +219,20 @@ class _ServerRun:
         job, cfg = self._with_sites()
         if saved is not None:
             # The new checkpoint states this version, so it must record any legacy behavior.
-            run = SlotTrainer(job.simulation).begin(saved.progress, saved.identity.version)
+            run = create_trainer(job.simulation).begin(saved.progress, saved.identity.version)
             state = run.progress.state
             clients = state.clients._replace(machines=self.registry.machines())
             progress = saved.progress._replace(state=state._replace(clients=clients))
-            checkpoint = Checkpoint(identity_of(job.simulation), progress)
+            checkpoint = Checkpoint(create_trainer(job.simulation).identify(), progress)
             save_checkpoint(self.place.folder / CHECKPOINT, checkpoint)
         return job, cfg
 
     def _checkpoint(self) -> Checkpoint | None:
-        return load_checkpoint(self.place.folder / CHECKPOINT, self.job.simulation.start.device)
+        return load_checkpoint(self.place.folder / CHECKPOINT, get_device(self.job.simulation))
 
     def _deliver(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
-        sim, state = as_resumed(job.simulation, saved.progress), saved.progress.state
+        sim, state = job.simulation, saved.progress.state
+        sim = as_resumed(sim, saved.progress) if isinstance(sim, Simulation) else sim
         folder, name = self.place.folder, self.place.name
         return deliver_models(sim, self.registry, state, folder, name, is_finished)
 
@@ -233,6 +240,17 @@ class _ServerRun:
         entries = site_entries(self.registry.sites, records, len(self.job.simulation.clients))
         for line in attendance_lines(entries, len(records)):
             print(visible(line), flush=True)
+
+
+def _build_result(sim: AnySimulation, progress: Progress) -> Result:
+    """Return the result of a stopped run, without asking the sites for scores."""
+    if isinstance(sim, Simulation):
+        return result_of(sim, progress, evaluate=False)
+    return create_trainer(sim).build_result(progress)
+
+
+def _has_models_on_nodes(sim: AnySimulation) -> bool:
+    return sim.keeps_models if isinstance(sim, MethodSimulation) else has_own_models(sim)
 
 
 def _warn_of_limits(job: Job) -> None:
@@ -244,5 +262,5 @@ def _warn_of_limits(job: Job) -> None:
             " run a secret random seed of 18 digits (docs/privacy.md)",
             sim.seed,
         )
-    if sim.keep_best is not None and has_own_models(sim):
+    if sim.keep_best is not None and _has_models_on_nodes(sim):
         log.warning("the best round is not kept: the clients' models are on their nodes")

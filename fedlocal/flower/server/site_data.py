@@ -11,14 +11,15 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
+from fedlocal.data.clients import Clients
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, are_numbered
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.region_rows import initial_server
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.vectors.trees import leaves
 
 log = logging.getLogger(__name__)
@@ -77,10 +78,12 @@ def adopt_data(registry: SiteRegistry, done: int) -> None:
         site.outline = greeting.machine.outline
 
 
-def needs_all_counts(sim: Simulation) -> str:
+def needs_all_counts(sim: AnySimulation) -> str:
     """Return why a run cannot start before it knows every site's row count; "" if it can."""
     if sim.clients.here is None:
         return ""
+    if isinstance(sim, MethodSimulation):
+        return "setup_server may read the row count of every site"
     if sim.account is not None:
         return "the privacy account needs the row count of every site"
     counts = torch.tensor([1.0, 2.0])
@@ -108,10 +111,14 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
         job = build(cfg)
     clients, names = job.simulation.clients, tuple(site.name for site in sites)
     if len(clients) == len(sites) and clients.names is None and not are_numbered(sites):
-        job = replace(
-            job, simulation=replace(job.simulation, clients=replace(clients, names=names))
-        )
+        job = replace(job, simulation=_with_clients(job.simulation, replace(clients, names=names)))
     return job, cfg
+
+
+def _with_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
+    if isinstance(sim, MethodSimulation):
+        return replace(sim, data=replace(sim.data, clients=clients))
+    return replace(sim, clients=clients)
 
 
 def _with_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
@@ -137,8 +144,11 @@ def _with_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
     return cfg
 
 
-def _has_state_from_data(sim: Simulation) -> bool:
+def _has_state_from_data(sim: AnySimulation) -> bool:
     """Return whether the clients, or the server for each of them, keep a state of the method."""
+    if isinstance(sim, MethodSimulation):
+        # Its hooks may keep anything.
+        return True
     client, count = sim.fresh_client(), len(sim.clients)
     if any(True for _ in leaves((client.correction, client.mixing, client.uplink))):
         return True

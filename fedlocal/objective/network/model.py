@@ -32,7 +32,7 @@ def check_model(model: Any) -> None:
         raise ValueError(
             f"model is the function {model.__name__}, but must be a torch.nn.Module; if the"
             " function builds a model, pass its result, or else put the function into a module's"
-            " forward"
+            " forward; a model for each client, model(client_id), needs a fedlocal.Method"
         )
     if not isinstance(model, nn.Module):
         given = repr(model) if len(repr(model)) < 80 else f"an object of {type(model).__name__}"

@@ -64,12 +64,7 @@ class BatchReader:
         inputs, targets = self.read(batch)
         if batch.draws == () or self.trimming is not None:
             return inputs, targets
-        if self.dense is None:
-            return self.augment.apply(inputs, batch.draws), targets
-        planes = targets.reshape(len(targets), -1, *targets.shape[-2:])
-        moved = cast(MovesTargets, self.augment).apply_with_targets
-        inputs, planes = moved(inputs, planes, batch.draws, self.dense)
-        return inputs, planes.reshape(targets.shape)
+        return augment_batch(self.augment, self.dense, inputs, targets, batch.draws)
 
     def reads_in_parts(self, batch: Batch) -> bool:
         """Return whether a batch has so many token windows that it is read in micro-batches."""
@@ -113,3 +108,14 @@ class BatchReader:
         """Return the share of each example in `count_targets`, [B]."""
         each = target_weights(self.loss, targets).reshape(len(targets), -1).sum(1)
         return each if mask == () else each * mask
+
+
+def augment_batch(
+    augment: Augment, dense: DenseTargets | None, inputs: Tensor, targets: Tensor, draws: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Augment images by the draws [B, n], and move their targets too if these are `dense`."""
+    if dense is None:
+        return augment.apply(inputs, draws), targets
+    planes = targets.reshape(len(targets), -1, *targets.shape[-2:])
+    inputs, planes = cast(MovesTargets, augment).apply_with_targets(inputs, planes, draws, dense)
+    return inputs, planes.reshape(targets.shape)

@@ -4,6 +4,9 @@ A language model has a score for every vocabulary entry at every position: 200 M
 tokens.
 """
 
+from math import exp, inf
+from typing import Any
+
 from torch import Tensor
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
@@ -21,8 +24,17 @@ NUMBERS = 1 << 24
 
 
 def has_perplexity(objective: Objective) -> bool:
-    """Return whether the loss is the mean negative log-likelihood of the tokens of sequences."""
-    loss, y = objective.loss, objective.y
+    """Return whether the objective's loss `is_token_likelihood`."""
+    return is_token_likelihood(objective.loss, objective.y)
+
+
+def compute_perplexity(loss: float) -> float:
+    """Return exp(loss), which may be infinite."""
+    return inf if loss > 709 else exp(loss)
+
+
+def is_token_likelihood(loss: Any, y: Tensor) -> bool:
+    """Return whether a loss is the mean negative log-likelihood of the tokens of sequences."""
     return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
 
 

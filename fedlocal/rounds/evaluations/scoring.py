@@ -1,7 +1,7 @@
 """Evaluation of a model on a set of examples."""
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from math import isnan, nan
@@ -74,12 +74,18 @@ class Evaluate:
 
     def subset(self, x: Tensor, y: Tensor, held: IntArray, seed: int) -> "Examples":
         """Return the clients' examples that the train loss is measured on."""
-        if 0 < self.train_examples < len(held):
-            rng = generator(seed, Purpose.EVALUATION)
-            held = np.sort(rng.choice(held, self.train_examples, replace=False))
+        held = select_train_rows(self, held, seed)
         if len(held) == len(x):
             return Examples(x, y)
         return Examples(subset_of(x, held), subset_of(y, held))
+
+
+def select_train_rows(evaluate: Evaluate, held: IntArray, seed: int) -> IntArray:
+    """Return the sorted part of the clients' examples that the train loss is measured on."""
+    if not 0 < evaluate.train_examples < len(held):
+        return held
+    rng = generator(seed, Purpose.EVALUATION)
+    return np.sort(rng.choice(held, evaluate.train_examples, replace=False))
 
 
 class Examples(NamedTuple):
@@ -133,7 +139,7 @@ def score(
     output = outputs(objective, x, parts, examples.x, batch_size, seed)
     evaluated = evaluated_on(objective, output, examples.y)
     scores = score_outputs(objective, evaluated, metrics, place, seed)[0]
-    return {"r2": _r2(evaluated)} | scores if examples.y.is_floating_point() else scores
+    return {"r2": compute_r2(evaluated)} | scores if examples.y.is_floating_point() else scores
 
 
 def score_in_parts(
@@ -159,15 +165,15 @@ def score_in_parts(
         return None
     counts = MetricCounts(metrics.metrics.values())
 
-    def scored(group: Examples, rows: slice) -> _Part:
+    def scored(group: Examples, rows: slice) -> PartScores:
         output = outputs(objective, x, parts, group.x[rows], batch_size)
         evaluated = evaluated_on(objective, output, group.y[rows])
         if metrics.metrics:
             counts.add(evaluated)
         values, count = score_outputs(objective, evaluated, NO_METRICS, "", 0)
-        return _Part(values, count, _weight(objective, evaluated.targets, count))
+        return PartScores(values, count, _weight(objective, evaluated.targets, count))
 
-    values, count = _summed(
+    values, count = sum_parts(
         scored(group, rows)
         for group, size in zip(groups, sizes, strict=True)
         for rows in _slices(len(group.x), size)
@@ -175,7 +181,7 @@ def score_in_parts(
     return values | metrics.compute_by(counts.value, place), count
 
 
-class _Part(NamedTuple):
+class PartScores(NamedTuple):
     """Loss and accuracy of a part of a set, and the denominator of its mean loss."""
 
     values: Scores
@@ -193,7 +199,7 @@ def _weight(objective: Objective, targets: Tensor, count: Count) -> float:
     return float(in_float64(target_weights(objective.loss, targets)).sum())
 
 
-def _summed(parts: Iterator[_Part]) -> tuple[Scores, Count]:
+def sum_parts(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
     """Return loss and accuracy of a set from those of its parts."""
     # A set may have millions of parts, so one number of each is kept.
     first, losses, total, weight = next(parts), array("d"), Count(0, 0), 0.0
@@ -219,7 +225,7 @@ def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
     return [Examples(x[:, :length][rows], y[:, :length][rows]) for rows, length in groups]
 
 
-def _r2(evaluated: Evaluated) -> float | None:
+def compute_r2(evaluated: Evaluated) -> float | None:
     """Return the coefficient of determination; None for classes, or outputs of another shape."""
     try:
         return value_of(R2(), evaluated) if evaluated.rule is None else None
@@ -238,6 +244,18 @@ def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evalu
 def score_outputs(
     objective: Objective, evaluated: Evaluated, metrics: OwnMetrics, place: str, seed: int
 ) -> tuple[Scores, Count]:
+    """Return `score_predictions` with the objective's loss and its random numbers."""
+
+    def compute_loss(output: Tensor, targets: Tensor) -> Tensor:
+        with objective.drawn_from(evaluation_key(objective, seed, output)):
+            return objective.loss(output, targets)
+
+    return score_predictions(compute_loss, evaluated, metrics, place)
+
+
+def score_predictions(
+    criterion: Callable[..., Tensor], evaluated: Evaluated, metrics: OwnMetrics, place: str
+) -> tuple[Scores, Count]:
     """Compute loss, accuracy and the run's custom metrics on a set; see `score`.
 
     All are NaN where the model has no prediction for an element: `accuracy.has_predictions`. The
@@ -249,8 +267,7 @@ def score_outputs(
     output, targets, rule = evaluated
     count = Count(0, 0) if rule is None else count_right(output, targets, rule)
     # A loss may leave NaN out, as `nansum` does, and would be best for a model without predictions.
-    with objective.drawn_from(evaluation_key(objective, seed, output)):
-        loss = float(objective.loss(output, targets.clone())) if evaluated.is_defined else nan
+    loss = float(criterion(output, targets.clone())) if evaluated.is_defined else nan
     has_none = rule is not None and count.counted == 0 and isnan(loss)
     values = {
         "loss": None if has_none else loss,

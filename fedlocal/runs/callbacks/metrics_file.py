@@ -33,7 +33,14 @@ class MetricsFile(Callback):
             self.log(row)
 
     def on_round(self, run: Snapshot) -> None:
-        self.log(run.row)
+        row = run.row
+        if self._writer is None or row.keys() <= {*self._writer.fieldnames}:
+            self.log(row)
+            return
+        # A hook of a `fedlocal.Method` has added a column, so the header changes.
+        self.on_end(run)
+        self._writer = None
+        self.on_start(run)
 
     def on_end(self, run: Snapshot) -> None:
         """Close the file."""

@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal._compat.import_hooks import present_name
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import describe_loss, params_sha256
+from fedlocal.runs.checkpoints.method_identity import describe_method_settings
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.reading import parsing, read_json
@@ -22,14 +23,14 @@ from fedlocal.utils.run_layout import CALL_SETTINGS
 from fedlocal.utils.stable_repr import get_stored_name
 
 
-def save_settings(place: Path, sim: Simulation) -> None:
+def save_settings(place: Path, sim: AnySimulation) -> None:
     """Write the settings of a run into the folder of its checkpoint."""
     place.mkdir(exist_ok=True)
     content = {"format": FORMAT, "settings": _describe_settings(sim)}
     write_atomically(place / CALL_SETTINGS, json.dumps(content, indent=1) + "\n")
 
 
-def find_changed_settings(place: Path, sim: Simulation) -> list[str]:
+def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:
     """Return a line for each setting that differs from the stored one; none if none are stored.
 
     Raises:
@@ -48,7 +49,9 @@ def find_changed_settings(place: Path, sim: Simulation) -> list[str]:
     ]
 
 
-def _describe_settings(sim: Simulation) -> dict[str, str]:
+def _describe_settings(sim: AnySimulation) -> dict[str, str]:
+    if isinstance(sim, MethodSimulation):
+        return describe_method_settings(sim)
     objective = sim.objective
     extensions = (one for one in sim.extensions if not isinstance(one, Diagnostics))
     parts = {

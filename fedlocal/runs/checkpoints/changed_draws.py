@@ -1,19 +1,21 @@
 """Describe the random draws that change when a run of an earlier release is resumed."""
 
 from fedlocal.data.clients.batches import LARGE_POOL
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.sampling import PowerOfChoice
 from fedlocal.utils.formats import parse_release
 
 
-def changed_draws(saved: Identity, sim: Simulation) -> str:
+def changed_draws(saved: Identity, sim: AnySimulation) -> str:
     """Return the clauses to append to the resume warning; "" if all draws stay the same.
 
     Before 0.3, clients shuffled all of their examples, however few a round used. Before 0.4, the
     two mini-batches of a step could share examples, and power-of-choice preferred small clients
     among those with equal losses.
     """
+    if isinstance(sim, MethodSimulation):
+        return ""
     sizes, affected = sim.clients.sizes, list[str]()
     began = parse_release(saved.version)
     if began < (0, 3) and sizes.max() >= LARGE_POOL:

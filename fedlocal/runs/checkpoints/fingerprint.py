@@ -109,7 +109,7 @@ def shared_digest(sim: Simulation) -> str:
     clients = sim.clients
     if clients.here is not None:
         return run_digest(sim)
-    data = _digest_with_partition([clients.x, clients.y], clients, by_scans=True)
+    data = digest_with_partition([clients.x, clients.y], clients, by_scans=True)
     return hashlib.sha256(f"{run_digest(sim)} {data}".encode()).hexdigest()
 
 
@@ -123,10 +123,10 @@ def _data_digest(sim: Simulation, by_scans: bool) -> str:
     if sim.client_test is not None and clients.here is None:
         x, y, rows = sim.client_test
         arrays += [x, y, *rows]
-    return _digest_with_partition(arrays, clients, by_scans)
+    return digest_with_partition(arrays, clients, by_scans)
 
 
-def _digest_with_partition(
+def digest_with_partition(
     arrays: Sequence[Tensor | NDArray[Any]], clients: Clients, by_scans: bool
 ) -> str:
     """Return the digest of arrays and of the examples that each client holds.

@@ -7,7 +7,7 @@ from typing import Protocol, runtime_checkable
 
 import torch
 
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.utils.device import describe_device
 
 # Matches what `describe_devices` returns for a run with nodes.
@@ -30,18 +30,18 @@ class PlansDevices(ABC):
         """Return the device of each node, given that of the server."""
 
 
-def node_devices(sim: Simulation) -> tuple[str, ...]:
+def node_devices(sim: AnySimulation) -> tuple[str, ...]:
     """Return the device of each node, by partition id; () if the clients are in this process."""
     return sim.population.node_devices if isinstance(sim.population, _OnNodes) else ()
 
 
-def describe_devices(sim: Simulation, engine: object = None) -> str:
+def describe_devices(sim: AnySimulation, engine: object = None) -> str:
     """Return a text such as "device cpu; nodes: 2 on cuda:0 (NVIDIA A100), 1 on cpu".
 
     Until the nodes have reported their devices, the text has the engine's planned devices.
     """
-    own, names = f"device {describe_device(sim.start.device)}", node_devices(sim)
+    own, names = f"device {describe_device(get_device(sim))}", node_devices(sim)
     if not names and isinstance(engine, PlansDevices):
-        names = [*map(describe_device, engine._planned_devices(sim.start.device))]
+        names = [*map(describe_device, engine._planned_devices(get_device(sim)))]
     nodes = ", ".join(f"{count} on {name}" for name, count in Counter(names).items())
     return f"{own}; nodes: {nodes}" if nodes else own

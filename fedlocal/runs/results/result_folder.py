@@ -19,7 +19,14 @@ from fedlocal.runs.results.result_files import (
     write_summary,
 )
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.run_layout import ADAPTER, CLIENT_SCORES, LEDGER, METRICS_CSV
+from fedlocal.utils.run_layout import (
+    ADAPTER,
+    CLIENT_MODELS,
+    CLIENT_SCORES,
+    LEDGER,
+    METRICS_CSV,
+    insert_suffix,
+)
 
 
 def clear_run_folder(folder: Path, model: nn.Module) -> None:
@@ -32,6 +39,8 @@ def clear_run_folder(folder: Path, model: nn.Module) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for name in OPTIONAL:
         (folder / name).unlink(missing_ok=True)
+    for suffix in ("", ".best"):
+        shutil.rmtree(folder / insert_suffix(CLIENT_MODELS, suffix), ignore_errors=True)
     if has_stored_base(model):
         shutil.rmtree(folder / f"{ADAPTER}.best", ignore_errors=True)
 

@@ -7,6 +7,7 @@ did not depend on its clock can therefore be timed again without training.
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.clock.regions import region_ends
 from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
@@ -14,7 +15,6 @@ from fedlocal.rounds.extensions.base import RoundHooks, defined
 from fedlocal.rounds.extensions.deadline import deadline_of
 from fedlocal.rounds.extensions.order import of_users
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 
 
@@ -41,8 +41,10 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
     return np.array(seconds)
 
 
-def clock_decided(sim: Simulation) -> str:
+def clock_decided(sim: AnySimulation) -> str:
     """Return why the run depends on its clock; "" where it does not."""
+    if isinstance(sim, MethodSimulation):
+        return ""
     if sim.strategy.timing is Timing.ASYNCHRONOUS:
         return "updates were applied in the order in which they arrived"
     if deadline_of(sim).seconds is not None:

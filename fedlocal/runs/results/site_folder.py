@@ -1,7 +1,7 @@
 """The folder `models/RUN` in which a site of a deployment keeps its trained model."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.objective import Layout
 from fedlocal.runs.results.pretrained import has_stored_base, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.atomic import write_atomically
@@ -45,7 +44,7 @@ class SiteModel:
 def write_site_model(
     folder: Path,
     model: nn.Module,
-    layout: Layout,
+    trained: Sequence[str],
     merged: Mapping[str, Tensor],
     preparation: Preparation | None,
     about: SiteModel,
@@ -55,15 +54,14 @@ def write_site_model(
     Args:
         folder: The folder, which is created if needed.
         model: The model.
-        layout: Names of its trained tensors.
+        trained: Names of its trained tensors.
         merged: See `Result.merged`.
         preparation: Preprocessing of the site's table; None for other data.
         about: Description of the model.
     """
     folder.mkdir(parents=True, exist_ok=True)
     if has_stored_base(model):
-        trained = {name for spec in layout for name in spec.names} - layout.shared.held
-        save_pretrained(model, sorted(trained), merged, folder / ADAPTER)
+        save_pretrained(model, trained, merged, folder / ADAPTER)
     else:
         save_tensors(model.state_dict(), folder / MODEL)
     if preparation is not None:

@@ -39,7 +39,10 @@ def check_overrides(
     for setting in settings:
         if setting.text.lstrip("+") in further:
             continue
-        if setting.key in OPTIONS:
+        if setting.key == "strategy" and "." in str(setting.value):
+            # The dotted form names a class or a function, as a `_target_` does.
+            _check_target(setting, files)
+        elif setting.key in OPTIONS:
             _check_option(setting, further)
         elif setting.key.endswith("._target_"):
             _check_target(setting, files)

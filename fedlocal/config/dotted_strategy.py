@@ -1,0 +1,30 @@
+"""`strategy=module.Name`: an option that names the user's class or function, and has no file."""
+
+import re
+from collections.abc import Sequence
+
+# A module, and a name in it.
+DOTTED = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
+
+
+def find_dotted_target(config_path: str) -> str | None:
+    """Return the `_target_` that the path of an option stands for, if it has the dotted form.
+
+    >>> [find_dotted_target(one) for one in ("strategy/mine.Mine", "strategy/a.yaml", "model/a.B")]
+    ['mine.Mine', None, None]
+    """
+    group, _, option = config_path.partition("/")
+    is_dotted = DOTTED.fullmatch(option) and not option.endswith((".yaml", ".yml", ".py"))
+    return option if group == "strategy" and is_dotted else None
+
+
+def allow_strategy_keys(overrides: Sequence[str]) -> list[str]:
+    """Let the keys of a dotted strategy be given with or without a plus, as no file lists them.
+
+    >>> allow_strategy_keys(["strategy=mine.Mine", "strategy.mu=1", "+strategy.lr=1", "K=2"])
+    ['strategy=mine.Mine', '++strategy.mu=1', '++strategy.lr=1', 'K=2']
+    """
+    chosen = [one.partition("=")[2] for one in overrides if one.startswith("strategy=")]
+    if not any(find_dotted_target(f"strategy/{one}") for one in "".join(chosen[-1:]).split(",")):
+        return [*overrides]
+    return [re.sub(r"^\+?(?=strategy\.)", "++", one) for one in overrides]

@@ -1,0 +1,131 @@
+"""Answer the requests of a `fedlocal.Method`'s run on a node.
+
+As in `flower/node.py`, the node keeps each client's state before and after its last round, and a
+request names the round that the server has counted.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from traceback import print_exception
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+
+from fedlocal.config.errors import own_failure
+from fedlocal.data.tables.preparation import Preparation
+from fedlocal.flower.method_payloads import (
+    NOTHING,
+    read_payload,
+    write_payload,
+    write_set_scores,
+    write_update,
+)
+from fedlocal.flower.node import FRESH, LostError
+from fedlocal.flower.node_models import write_models
+from fedlocal.flower.records import TrainRequest, write_answer
+from fedlocal.flower.refusals import HookFailed, kept_at_site
+from fedlocal.methods.clients import ClientRunner
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.packing import Packed
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.runs.results.method_files import list_trained_names
+from fedlocal.utils.arrays import IntArray
+
+# Names of the records with the states, and with the token of their run.
+STATES, RUN = "method states", "method run"
+
+
+@dataclass(frozen=True, eq=False)
+class MethodNode:
+    """The clients of a node; the attributes are those of `fedlocal.flower.node.Node`."""
+
+    sim: MethodSimulation
+    clients: IntArray
+    outline: str = ""
+    data_digest: str = ""
+    preparation: Preparation | None = None
+    is_masked: bool = False
+
+    @cached_property
+    def _runner(self) -> ClientRunner:
+        return ClientRunner(self.sim)
+
+    def train(self, request: TrainRequest, records: RecordDict) -> tuple[RecordDict, RecordDict]:
+        """Run the members' round; return the reply, and the records that the node must keep."""
+        index, payloads = request.delivery.plan.round_index, []
+        states = _read_states(records, request.run)
+        for client, counted, message, stored in self._open(request, states):
+            try:
+                update = self._runner.train(client, index + 1, message, stored)
+            except Exception as error:
+                raise self._explain(error) from error
+            payloads.append(write_update(update, index + 1))
+            before = states.get(client, {})
+            states[client] = {} if counted == FRESH else {counted: before[counted]}
+            if update.stored is not None:
+                states[client][index] = Array(np.frombuffer(write_payload(update.stored), np.uint8))
+        arrays = {f"{k} {at}": one for k, own in states.items() for at, one in own.items()}
+        kept = RecordDict({STATES: ArrayRecord(arrays), RUN: ConfigRecord({RUN: request.run})})
+        return write_answer(payloads), kept
+
+    def score(self, request: TrainRequest, records: RecordDict) -> RecordDict:
+        """Evaluate the model in the request on the members, or else their own models."""
+        number, payloads = request.delivery.plan.round_index, []
+        for client, _, model, stored in self._open(request, _read_states(records, request.run)):
+            try:
+                scores = self._runner.score(
+                    client, number, None if model == NOTHING else model, stored
+                )
+            except Exception as error:
+                raise self._explain(error) from error
+            payloads.append(write_set_scores(scores))
+        return write_answer(payloads)
+
+    def keep_models(
+        self, request: TrainRequest, records: RecordDict, content: RecordDict, site: str, home: Path
+    ) -> None:
+        """Write the model of the closing message, or the members' own models, into `home`."""
+        members, runner = self._open(request, _read_states(records, request.run)), self._runner
+        models = (
+            runner.load(client, stored)[0] if model == NOTHING else runner.load_global(model)
+            for client, _, model, stored in members
+        )
+        parts = ((model, list_trained_names(model), {}) for model in models)
+        write_models(parts, self.sim.keeps_models, self.preparation, request, content, site, home)
+
+    def _open(
+        self, request: TrainRequest, states: dict[int, dict[int, Array]]
+    ) -> Iterator[tuple[int, int, Packed, Packed | None]]:
+        """Yield each member with its counted round, the payload for it, and its stored state."""
+        delivery = request.delivery
+        members = zip(delivery.plan.members.tolist(), delivery.counted.tolist(), strict=True)
+        for (client, counted), row in zip(members, delivery.rows.tolist(), strict=True):
+            if client not in self.clients or row not in range(len(delivery.payloads)):
+                raise ValueError(f"it asks for client {client}, which is not on this node")
+            if counted != FRESH and counted not in states.get(client, ()):
+                raise LostError(f"this node has lost the state that client {client} keeps")
+            stored = None if counted == FRESH else states[client][counted].numpy().tobytes()
+            state = None if stored is None else read_payload(stored)[0]
+            yield client, counted, read_payload(delivery.payloads[row])[0], state
+
+    def _explain(self, error: Exception) -> HookFailed:
+        """Print a hook's error; return it without text that may quote the site's own data."""
+        place = "".join(f"{note}: " for note in getattr(error, "__notes__", ())[-1:])
+        if self.data_digest:
+            return HookFailed(place + kept_at_site(error))
+        if isinstance(error, MethodError):
+            return HookFailed(str(error))
+        print_exception(error)
+        return HookFailed(place + (own_failure(error) or f"{type(error).__name__}: {error}"))
+
+
+def _read_states(records: RecordDict, run: str) -> dict[int, dict[int, Array]]:
+    """Return the stored states of a run by client, and by the round after which each holds."""
+    states: dict[int, dict[int, Array]] = {}
+    if records.config_records.get(RUN, {}).get(RUN) == run:
+        for key, array in records.array_records[STATES].items():
+            client, index = map(int, key.split())
+            states.setdefault(client, {})[index] = array
+    return states

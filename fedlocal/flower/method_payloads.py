@@ -1,0 +1,106 @@
+"""The bytes of a `fedlocal.Method`'s messages, updates and scores on Flower, without pickle.
+
+A payload has a checksum, the length of a header in JSON, that header, and tensors as safetensors.
+"""
+
+import json
+import struct
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load, save
+from torch import Tensor
+
+from fedlocal.methods.evaluation import check_scores
+from fedlocal.methods.logs import as_number, name_column
+from fedlocal.methods.packing import Packed, copy_tensor, rebuild
+from fedlocal.methods.simulation import SetScores, Update
+from fedlocal.rounds.evaluations.scoring import ClientScore
+
+_WORD = struct.Struct("<I")
+# What reading a payload of another program may raise.
+_BROKEN = (
+    SafetensorError, struct.error, AttributeError, IndexError, KeyError, RecursionError, TypeError,
+)  # fmt: skip
+_SETS = ("train", "test", "validation", "client")
+# No client takes more steps in a round; the clock needs memory for each.
+_MOST_STEPS = 10**8
+NOTHING = Packed("null", ())
+
+
+def write_payload(packed: Packed, **about: Any) -> bytes:
+    """Return the bytes of a packed value, with further entries of the header."""
+    header = json.dumps(about | {"structure": packed.structure}).encode()
+    host = torch.device("cpu")
+    tensors = save({str(at): copy_tensor(one, host) for at, one in enumerate(packed.tensors)})
+    body = b"".join([_WORD.pack(len(header)), header, tensors])
+    return _WORD.pack(zlib.crc32(body)) + body
+
+
+def read_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
+    """Return the arguments of `write_payload`, with the tensors on the CPU.
+
+    Raises:
+        ValueError: The payload is damaged.
+    """
+    try:
+        if _WORD.unpack_from(data)[0] != zlib.crc32(memoryview(data)[_WORD.size :]):
+            raise ValueError("the message's checksum is wrong: it was damaged in transit")
+        start = 2 * _WORD.size
+        end = start + _WORD.unpack_from(data, _WORD.size)[0]
+        about, tensors = json.loads(data[start:end]), load(data[end:])
+        ordered = tuple(tensors[str(at)] for at in range(len(tensors)))
+        return Packed(about.pop("structure"), ordered), about
+    except _BROKEN as error:
+        raise ValueError(f"the message cannot be read: {error!r}") from error
+
+
+def write_update(update: Update, number: int) -> bytes:
+    """Return the bytes of a client's reply in the round with this number, without its state."""
+    about = {"steps": update.steps, "logs": update.logs, "has_state": update.stored is not None}
+    return write_payload(update.reply, client=update.client, round=number, **about)
+
+
+def read_update(data: bytes, client: int, number: int, constants: Mapping[str, Tensor]) -> Update:
+    """Read what `write_update` wrote; `stored` says whether the node keeps a state of the client.
+
+    Raises:
+        ValueError: The payload is damaged, or belongs to another client or round.
+    """
+    reply, about = read_payload(data)
+    try:
+        if (about["client"], about["round"]) != (client, number):
+            raise ValueError("the reply belongs to another client or round")
+        if not (isinstance(steps := about["steps"], int) and 0 <= steps <= _MOST_STEPS):
+            raise ValueError("the reply has an invalid number of steps")
+        references = {"tensor": reply.tensors.__getitem__, "constant": constants.__getitem__}
+        rebuild(json.loads(reply.structure), references)
+        logs = {name_column(k): as_number(k, v) for k, v in about["logs"].items()}
+        return Update(client, reply, steps, logs, bool(about["has_state"]))
+    except _BROKEN as error:
+        raise ValueError(f"the reply cannot be read: {error!r}") from error
+
+
+def write_set_scores(scores: SetScores) -> bytes:
+    """Return the bytes of one client's scores."""
+    return write_payload(NOTHING, **scores)
+
+
+def read_set_scores(data: bytes) -> SetScores:
+    """Read what `write_set_scores` wrote; raise ValueError if the payload is damaged."""
+    _, sets = read_payload(data)
+    try:
+        return {name: _read_score(*sets[name]) for name in _SETS if name in sets}
+    except _BROKEN as error:
+        raise ValueError(f"the scores cannot be read: {error!r}") from error
+
+
+def _read_score(values: Any, states: Any) -> ClientScore:
+    counts = {
+        name: {key: as_number(key, state[key]) for key in ("right", "counted")}
+        for name, state in states.items()
+    }
+    return ClientScore(check_scores(values), {"accuracy": counts["accuracy"]} if counts else {})

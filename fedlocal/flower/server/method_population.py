@@ -1,0 +1,113 @@
+"""The clients of a `fedlocal.Method` on Flower's nodes, as seen by the server."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+from flwr.app import RecordDict
+
+from fedlocal.flower.method_payloads import NOTHING, read_set_scores, read_update, write_payload
+from fedlocal.flower.node import FRESH, Delivery, partitions_of
+from fedlocal.flower.records import TrainRequest, write_train_request
+from fedlocal.flower.server.quorum import gather
+from fedlocal.flower.server.remote_population import RemoteSites
+from fedlocal.flower.server.round_requests import RemoteClients, Request, state_expected_data
+from fedlocal.flower.server.site_data import DataChanged, unadopted
+from fedlocal.methods.packing import Packed
+from fedlocal.methods.simulation import (
+    MethodPopulation,
+    MethodSimulation,
+    MethodState,
+    SetScores,
+    Update,
+)
+from fedlocal.rounds.run_state import RoundPlan
+
+
+@dataclass(frozen=True, eq=False)
+class MethodNodes(RemoteSites, MethodPopulation):
+    """Sends each client its message. `RemoteClients.counted` is FRESH for one without a state."""
+
+    def create_state(self, sim: MethodSimulation) -> RemoteClients:
+        return self.create_clients(len(sim.clients))
+
+    def train(
+        self, sim: MethodSimulation, state: MethodState, messages: Mapping[int, Packed]
+    ) -> tuple[list[int], Iterable[Update]]:
+        def read(client: int, data: bytes) -> Update:
+            update = read_update(data, client, state.round_index + 1, sim.constants)
+            return update._replace(stored=state.round_index if update.stored else FRESH)
+
+        self.registry.check_stop()
+        requests = self.create_requests(sim, state, [*messages], scores=False)
+        write = partial(self._write_with_data, state, messages)
+        updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
+        self.registry.save()
+        ids = sorted(updates)
+        return ids, map(updates.pop, ids)
+
+    def commit(self, clients: RemoteClients, stored: Mapping[int, Any]) -> RemoteClients:
+        counted = clients.counted.copy()
+        counted[[*stored]] = [*stored.values()]
+        return clients._replace(machines=self.registry.machines(), counted=counted)
+
+    def score(
+        self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], model: Packed | None
+    ) -> dict[int, SetScores]:
+        def read(client: int, data: bytes) -> SetScores:
+            return read_set_scores(data)
+
+        requests = self.create_requests(sim, state, ids, scores=True)
+        write = partial(self._write_with_data, state, dict.fromkeys(ids, model or NOTHING))
+        scores, _ = gather(sim, self.registry, "evaluate", requests, write, read, self.min_nodes)
+        return dict(sorted(scores.items()))
+
+    def create_requests(
+        self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], scores: bool
+    ) -> dict[int, Request]:
+        """Return the request to each site that has any of these clients, by partition."""
+        members, requests = np.array(sorted(ids), dtype=np.int64), {}
+        places = partitions_of(len(sim.clients), len(self.registry.sites))[members]
+        for partition in np.unique(places).tolist():
+            own = members[places == partition]
+            # The hooks decide the number of steps; 0 marks an evaluation.
+            steps, current = np.full(len(own), int(not scores)), np.zeros(len(own), bool)
+            plan = RoundPlan(state.round_index, 0, own, own, steps, current, scores=scores)
+            requests[partition] = Request(plan, whole=True)
+        return requests
+
+    def write_requests(
+        self, state: MethodState, messages: Mapping[int, Packed], requests: dict[int, Request]
+    ) -> dict[int, RecordDict]:
+        """Return the contents of the requests; `Delivery.rows` has each member's payload."""
+        remote, contents, written = state.clients, {}, dict[Any, bytes]()
+        for partition, request in requests.items():
+            members, rows = request.plan.members, dict[Any, int]()
+            # Equal messages share their tensors, and are serialized and sent to a site once.
+            keys = [
+                (messages[k].structure, *map(id, messages[k].tensors)) for k in members.tolist()
+            ]
+            for client, key in zip(members.tolist(), keys, strict=True):
+                rows.setdefault(key, len(rows))
+                if key not in written:
+                    written[key] = write_payload(messages[client])
+            delivery = Delivery(
+                *(request.plan, remote.counted[members], np.array([rows[key] for key in keys])),
+                whole=True,
+                payloads=tuple(written[key] for key in rows),
+            )
+            content = write_train_request(
+                TrainRequest(remote.run, self.registry.run_spec, delivery)
+            )
+            contents[partition] = state_expected_data(content, self.registry.sites[partition])
+        return contents
+
+    def _write_with_data(
+        self, state: MethodState, messages: Mapping[int, Packed], requests: dict[int, Request]
+    ) -> dict[int, RecordDict]:
+        """Write the requests; raise DataChanged if a site has other data."""
+        if unadopted(self.registry):
+            raise DataChanged
+        return self.write_requests(state, messages, requests)

@@ -1,0 +1,68 @@
+"""The default aggregation of a `fedlocal.Method`: a running weighted mean of `state_dict`s."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.participants import Server, get_weights
+
+
+class _RunningMean:
+    """The weighted mean of the replies' values for one entry of the global model."""
+
+    def __init__(self, target: Tensor) -> None:
+        is_whole = not (target.is_floating_point() or target.is_complex())
+        self._target, self._is_whole = target, is_whole
+        self._total = torch.zeros_like(target, dtype=torch.float32 if is_whole else None)
+        self._weight = 0.0
+        # The mean of equal values may round differently, and a constant must keep its bits.
+        self._is_constant = not target.requires_grad
+
+    def add(self, value: Tensor, weight: float) -> None:
+        self._total.add_(value, alpha=weight)
+        self._weight += weight
+        self._is_constant = self._is_constant and torch.equal(value, self._target)
+
+    def write(self) -> None:
+        if not self._is_constant:
+            mean = self._total.div_(self._weight)
+            self._target.copy_(mean.round() if self._is_whole else mean)
+
+
+@torch.no_grad()
+def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> None:
+    """Set each entry of the global model to its mean over the replies that have it."""
+    entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
+    weights, means = get_weights(server), dict[str, _RunningMean]()
+    total = float(weights[server.selected].sum())
+    for client, reply in replies.items() if isinstance(replies, Mapping) else replies:
+        for name, value in _select_tensors(client, reply, entries).items():
+            if name not in means:
+                means[name] = _RunningMean(entries[name])
+            means[name].add(value, float(weights[client]) / total)
+    for mean in means.values():
+        mean.write()
+
+
+def _select_tensors(client: Any, reply: Any, entries: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return a reply's tensors by name; raise MethodError unless they fit the global model."""
+    if reply is None:
+        return {}
+    if not isinstance(reply, Mapping):
+        raise _refuse(client, f"is a {type(reply).__name__}")
+    for name, value in reply.items():
+        if name not in entries:
+            raise _refuse(client, f"has the key {name!r}, which the global model lacks")
+        if getattr(value, "shape", None) != getattr(entries[name], "shape", None):
+            raise _refuse(client, f"has {name!r} in another shape than the global model")
+    return {name: value for name, value in reply.items() if isinstance(value, Tensor)}
+
+
+def _refuse(client: Any, problem: str) -> MethodError:
+    return MethodError(
+        f"the reply of client {client} {problem}, and the default aggregate averages state_dicts"
+        " of the global model; define aggregate for other replies"
+    )

@@ -1,0 +1,132 @@
+"""Draw, read and augment the batches of one client's round, and count those that it takes."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batches import draw_batches
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.sources import ExampleSet, OrderedBatches, Source, as_seeds
+from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
+from fedlocal.objective.steps.batch_reader import augment_batch
+from fedlocal.slots import Period
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.rng import Purpose, generator
+
+# Blocks of random numbers between the draws for two calls of `client.batches()`.
+_STRIDE = 1 << 40
+
+
+@dataclass(frozen=True, eq=False)
+class TrainingData:
+    """The clients' training examples, and how their batches are drawn.
+
+    Attributes:
+        clients: Assignment of the examples to clients. For a lazy source it holds placeholders.
+        source: The examples.
+        batch_size: The run's batch size; None for full batches.
+        loader_sizes: The batch size of each client that has a `DataLoader`, by id.
+        period: Gives the number of batches in a round.
+        augment: The augmentation of local steps.
+        dense: How the augmentation moves the targets; None if it leaves them alone.
+    """
+
+    clients: Clients
+    source: Source
+    batch_size: int | None
+    loader_sizes: dict[int, int]
+    period: Period
+    augment: Augment
+    dense: DenseTargets | None
+
+    @cached_property
+    def widths(self) -> IntArray:
+        """Examples in a batch of each client, [K]."""
+        widths = self.clients.widths(self.batch_size).copy()
+        for client, size in self.loader_sizes.items():
+            widths[client] = min(size, self.clients.sizes[client])
+        return widths
+
+    def count_steps(self, client: int, round_index: int) -> int:
+        """Return the number of batches in a client's round."""
+        epoch = self.clients.sizes[[client]] / self.widths[[client]]
+        return int(self.period.steps((), round_index, epoch)[0])
+
+
+class BatchDrawer:
+    """Draws the batches for one call of a client's hook.
+
+    Attributes:
+        steps: Number of batches that the hook has taken.
+    """
+
+    def __init__(self, data: TrainingData, client: int, round_index: int, seed: int) -> None:
+        self._data, self._client, self._round_index, self._seed = data, client, round_index, seed
+        self._calls = self.steps = 0
+
+    def draw(self) -> "RoundBatches":
+        """Return random batches; those of the first call are the ones of `rounds/cohort.py`."""
+        data, client, skip = self._data, self._client, self._calls * _STRIDE
+        self._calls += 1
+        count = data.count_steps(client, self._round_index)
+        size = data.loader_sizes.get(client, data.batch_size)
+        rng = self._create_rng(Purpose.BATCHES, skip)
+        rows = draw_batches(data.clients.chunks[client], count, size, rng)
+        return RoundBatches(self, self._read(rows, skip), count)
+
+    def read_all(self) -> "RoundBatches":
+        """Return batches that hold each of the client's examples once."""
+        data, client = self._data, self._client
+        examples = ExampleSet(data.source, np.sort(data.clients.examples(client)))
+        batches = OrderedBatches(examples, int(data.widths[client]), self._seed)
+        return RoundBatches(self, iter(batches), len(batches))
+
+    def _read(self, rows: IntArray, skip: int) -> Iterator[Any]:
+        data, draws = self._data, None
+        transforms = self._create_rng(Purpose.TRANSFORMS, skip).bit_generator
+        for step, batch_rows in enumerate(rows):
+            batch = data.source.read(batch_rows, as_seeds(transforms.random_raw(len(batch_rows))))
+            if data.augment != NoAugment():
+                images, targets = batch
+                draws = self._draw_augmentation(rows, images, skip) if draws is None else draws
+                batch = augment_batch(data.augment, data.dense, images, targets, draws[step])
+            yield batch
+
+    def _draw_augmentation(self, rows: IntArray, images: Tensor, skip: int) -> Tensor:
+        rng, (height, width) = self._create_rng(Purpose.AUGMENTATION, skip), images.shape[-2:]
+        draws = self._data.augment.draw(rng, len(rows), rows.shape[1], (height, width))
+        return torch.tensor(draws, device=images.device)
+
+    def _create_rng(self, purpose: Purpose, skip: int) -> np.random.Generator:
+        return generator(self._seed, purpose, self._client, self._round_index, skip)
+
+
+class RoundBatches(Iterator[Any]):
+    """An iterator over batches that has a length, and refuses to start a second pass."""
+
+    def __init__(self, drawer: BatchDrawer, batches: Iterator[Any], count: int) -> None:
+        self._drawer, self._batches, self._count = drawer, batches, count
+        self._is_exhausted = False
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> "RoundBatches":
+        if self._is_exhausted:
+            raise MethodError("these batches are used up; call client.batches() for each pass")
+        return self
+
+    def __next__(self) -> Any:
+        try:
+            batch = next(self._batches)
+        except StopIteration:
+            self._is_exhausted = True
+            raise
+        self._drawer.steps += 1
+        return batch

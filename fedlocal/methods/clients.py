@@ -1,0 +1,153 @@
+"""Set up, train and evaluate the clients of a `fedlocal.Method` that are in this process."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from torch import nn
+
+from fedlocal.methods.batches import BatchDrawer
+from fedlocal.methods.evaluation import score_client
+from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.module_values import ModuleValues, Values
+from fedlocal.methods.packing import Packed, pack, unpack
+from fedlocal.methods.participants import Client, get_logs
+from fedlocal.methods.simulation import (
+    MethodPopulation,
+    MethodSimulation,
+    MethodState,
+    SetScores,
+    Update,
+)
+from fedlocal.methods.state_store import StateStore
+
+# The stored state of each client; None for one that is as `setup_client` left it.
+StoredClients = tuple[Packed | None, ...]
+
+
+@dataclass
+class _Setup:
+    """What `setup_client` has created. initial: Its values, until the client has stored others."""
+
+    model: nn.Module
+    store: StateStore
+    initial: Packed | None
+
+
+class ClientRunner:
+    """Runs the client hooks. It keeps objects between rounds, and its caller keeps their values."""
+
+    def __init__(self, sim: MethodSimulation) -> None:
+        self._sim = sim
+        self._setups: dict[int, _Setup] = {}
+
+    def train(self, client_id: int, number: int, message: Packed, stored: Packed | None) -> Update:
+        """Run a client's round with this number, counted from 1."""
+        sim, call = self._sim, HookCall("train", number, client_id)
+        with sim.hooks.locate(call):
+            model, state = self.load(client_id, stored)
+            drawer = BatchDrawer(sim.data, client_id, number - 1, sim.seed)
+            client = self._create_view(call, model.train(), state, drawer)
+            reply = sim.hooks.run(call, client, unpack(message, sim.constants, sim.device))
+            reply, setup = pack(reply, "the reply", sim.constants), self._setups[client_id]
+            after = setup.store.save(state)
+        if sim.keeps_models:
+            model.zero_grad()
+        # A node that loses such a state loses nothing.
+        is_initial = not after.tensors and after == setup.initial
+        logs = get_logs(client).compute_means()
+        return Update(client_id, reply, drawer.steps, logs, None if is_initial else after)
+
+    def score(
+        self, client_id: int, number: int, model: Packed | None, stored: Packed | None
+    ) -> SetScores:
+        """Evaluate the global model on a client, or the client's own model if `model` is None."""
+        sim, call = self._sim, HookCall("evaluate", number, client_id)
+        with sim.hooks.locate(call):
+            if model is None:
+                return score_client(sim, call, lambda: self.load(client_id, stored)[0])
+            return score_client(sim, call, lambda: self.load_global(model))
+
+    def load(self, client_id: int, stored: Packed | None) -> tuple[nn.Module, dict[Any, Any]]:
+        """Return a client's model and state with the stored values, until the next call."""
+        setup = self._setups.get(client_id)
+        if setup is None or (stored is None and setup.initial is None):
+            setup = self._setups[client_id] = self._set_up(client_id)
+        if not self._sim.keeps_models:
+            self._reset_working_model()
+        if stored is not None:
+            setup.initial = None
+        values = stored or setup.initial
+        assert values is not None
+        return setup.model, setup.store.load(values)
+
+    def load_global(self, model: Packed) -> nn.Module:
+        """Return the working model with the values of the global model."""
+        module, access, _ = self._working
+        access.write(unpack(model, self._sim.constants, self._sim.device), "server.model")
+        return module
+
+    def _set_up(self, client_id: int) -> _Setup:
+        sim, call = self._sim, HookCall("setup_client", 0, client_id)
+        with sim.hooks.locate(call):
+            model = sim.create_model(client_id) if sim.keeps_models else self._reset_working_model()
+            drawer, state = BatchDrawer(sim.data, client_id, 0, sim.seed), dict[Any, Any]()
+            sim.hooks.run(call, self._create_view(call, model.train(), state, drawer))
+            kept = model if sim.keeps_models else None
+            store = StateStore("client", state, kept, sim.constants, sim.device)
+            return _Setup(model, store, store.save(state))
+
+    def _create_view(
+        self, call: HookCall, model: nn.Module, state: dict[Any, Any], drawer: BatchDrawer
+    ) -> Client:
+        sim, client_id = self._sim, call.client or 0
+        size = int(sim.clients.sizes[client_id])
+        return Client(
+            client_id, call.round, model, sim.loss, size, state, sim.device, sim.public, drawer
+        )
+
+    def _reset_working_model(self) -> nn.Module:
+        module, access, initial = self._working
+        access.write(initial, "client.model")
+        return module
+
+    @cached_property
+    def _working(self) -> tuple[nn.Module, ModuleValues, Values]:
+        """The model that all clients train in turn, the access to it, and its initial values."""
+        assert self._sim.model is not None
+        module = self._sim.create_model(0)
+        return module, ModuleValues(module), ModuleValues(self._sim.model).read("the model")
+
+
+class LocalClients(MethodPopulation):
+    """All clients in this process. Each trains when the server asks for its reply."""
+
+    def __init__(self) -> None:
+        self._runner: ClientRunner | None = None
+
+    def get_runner(self, sim: MethodSimulation) -> ClientRunner:
+        """Return the runner of the run's clients."""
+        self._runner = self._runner or ClientRunner(sim)
+        return self._runner
+
+    def create_state(self, sim: MethodSimulation) -> StoredClients:
+        return (None,) * len(sim.clients)
+
+    def train(
+        self, sim: MethodSimulation, state: MethodState, messages: Mapping[int, Packed]
+    ) -> tuple[list[int], Iterable[Update]]:
+        runner, number, ids = self.get_runner(sim), state.round_index + 1, sorted(messages)
+        return ids, (runner.train(k, number, messages[k], state.clients[k]) for k in ids)
+
+    def commit(self, clients: StoredClients, stored: Mapping[int, Any]) -> StoredClients:
+        changed = [*clients]
+        for client, one in stored.items():
+            changed[client] = one
+        return tuple(changed)
+
+    def score(
+        self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], model: Packed | None
+    ) -> dict[int, SetScores]:
+        runner = self.get_runner(sim)
+        return {k: runner.score(k, state.round_index, model, state.clients[k]) for k in ids}

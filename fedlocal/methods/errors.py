@@ -1,0 +1,11 @@
+"""The error for a hook that breaks a rule of `fedlocal.Method`."""
+
+
+class MethodError(ValueError):
+    """A mistake in a method that one line explains, so the command prints no traceback.
+
+    Attributes:
+        is_located: Whether the message already names the hook, the client and the round.
+    """
+
+    is_located = False

@@ -1,0 +1,83 @@
+"""Call a method's hooks with seeded random numbers, and say where an error happened."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any, NamedTuple
+
+import torch
+
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.method import Method
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.utils.snapshot import Snapshot
+from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.rng import Purpose, generator
+
+# The position of a hook selects its random numbers, so only append.
+HOOKS = ("setup_server", "setup_client", "broadcast", "train", "aggregate", "evaluate")
+# Of a larger tensor on `self`, about this many elements are compared.
+_COMPARED = 1 << 12
+
+
+class HookCall(NamedTuple):
+    """One call of a hook. round: 0 during setup. client: None if the call concerns no client."""
+
+    hook: str
+    round: int = 0
+    client: int | None = None
+
+
+class HookRunner:
+    """Runs the hooks of one method in one process."""
+
+    def __init__(self, method: Method, seed: int, device: torch.device) -> None:
+        self._method, self._seed, self._device = method, seed, device
+        classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
+        self._settings = Snapshot(method, _COMPARED, classes)
+
+    def run(self, call: HookCall, *arguments: Any) -> Any:
+        """Return the result of a hook; call this inside `locate`."""
+        client = 0 if call.client is None else call.client + 1
+        rng = generator(self._seed, Purpose.HOOKS, client, call.round)
+        seed = int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
+        on_device = nullcontext()
+        if self._device.type != "cpu":
+            on_device = seed_generators(torch.tensor(seed, device=self._device))
+        with seed_globals(seed), on_device, torch.set_grad_enabled(call.hook != "evaluate"):
+            result = getattr(self._method, call.hook)(*arguments)
+        self.check_settings(call)
+        return result
+
+    def check_settings(self, call: HookCall) -> None:
+        """Raise MethodError, and undo the change, if this call has changed the method itself."""
+        if changed := self._settings.find_change():
+            self._settings.restore()
+            role = "client" if call.hook in ("setup_client", "train") else "server"
+            with self.locate(call):
+                raise MethodError(
+                    f"{changed} has changed, but self holds only settings, which are neither stored"
+                    f" nor sent; keep the value in {role}.state"
+                )
+
+    @contextmanager
+    def locate(self, call: HookCall) -> Iterator[None]:
+        """Add the hook, the client and the round to an error, unless an inner call has."""
+        try:
+            yield
+        except Exception as error:
+            if not getattr(error, "is_located", False):
+                _add_place(error, self._describe(call))
+            raise
+
+    def _describe(self, call: HookCall) -> str:
+        client = "" if call.client is None else f", client {call.client}"
+        when = f", round {call.round}" if call.round else ""
+        return f"{type(self._method).__name__}.{call.hook}{client}{when}"
+
+
+def _add_place(error: Exception, place: str) -> None:
+    if isinstance(error, MethodError):
+        error.args = (f"{place}: {error}",)
+    else:
+        error.add_note(f"in {place}")
+    vars(error)["is_located"] = True

@@ -1,0 +1,67 @@
+"""Check and average the metrics that a method's hooks log or return."""
+
+from collections.abc import Mapping
+from numbers import Real
+from typing import Any
+
+from torch import Tensor
+
+from fedlocal.methods.errors import MethodError
+from fedlocal.rounds.metrics import EPSILON, LOCAL_LOSS, OF_ROUNDS
+
+# Beginnings of the columns that evaluations fill.
+_OF_EVALUATIONS = ("train_loss", "test_", "validation_", "client_", "personal_")
+# Names with another meaning in a run's metrics or summary.
+_TAKEN = {
+    *OF_ROUNDS, EPSILON, "seed", "name", "config", "choices", "overrides", "used", "format",
+    "device", "executor", "divergence", "diverged", "privacy", "published", "versions", "sites",
+} - {LOCAL_LOSS}  # fmt: skip
+
+
+class Logs:
+    """The values that one client or the server logs in a round."""
+
+    def __init__(self) -> None:
+        self._values: dict[str, list[float]] = {}
+
+    def add(self, values: Mapping[str, Any]) -> None:
+        """Record one value for each name."""
+        for name, value in values.items():
+            self._values.setdefault(name_column(name), []).append(as_number(name, value))
+
+    def compute_means(self) -> dict[str, float]:
+        """Return the mean of each column's values."""
+        return {column: sum(values) / len(values) for column, values in self._values.items()}
+
+
+def name_column(name: str) -> str:
+    """Return the column of a logged name; raise MethodError if the run uses that name."""
+    if name in _TAKEN or name.startswith(_OF_EVALUATIONS) or not name.isidentifier():
+        raise MethodError(
+            f"log() got the name {name!r}, which the run uses itself or which is no identifier;"
+            " choose another name, or log(loss=...) for the training loss"
+        )
+    return LOCAL_LOSS if name == "loss" else name
+
+
+def as_number(name: str, value: Any) -> float:
+    """Return the value of a metric; raise MethodError unless it is one number."""
+    if isinstance(value, Tensor) and value.numel() == 1:
+        return float(value.detach())
+    if not isinstance(value, Real):
+        kind = f"tensor {[*value.shape]}" if isinstance(value, Tensor) else type(value).__name__
+        raise MethodError(f"the metric {name} is a {kind}, and must be one number")
+    return float(value)
+
+
+def average_over_clients(
+    values: Mapping[int, Mapping[str, float | None]], weights: Any = None
+) -> dict[str, float | None]:
+    """Return the mean of each metric over the clients that have it; `weights` are indexed by id."""
+    means: dict[str, float | None] = {}
+    for name in dict.fromkeys(name for own in values.values() for name in own):
+        given = {k: value for k, own in values.items() if (value := own.get(name)) is not None}
+        shares = [1.0 if weights is None else float(weights[client]) for client in given]
+        products = (share * value for share, value in zip(shares, given.values(), strict=True))
+        means[name] = sum(products) / sum(shares) if given else None
+    return means

@@ -1,0 +1,129 @@
+"""The base class of methods in plain PyTorch. Its default hooks together are FedAvg."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import torch
+from torch import nn
+
+from fedlocal.methods.averaging import average_replies
+from fedlocal.methods.participants import Client, Server
+from fedlocal.methods.scoring import run_model, score_batches
+
+
+@dataclass(eq=False)
+class Method:
+    """A federated method, written as ordinary training code. Override the hooks that differ.
+
+    In each round the server calls `broadcast` for every selected client, each client runs `train`,
+    and the server runs `aggregate`. The default hooks together are FedAvg.
+
+    A message or reply nests dicts, lists and tuples of tensors, numbers, strings and None. Keys are
+    strings or integers. The receiver gets a copy on its own device.
+
+    `self` holds settings only, and a hook that changes it is refused. Keep everything else in
+    `server.state` or `client.state`. To add settings, make the subclass a dataclass, or pass
+    `**settings` on to this constructor.
+
+    Attributes:
+        lr: Learning rate, which the default `train` uses.
+        period: Number of batches that `client.batches()` yields.
+        epochs: Number of passes over the client's examples that `client.batches()` yields. It
+            overrides `period` unless it is None.
+        keeps_models: A class attribute. If it is True, each client's model lasts between rounds, is
+            stored in checkpoints and is evaluated.
+
+    >>> import fedlocal
+    >>> class Median(Method):
+    ...     def aggregate(self, server, replies):
+    ...         models = [reply for _, reply in replies]
+    ...         for name, tensor in server.model.state_dict().items():
+    ...             tensor.copy_(torch.stack([model[name] for model in models]).median(0).values)
+    >>> clients = [(torch.randn(20, 2), torch.randint(0, 3, (20,))) for _ in range(3)]
+    >>> result = fedlocal.simulate(nn.Linear(2, 3), clients, Median(period=5), 2, device="cpu")
+    >>> result.history[-1]["local_steps"], result.ledger.uplink_bytes
+    (10, 408)
+    """
+
+    lr: float = 0.1
+    period: int = 20
+    epochs: float | None = None
+    keeps_models: ClassVar[bool] = False
+
+    def setup_server(self, server: Server) -> None:
+        """Fill `server.state` before the first round, and again when a run resumes.
+
+        Create all modules and optimizers of the state here; stored values are loaded into them.
+        This is the only hook that may assign `server.model`.
+
+        Args:
+            server: The server, with the initial model.
+        """
+
+    def setup_client(self, client: Client) -> None:
+        """Fill `client.state` before the client's first round, and again when a run resumes.
+
+        Create all modules and optimizers of the state here; stored values are loaded into them.
+
+        Args:
+            client: The client, with its initial model.
+        """
+
+    def broadcast(self, server: Server, client_id: int) -> Any:
+        """Return the message to one selected client; by default the global model's `state_dict`.
+
+        Args:
+            server: The server, before this round's `aggregate`.
+            client_id: The receiver.
+        """
+        return None if server.model is None else server.model.state_dict()
+
+    def train(self, client: Client, message: Any) -> Any:
+        """Train one client, and return its reply.
+
+        By default, load the message, take a step of SGD on each batch, and return the model's
+        `state_dict`. If the message is None, so is the reply.
+
+        Args:
+            client: The client.
+            message: A copy of what `broadcast` returned for this client.
+        """
+        model, losses = client.model, []
+        if message is not None:
+            model.load_state_dict(message)
+        optimizer = torch.optim.SGD(model.parameters(), lr=self.lr)
+        for batch in client.batches():
+            optimizer.zero_grad()
+            loss = client.loss(*run_model(model, batch))
+            loss.backward()
+            optimizer.step()
+            losses.append(loss.detach())
+        client.log(loss=torch.stack(losses).mean())
+        return None if message is None else model.state_dict()
+
+    def aggregate(self, server: Server, replies: Iterable[tuple[int, Any]]) -> None:
+        """Update `server.model` and `server.state` in place.
+
+        By default, each reply is a `state_dict` or a part of one, and the global model becomes the
+        mean of the replies, weighted by the clients' numbers of examples.
+
+        Args:
+            server: The server.
+            replies: The pairs (client id, reply) in the order of the ids. Iterate over them once:
+                a running sum needs the memory of one reply, and `dict(replies)` keeps all.
+        """
+        average_replies(server, replies)
+
+    def evaluate(self, model: nn.Module, batches: Iterable[Any]) -> dict[str, Any]:
+        """Return the metrics of a model on one set of examples, by name.
+
+        By default, score a classifier or regressor with the run's loss and metrics. The last entry
+        of a batch holds the targets, and the other entries are the model's inputs.
+
+        Args:
+            model: The global model or a client's model, in eval mode and without gradients. Changes
+                to it do not last.
+            batches: The batches of the set, on the device and not augmented.
+        """
+        return score_batches(model, batches)

@@ -1,0 +1,154 @@
+"""The client and the server as the hooks of a `fedlocal.Method` see them."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.batches import BatchDrawer, RoundBatches
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.logs import Logs
+from fedlocal.utils.arrays import FloatArray
+
+
+@dataclass(eq=False, repr=False)
+class Client:
+    """One client during one call of a hook. Its attributes cannot be assigned.
+
+    Attributes:
+        id: The client's number, from 0 to K - 1.
+        round: The number of the round, from 1; 0 in `setup_client`.
+        model: The model to train, in train mode. It has the initial weights at the start of every
+            `train`, unless models last between rounds (`keeps_models`, or a model per client).
+        loss: The run's loss function, (output, target) -> scalar.
+        num_examples: The number of the client's training examples.
+        state: A dict that lasts between rounds. It holds values as in messages, and the modules and
+            optimizers that `setup_client` created.
+        device: The device of the model, the batches and the message.
+        public: The run's unlabeled public inputs, as in `Server`.
+    """
+
+    id: int
+    round: int
+    model: nn.Module
+    loss: Callable[..., Tensor]
+    num_examples: int
+    state: dict[Any, Any]
+    device: torch.device
+    public: Any
+    _drawer: BatchDrawer
+    _logs: Logs = field(default_factory=Logs)
+
+    def batches(self, *, all_examples: bool = False) -> RoundBatches:
+        """Return an iterator over the round's batches, on the device and augmented.
+
+        It has a length. The first call of a round gives the batches that built-in methods get with
+        the same seed, and each further call draws new ones. Every batch that `train` takes counts
+        as a local step in the ledger and on the simulated clock.
+
+        Args:
+            all_examples: Yield each of the client's training examples once, in order and without
+                augmentation.
+        """
+        return self._drawer.read_all() if all_examples else self._drawer.draw()
+
+    def log(self, **values: float | Tensor) -> None:
+        """Record metrics of `train`, each of which becomes a column of the run.
+
+        A column holds the mean of each client's values in the round, and then the mean over the
+        clients, weighted by their examples. The name `loss` gives the column `local_loss`.
+
+        Args:
+            values: Numbers, or tensors with one element.
+        """
+        self._logs.add(values)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        _assign(self, "client", name, value)
+
+    def __repr__(self) -> str:
+        return f"Client(id={self.id}, round={self.round}, num_examples={self.num_examples})"
+
+
+@dataclass(eq=False, repr=False)
+class Server:
+    """The server during one call of a hook. Only `setup_server` may assign its `model`.
+
+    Attributes:
+        model: The global model, in train mode. It is None if the run has a model per client, unless
+            `setup_server` assigns one.
+        round: The number of the round, from 1; 0 in `setup_server`.
+        state: A dict that lasts between rounds. It holds values as in messages, and the modules and
+            optimizers that `setup_server` created.
+        selected: The sorted ids of the round's clients. In `aggregate`, only those whose replies
+            arrive.
+        num_examples: The number of training examples of each of the K clients, by id.
+        device: The device of the model and the replies.
+        public: The run's unlabeled public inputs: a tensor [n, ...] on the device, another object
+            as `simulate(public=)` got it, or None.
+    """
+
+    model: nn.Module | None
+    round: int
+    state: dict[Any, Any]
+    selected: list[int]
+    num_examples: Sequence[int]
+    device: torch.device
+    public: Any
+    _create_model: Callable[[int], nn.Module]
+    # `Clients.counts`: an example that several clients hold counts once.
+    _weights: FloatArray
+    _logs: Logs = field(default_factory=Logs)
+
+    def new_model(self, client_id: int) -> nn.Module:
+        """Return a new model with a client's architecture and initial weights, on the device.
+
+        Args:
+            client_id: The client, from 0 to K - 1.
+        """
+        if client_id not in range(len(self.num_examples)):
+            last = len(self.num_examples) - 1
+            raise MethodError(f"new_model got {client_id!r}, and the clients are 0 to {last}")
+        return self._create_model(int(client_id))
+
+    def log(self, **values: float | Tensor) -> None:
+        """Record metrics of the round; each becomes a column with the mean of its values.
+
+        Args:
+            values: Numbers, or tensors with one element.
+        """
+        self._logs.add(values)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "model" and vars(self).get("round") == 0:
+            vars(self)[name] = value
+        else:
+            _assign(self, "server", name, value)
+
+    def __repr__(self) -> str:
+        return f"Server(round={self.round}, selected={self.selected})"
+
+
+def get_weights(server: Server) -> FloatArray:
+    """Return FedAvg's weight of each client, [K], before normalization."""
+    return server._weights
+
+
+def get_logs(participant: Client | Server) -> Logs:
+    """Return what the hooks have logged."""
+    return participant._logs
+
+
+def _assign(participant: Client | Server, role: str, name: str, value: Any) -> None:
+    """Let the constructor set each field once, and refuse assignments that would be lost."""
+    attributes = vars(participant)
+    if name in participant.__dataclass_fields__ and attributes.setdefault(name, value) is value:
+        return
+    advice = {
+        "model": f"change the model in place, for example with {role}.model.load_state_dict()",
+        "state": f"change its entries, for example with {role}.state.update()",
+    }
+    remedy = advice.get(name, f"keep the value in {role}.state[{name!r}]")
+    raise MethodError(f"{role}.{name} cannot be assigned; {remedy}")

@@ -1,0 +1,142 @@
+"""Set up the server of a `fedlocal.Method`, and run its `broadcast` and `aggregate`."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.logs import Logs
+from fedlocal.methods.messages import Outbox
+from fedlocal.methods.module_values import ModuleValues
+from fedlocal.methods.packing import Packed, pack
+from fedlocal.methods.participants import Server
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.state_store import StateStore
+
+
+class ServerRunner:
+    """Runs the server hooks. It keeps objects between rounds, and its caller keeps their values.
+
+    Attributes:
+        model: `server.model`, with the values that were loaded last.
+        is_global: Whether that model is the run's result. Otherwise the clients' models are.
+    """
+
+    def __init__(self, sim: MethodSimulation) -> None:
+        self._sim, self._sizes = sim, tuple(sim.clients.sizes.tolist())
+        self._state, self._logs = dict[Any, Any](), Logs()
+        self.model = given = None if sim.model is None else sim.create_model(0)
+        call, server = HookCall("setup_server"), self._create_view(0, [])
+        with sim.hooks.locate(call):
+            sim.hooks.run(call, server)
+            self.model = _check_model(server.model, sim)
+            self.is_global = self.model is not None and (
+                self.model is not given or not sim.keeps_models
+            )
+            self._store = StateStore("server", self._state, self.model, sim.constants, sim.device)
+            self._access = None if self.model is None else ModuleValues(self.model)
+
+    def load(self, stored: Packed) -> dict[Any, Any]:
+        """Give the model and the state their stored values; return the state."""
+        self._state, self._logs = self._store.load(stored), Logs()
+        return self._state
+
+    def save(self, call: HookCall) -> Packed:
+        """Return a copy of the model and the state; an error names this call."""
+        with self._sim.hooks.locate(call):
+            return self._store.save(self._state)
+
+    def pack_model(self) -> Packed:
+        """Return the values of the global model, for `ClientRunner.load_global`."""
+        assert self._access is not None
+        return pack(self._access.read("server.model"), "server.model", self._sim.constants)
+
+    def compute_logs(self) -> dict[str, float]:
+        """Return the metrics that the hooks have logged since `load`."""
+        return self._logs.compute_means()
+
+    def broadcast(self, number: int, selected: list[int]) -> dict[int, Packed]:
+        """Return the message to each selected client in the round with this number."""
+        sim, server, outbox, messages = self._sim, self._create_view(number, selected), Outbox(), {}
+        for client in selected:
+            with sim.hooks.locate(call := HookCall("broadcast", number, client)):
+                message = sim.hooks.run(call, server, client)
+                messages[client] = outbox.keep(pack(message, "the message", sim.constants))
+        return messages
+
+    def aggregate(self, number: int, ids: list[int], pairs: Iterator[tuple[int, Any]]) -> None:
+        """Run `aggregate` on the pairs (id, reply) of these clients, and use up all pairs."""
+        sim, call = self._sim, HookCall("aggregate", number)
+        replies = Replies(pairs, len(ids), sim.device, partial(sim.hooks.check_settings, call))
+        with sim.hooks.locate(call):
+            result = sim.hooks.run(call, self._create_view(number, ids), replies)
+            if result is not None:
+                raise MethodError(
+                    f"it returned a {type(result).__name__}, which nothing reads; change"
+                    " server.model or server.state in place, and record metrics with server.log()"
+                )
+            replies.finish()
+
+    def _create_view(self, number: int, selected: Sequence[int]) -> Server:
+        sim, model = self._sim, None if self.model is None else self.model.train()
+        return Server(
+            *(model, number, self._state, [*selected], self._sizes, sim.device, sim.public),
+            *(sim.create_model, sim.clients.counts, self._logs),
+        )
+
+
+class Replies:
+    """The pairs (client id, reply) of a round. A client may train only when its turn comes."""
+
+    def __init__(
+        self,
+        pairs: Iterator[tuple[int, Any]],
+        count: int,
+        device: torch.device,
+        check: Callable[[], None],
+    ) -> None:
+        self._pairs, self._count, self._device, self._check = pairs, count, device, check
+        self._has_begun = False
+        self._error: BaseException | None = None
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[tuple[int, Any]]:
+        if self._has_begun:
+            raise MethodError(
+                "replies can be iterated only once; keep them all with replies = dict(replies)"
+            )
+        self._has_begun = True
+        return iter(self._take_next, None)
+
+    def finish(self) -> None:
+        """Train the clients that `aggregate` did not wait for; raise an error that it caught."""
+        if self._error is not None:
+            raise self._error
+        deque(iter(self._take_next, None), maxlen=0)
+
+    def _take_next(self) -> tuple[int, Any] | None:
+        try:
+            # A change that `aggregate` has made must not be blamed on `train`.
+            self._check()
+            # Nor may the modes that it has entered reach the client.
+            with torch.inference_mode(False), torch.autocast(self._device.type, enabled=False):
+                return next(self._pairs, None)
+        except BaseException as error:
+            self._error = error
+            raise
+
+
+def _check_model(model: Any, sim: MethodSimulation) -> nn.Module | None:
+    """Return the model that `setup_server` left, on the run's device."""
+    if isinstance(model, nn.Module):
+        return model.to(sim.device)
+    if model is None and sim.keeps_models:
+        return None
+    raise MethodError(f"server.model must be a torch.nn.Module, got {type(model).__name__}")

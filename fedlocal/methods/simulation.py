@@ -1,0 +1,187 @@
+"""The constants of a `fedlocal.Method`'s run, its state between rounds, and its clients' place."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.data.clients import Clients
+from fedlocal.data.held_out import HeldOut
+from fedlocal.methods.batches import TrainingData
+from fedlocal.methods.hooks import HookRunner
+from fedlocal.methods.messages import find_constants
+from fedlocal.methods.method import Method
+from fedlocal.methods.packing import Packed
+from fedlocal.methods.sources import ExampleSet, Source
+from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
+from fedlocal.rounds.evaluations.scoring import ClientScore, Evaluate
+from fedlocal.rounds.extensions.faults import DropOut
+from fedlocal.rounds.extensions.guard import Guard
+from fedlocal.rounds.goal import Goal, KeepBest
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Period
+from fedlocal.utils.arrays import IntArray
+
+# The scores of one client's model by set: "train", "test", "validation", and "client" for the
+# client's own test examples.
+SetScores = dict[str, ClientScore]
+
+
+class MethodState(NamedTuple):
+    """The state of a run between rounds; the other fields are those of `RunState`.
+
+    server: The stored model and state of the server. clients: The state of the population.
+    """
+
+    round_index: int
+    server: Packed
+    clients: Any
+    steps: int = 0
+    uplink_bytes: int = 0
+    downlink_bytes: int = 0
+    sim_seconds: float = 0.0
+    wall_seconds: float = 0.0
+    training_seconds: float = 0.0
+    evaluation_seconds: float = 0.0
+    divergence: str = ""
+    client_scores: Mapping[int, ClientScore] | None = None
+
+
+class Update(NamedTuple):
+    """The outcome of one client's `train`.
+
+    reply: It may share memory with the working model until the next client trains.
+    steps: Number of batches that the client took. logs: Its logged metrics, by column.
+    stored: What `MethodPopulation.commit` keeps of the client.
+    """
+
+    client: int
+    reply: Packed
+    steps: int
+    logs: dict[str, float]
+    stored: Any
+
+
+class MethodPopulation(ABC):
+    """Access to the clients, in this process or on other machines."""
+
+    @abstractmethod
+    def create_state(self, sim: "MethodSimulation") -> Any:
+        """Return `MethodState.clients` before the first round."""
+
+    @abstractmethod
+    def train(
+        self, sim: "MethodSimulation", state: MethodState, messages: Mapping[int, Packed]
+    ) -> tuple[list[int], Iterable[Update]]:
+        """Send messages by client; return the sorted ids of those that reply, and their updates."""
+
+    @abstractmethod
+    def commit(self, clients: Any, stored: Mapping[int, Any]) -> Any:
+        """Return `MethodState.clients` with the `Update.stored` of the clients that count."""
+
+    @abstractmethod
+    def score(
+        self, sim: "MethodSimulation", state: MethodState, ids: Sequence[int], model: Packed | None
+    ) -> dict[int, SetScores]:
+        """Evaluate the global model on these clients, or their own models if `model` is None."""
+
+
+@dataclass(frozen=True, eq=False)
+class MethodSimulation:
+    """The constants of a run. `Simulation` documents the attributes that are not listed here.
+
+    Attributes:
+        method: The user's method.
+        model: The initial model, which nothing modifies; None if each client has its own.
+        create_model: Returns a new initial model of a client, on the device.
+        like: An empty tensor with the run's dtype and device.
+        data: The training examples and their batches.
+        client_test_source: The examples to which `client_test` refers.
+        public: See `Server.public`.
+    """
+
+    method: Method
+    model: nn.Module | None
+    create_model: Callable[[int], nn.Module]
+    like: Tensor
+    loss: Callable[..., Tensor]
+    data: TrainingData
+    train: ExampleSet | None
+    test: ExampleSet | None
+    validation: ExampleSet | None
+    client_test: HeldOut | None
+    client_test_source: Source
+    client_ids: IntArray
+    public: Any
+    rounds: int
+    participation: float
+    seed: int
+    population: MethodPopulation
+    clock: Clock
+    faults: DropOut
+    guard: Guard
+    evaluate: Evaluate
+    metrics: OwnMetrics
+    goal: Goal
+    keep_best: KeepBest | None
+    # fedlocal cannot give a privacy guarantee for the user's training code.
+    account: ClassVar[None] = None
+
+    @property
+    def clients(self) -> Clients:
+        """The assignment of the examples to clients."""
+        return self.data.clients
+
+    @property
+    def period(self) -> Period:
+        """The rule for the number of local steps."""
+        return self.data.period
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the run."""
+        return self.like.device
+
+    @property
+    def keeps_models(self) -> bool:
+        """Whether each client's model lasts between rounds."""
+        return self.model is None or bool(self.method.keeps_models)
+
+    @cached_property
+    def hooks(self) -> HookRunner:
+        """The runner of the method's hooks."""
+        return HookRunner(self.method, self.seed, self.device)
+
+    @cached_property
+    def constants(self) -> dict[str, Tensor]:
+        """The tensors of the initial model that messages need not carry."""
+        return {} if self.model is None else find_constants(self.model)
+
+    @cached_property
+    def trained_size(self) -> int:
+        """The number of trained parameters of the initial model, or of the first client's."""
+        return count_trained(self.create_model(0) if self.model is None else self.model)
+
+    @cached_property
+    def timer(self) -> Clock:
+        """The clock, which knows the batches of the clients."""
+        return self.clock.on_batches(self.data.widths, self.data.batch_size)
+
+
+# A run of either kind of method.
+AnySimulation = Simulation | MethodSimulation
+
+
+def count_trained(model: nn.Module) -> int:
+    """Return the number of a model's parameters that are not frozen."""
+    return sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+
+
+def get_device(sim: AnySimulation) -> torch.device:
+    """Return the device of a run."""
+    return sim.device if isinstance(sim, MethodSimulation) else sim.start.device

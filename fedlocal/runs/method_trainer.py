@@ -1,0 +1,84 @@
+"""The trainer of a `fedlocal.Method`, and the choice between it and the trainer of slots."""
+
+from functools import cached_property
+
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.round import evaluate_state, run_round
+from fedlocal.methods.server import ServerRunner
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
+from fedlocal.rounds.metrics import Row
+from fedlocal.rounds.progress import Progress
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.method_identity import identify_method_run
+from fedlocal.runs.results.method_result import build_method_result
+from fedlocal.runs.results.result import Result
+from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import RunSettings, Step, Trainer
+from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.memory import keep_freed
+
+EXECUTOR = "clients run the method's hooks, one after another"
+
+
+class MethodTrainer(Trainer):
+    """Computes the rounds of a `MethodSimulation`."""
+
+    def __init__(self, sim: MethodSimulation) -> None:
+        self.sim = sim
+        self.settings = RunSettings(
+            *(sim.rounds, sim.device, sim.evaluate, sim.goal, sim.keep_best, sim.guard),
+            model_nbytes=sim.trained_size * sim.like.element_size(),
+        )
+
+    @cached_property
+    def server(self) -> ServerRunner:
+        """The server, after `setup_server`."""
+        return ServerRunner(self.sim)
+
+    def create_state(self) -> MethodState:
+        stored = self.server.save(HookCall("setup_server"))
+        return MethodState(0, stored, self.sim.population.create_state(self.sim))
+
+    def step(self, progress: Progress, release: bool) -> Step:
+        keep_freed()
+        state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
+        # A column stays in the rounds in which no hook fills it.
+        row = dict.fromkeys(progress.history[-1] if progress.history else ()) | row
+        for key, column in self._list_watched_columns().items():
+            if self.settings.is_evaluated(state) and not state.divergence:
+                _check_column(key, column, [*progress.history, row])
+            row.setdefault(column, None)
+        return Step(state, row, record, EXECUTOR)
+
+    def build_result(self, progress: Progress) -> Result:
+        return build_method_result(self.sim, self.server, progress)
+
+    def identify(self, saved: Identity | None = None) -> Identity:
+        return identify_method_run(self.sim)
+
+    def evaluate(self, state: MethodState) -> Row:
+        return evaluate_state(self.sim, self.server, state)[1]
+
+    def _list_watched_columns(self) -> dict[str, str]:
+        """Return the columns that decide the run's end or its best round, by their settings."""
+        goal, best = self.sim.goal, self.sim.keep_best
+        columns = {} if best is None else {"checkpoint.best": best.column}
+        is_read = goal.is_set or goal.column != "test_accuracy"
+        return ({"goal.metric": goal.column} if is_read else {}) | columns
+
+
+def create_trainer(sim: AnySimulation) -> MethodTrainer | SlotTrainer:
+    """Return the trainer of a run."""
+    return MethodTrainer(sim) if isinstance(sim, MethodSimulation) else SlotTrainer(sim)
+
+
+def _check_column(key: str, column: str, history: list[Row]) -> None:
+    """Refuse a column without a value after an evaluation; only the hooks know their columns."""
+    if any(row.get(column) is not None for row in reversed(history)) or not history[-1]["answered"]:
+        return
+    defined = [name for name, value in history[-1].items() if value is not None]
+    raise MethodError(
+        f"{key}={column} has no value after the first evaluation{did_you_mean(column, defined)};"
+        f" the run has {', '.join(defined)}"
+    )

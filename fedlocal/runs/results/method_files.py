@@ -1,0 +1,60 @@
+"""Write the global model and the clients' models of a `fedlocal.Method`'s run."""
+
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from torch import Tensor, nn
+
+from fedlocal.runs.results.pretrained import CLIENTS, has_stored_base, save_pretrained
+from fedlocal.runs.results.result_files import save_tensors
+from fedlocal.utils.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_suffix
+
+
+def save_method_models(
+    model: nn.Module | None, client_models: Iterable[nn.Module], folder: Path, suffix: str
+) -> None:
+    """Write the global model, if there is one, and a file for each client's own model.
+
+    `suffix` is added to the names of the model's file and the clients' folder: "" or ".best".
+    """
+    (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
+    if model is not None:
+        _save_model(model, folder / insert_suffix(MODEL, suffix), folder / f"{ADAPTER}{suffix}")
+    place = folder / insert_suffix(CLIENT_MODELS, suffix)
+    shutil.rmtree(place, ignore_errors=True)
+    for client, own in enumerate(client_models):
+        place.mkdir(exist_ok=True)
+        _save_model(own, get_client_file(folder, client, suffix), place / str(client))
+
+
+def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
+    """Return the file of a client's own model in a run folder."""
+    return folder / insert_suffix(CLIENT_MODELS, suffix) / f"{client}.safetensors"
+
+
+def export_module(
+    model: nn.Module | None, client_models: Iterable[nn.Module], folder: Path
+) -> Path:
+    """Write the models for peft or Transformers; see `Result.save_pretrained`."""
+    if model is not None:
+        _export(model, folder)
+    for client, own in enumerate(client_models):
+        _export(own, folder / CLIENTS / str(client))
+    return folder
+
+
+def list_trained_names(model: nn.Module) -> list[str]:
+    """Return the names of the parameters that are not frozen."""
+    return [name for name, one in model.named_parameters() if one.requires_grad]
+
+
+def _save_model(model: nn.Module, file: Path, adapter_folder: Path) -> None:
+    if has_stored_base(model):
+        _export(model, adapter_folder)
+    else:
+        save_tensors({k: v for k, v in model.state_dict().items() if isinstance(v, Tensor)}, file)
+
+
+def _export(model: nn.Module, folder: Path) -> None:
+    save_pretrained(model, list_trained_names(model), {}, folder)

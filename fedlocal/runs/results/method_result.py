@@ -1,0 +1,207 @@
+"""The result of a `fedlocal.Method`'s run, whose models need not share one architecture."""
+
+from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.clients import LocalClients
+from fedlocal.methods.evaluation import find_direction
+from fedlocal.methods.server import ServerRunner
+from fedlocal.methods.simulation import MethodSimulation, MethodState
+from fedlocal.rounds.directions import DECLARED, beyond_names
+from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.progress import Progress, is_finished
+from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.runs.results.method_files import export_module, save_method_models
+from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.result_folder import save_tables
+from fedlocal.runs.results.sites import client_sites
+
+# Returns a client's model and state, which the next call may overwrite.
+LoadClient = Callable[[int], tuple[nn.Module, dict[Any, Any]]]
+
+
+@dataclass(frozen=True, eq=False)
+class _FinalClients:
+    """The clients after the last round.
+
+    Attributes:
+        count: Their number.
+        load: None if they are on other machines.
+        kind: See `Result.own_models`.
+        size: Number of trained parameters of the first client's model.
+        directions: The summary's entry `DECLARED`.
+    """
+
+    count: int
+    load: LoadClient | None
+    kind: Literal["", "parts", "beside"]
+    size: int
+    directions: dict[str, bool] = field(default_factory=dict)
+
+    def read(self, client: int) -> tuple[nn.Module, dict[Any, Any]]:
+        if self.load is None:
+            raise ValueError("the clients' models and states never leave their machines")
+        return self.load(client)
+
+    def list_models(self) -> Iterator[nn.Module]:
+        """Yield the clients' own models if they are in this process."""
+        is_here = self.kind and self.load is not None
+        return (self.read(client)[0] for client in range(self.count if is_here else 0))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle copies of the models and states, in place of the run that holds them."""
+        if self.load is None:
+            return vars(self)
+        copies = [
+            deepcopy((m if self.kind else None, s)) for m, s in map(self.load, range(self.count))
+        ]
+        return vars(self) | {"load": copies.__getitem__}
+
+
+class MethodResult(Result):
+    """A `Result` in which `server_state` and `client_states` are the method's dicts.
+
+    `model` is None, and `params` is empty, if the run has no global model.
+    """
+
+    clients: _FinalClients  # pyright: ignore[reportIncompatibleVariableOverride]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self)
+
+    @property
+    def has_personal(self) -> bool:
+        return bool(self.clients.kind)
+
+    @property
+    def own_models(self) -> Literal["", "parts", "beside", "instead"]:
+        return self.clients.kind
+
+    @property
+    def client_states(self) -> list[dict[Any, Any]]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return [deepcopy(self.clients.read(client)[1]) for client in range(self.clients.count)]
+
+    def client_model(self, client: int) -> nn.Module:
+        count = self.clients.count
+        if not isinstance(client, int | np.integer) or not 0 <= client < count:
+            raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
+        model = self.clients.read(int(client))[0] if self.clients.kind else self.model
+        return deepcopy(model).eval()
+
+    def personal_tensors(self) -> dict[str, Tensor]:
+        count = self.clients.count if self.clients.kind else 0
+        models = [self.client_model(client).state_dict() for client in range(count)]
+        if len({str({name: one.shape for name, one in model.items()}) for model in models}) > 1:
+            raise ValueError("the clients' models differ in shape; use client_model(client)")
+        return {name: torch.stack([model[name] for model in models]) for name in (*models, ())[0]}
+
+    def adapted_model(self, *arguments: Any, **options: Any) -> nn.Module:
+        raise ValueError(
+            "a fedlocal.Method has its own training code; fine-tune a copy of result.model with it"
+        )
+
+    def evaluated_models(self, clients: Any) -> Any:
+        raise ValueError("the models of a fedlocal.Method are no flat vectors; use client_model")
+
+    def summary(self) -> dict[str, Any]:
+        summary, clients = super().summary(), self.clients
+        if clients.kind and clients.load is not None:
+            own = [examples_digest(_flatten(model, self.params)) for model in clients.list_models()]
+            digests = "".join([summary["params_sha256"], *own]).encode()
+            summary["params_sha256"] = examples_digest(np.frombuffer(digests, np.uint8))
+        declared = {DECLARED: clients.directions} if clients.directions else {}
+        return summary | {"num_parameters": len(self.params) or clients.size} | declared
+
+    def save_files(self, folder: Path) -> None:
+        for result, suffix in ((self, ""), (self.best, ".best")):
+            if isinstance(result, MethodResult):
+                save_method_models(result.model, result.clients.list_models(), folder, suffix)
+        save_tables(self.ledger, self.client_scores, folder)
+
+    def save_pretrained(self, folder: str | Path) -> Path:
+        return export_module(self.model, self.clients.list_models(), Path(folder))
+
+
+def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: Progress) -> Result:
+    """Return the result of a run that ends with this progress."""
+    state: MethodState = progress.state  # type: ignore[assignment]
+    server_state = server.load(state.server)
+    model, server_state = deepcopy((server.model, server_state))
+    params = sim.like if model is None else _flatten(model.eval(), sim.like)
+    seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
+    unused: Any = None
+    return MethodResult(
+        history=progress.history,
+        model=unused if model is None else model,
+        params=params,
+        client_params=params.expand(len(sim.clients), -1),
+        server_state=server_state,  # type: ignore[arg-type]
+        clients=_collect_clients(sim, server, progress),
+        ledger=Ledger(tuple(progress.records), sim.data.widths, sim.data.batch_size or 0),
+        layout=unused,
+        executor=progress.executor,
+        seed=sim.seed,
+        to_target=sim.goal.summary(progress.history),
+        is_finished=is_finished(sim, progress),
+        divergence=state.divergence,
+        best=progress.best and build_method_result(sim, server, _rewind_to_best(progress)),
+        client_scores=_list_client_scores(sim, state),
+        seconds=seconds | {"other": max(0.0, state.wall_seconds - sum(seconds.values()))},
+    )
+
+
+def _collect_clients(
+    sim: MethodSimulation, server: ServerRunner, progress: Progress
+) -> _FinalClients:
+    kind = "" if not sim.keeps_models else "beside" if server.is_global else "parts"
+    columns = [name for row in progress.history[-1:] for name in row]
+    # The metric's direction does not apply to its count or its standard deviation over clients.
+    declared = {c: find_direction(sim, c) for c in columns if not c.endswith(("_n", "_std"))}
+    clients = _FinalClients(len(sim.clients), None, kind, sim.trained_size, beyond_names(declared))
+    if not isinstance(sim.population, LocalClients):
+        return clients
+    load = sim.population.get_runner(sim).load
+    return replace(clients, load=partial(_load_client, load, progress.state.clients))
+
+
+def _load_client(load: Callable[..., Any], stored: Sequence[Any], client: int) -> Any:
+    return load(client, stored[client])
+
+
+def _rewind_to_best(progress: Progress) -> Progress:
+    assert progress.best is not None
+    state = progress.best.state
+    history, records = progress.history[: state.round_index], progress.records[: state.round_index]
+    return progress._replace(state=state, history=history, records=records, best=None)
+
+
+def _flatten(model: nn.Module, like: Tensor) -> Tensor:
+    """Return the trained parameters as one vector."""
+    trained = [one.detach().reshape(-1) for one in model.parameters() if one.requires_grad]
+    return torch.cat([like, *trained])
+
+
+def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict[str, Any], ...]:
+    if sim.client_test is None or not state.client_scores:
+        return ()
+    names, sites, scores = sim.clients.names, client_sites(sim), sorted(state.client_scores.items())
+    metrics = dict.fromkeys(name for _, one in scores for name in one.values)
+    return tuple(
+        {
+            "client": client,
+            **({} if names is None else {"name": names[client]}),
+            **({} if sites is None else {"site": sites[client]}),
+            "train_examples": int(sim.clients.sizes[client]),
+            "test_examples": len(sim.client_test.rows[client]),
+            **(metrics | one.values),
+        }
+        for client, one in scores
+    )
