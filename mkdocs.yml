@@ -88,7 +88,11 @@ nav:
       - privacy.md
       - language.md
       - adapters.md
+  - Your own method:
       - extending.md
+      - gallery.md
+      - slots.md
+      - debugging.md
   - GPUs and deployment:
       - gpu.md
       - flower.md
@@ -109,6 +113,7 @@ nav:
       - Python reference:
           - api.md
           - reference/simulate.md
+          - reference/method.md
           - reference/examples.md
           - reference/callbacks.md
           - reference/data.md

@@ -1,7 +1,7 @@
-# A custom strategy. For a function `method` in mine.py in the working directory, run with
-# strategy=own strategy._target_=mine.method
-# The function is called with lr and period, and must return a fedlocal.slots.Strategy.
-# Pass further keyword arguments with a plus sign, such as +strategy.mu=0.1.
+# A custom method. For `Mine` in mine.py in the working directory, run with strategy=mine.Mine,
+# which is short for strategy=own strategy._target_=mine.Mine
+# `Mine` is a subclass of fedlocal.Method, or a function that returns a fedlocal.Strategy. It is
+# called with lr and period. Pass further keyword arguments as in +strategy.mu=0.1.
 _target_: ???
 lr: ${lr}
 period: ${H}

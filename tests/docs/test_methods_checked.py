@@ -19,8 +19,10 @@ def test_every_method_says_once_how_it_was_checked():
 
 def test_the_readme_has_the_counts_of_the_tables():
     counts = Counter(checked for _, checked in ROWS)
+    readme = (ROOT / "README.md").read_text()
+    assert f"It implements [{len(ROWS)} methods]" in readme
     assert (
-        f"Of the {len(ROWS)} methods in its tables, {counts['code']} were checked against the"
+        f"Of these methods, {counts['code']} were checked against the"
         f" authors' code, {counts['paper']} against the paper, and {counts['reading']} only against"
         " our own reading."
-    ) in (ROOT / "README.md").read_text()
+    ) in readme

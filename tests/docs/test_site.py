@@ -86,6 +86,8 @@ def pages(site) -> dict[Path, Page]:
         ("quickstart.html", "two-methods"),
         ("settings.html", "syntax"),
         ("extending.html", "one-round"),
+        ("slots.html", "the-slots"),
+        ("reference/method.html", "fedlocal.Method.train"),
         ("conventions.html", "terms"),
         ("differences.html", "averaging"),
         ("deployment.html", "security"),
