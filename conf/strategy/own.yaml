@@ -1,5 +1,5 @@
 # A custom method. For `Mine` in mine.py in the working directory, run with strategy=mine.Mine,
-# which is short for strategy=own strategy._target_=mine.Mine
+# or, under the name `own`, with strategy=own strategy._target_=mine.Mine
 # `Mine` is a subclass of fedlocal.Method, or a function that returns a fedlocal.Strategy. It is
 # called with lr and period. Pass further keyword arguments as in +strategy.mu=0.1.
 _target_: ???
