@@ -36,6 +36,8 @@ def write_files(page, folder):
     choices = {"hospital": [*"ABCD"], "sex": ["f", "m"], "outcome": ["well", "ill"]}
     columns = {name: rng.choice(values, 200) for name, values in choices.items()}
     pd.DataFrame({"age": rng.normal(50, 9, 200), **columns}).to_csv("patients.csv", index=False)
+    for block, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", page, re.S):
+        (folder / name).write_text(block)
     (folder / "mine.py").write_text(
         "\n".join(b for b in re.findall(r"```python\n(.*?)```", page, re.S) if "def " in b)
     )
