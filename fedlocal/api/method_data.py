@@ -98,7 +98,7 @@ class SetReader(NamedTuple):
     def _stack(self, named: dict[str, Any]) -> list[tuple[Tensor, Tensor]] | None:
         """Return each set as checked tensors; None if the sets are to be read lazily."""
         with seed_globals(self.seed % (1 << 32)):
-            if not all(_may_stack(given, self.stream) for given in named.values()):
+            if not all(_may_stack(given, name, self.stream) for name, given in named.items()):
                 return None
             try:
                 found = {name: pair(given, name) for name, given in named.items()}
@@ -112,15 +112,14 @@ class SetReader(NamedTuple):
         return pairs
 
 
-def _may_stack(given: Any, stream: bool) -> bool:
+def _may_stack(given: Any, name: str, stream: bool) -> bool:
     """Return whether a set is arrays (x, y), or has such examples and need not stay lazy."""
-    if isinstance(given, tuple) or (
-        isinstance(given, list) and given and hasattr(given[0], "shape")
-    ):
+    starts_with_array = isinstance(given, list) and given and hasattr(given[0], "shape")
+    if isinstance(given, tuple) or starts_with_array:
         return is_plain_pair(given)
     if stream or isinstance(given, DataLoader):
         return False
     if is_hugging_face(given) or isinstance(given, TensorDataset):
         return True
     # Raises an error for a set that no run can read.
-    return is_plain_pair(open_set(given, "a set of examples").items[0])
+    return is_plain_pair(open_set(given, name).items[0])

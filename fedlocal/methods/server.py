@@ -126,7 +126,9 @@ class Replies:
             # A change that `aggregate` has made must not be blamed on `train`.
             self._check()
             # Nor may the modes that it has entered reach the client.
-            with torch.inference_mode(False), torch.autocast(self._device.type, enabled=False):
+            is_inference = torch.is_inference_mode_enabled()
+            mode = torch.inference_mode(False) if is_inference else torch.enable_grad()
+            with mode, torch.autocast(self._device.type, enabled=False):
                 return next(self._pairs, None)
         except BaseException as error:
             self._error = error

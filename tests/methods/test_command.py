@@ -1,0 +1,135 @@
+"""`strategy=module.Name` on the command line."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.torch import load_file
+
+import fedlocal
+
+TINY = "dataset=synthetic K=3 H=2 rounds=2".split()
+MINE = """
+import fedlocal.models
+from strategies import fedprox
+
+class Mine(fedlocal.Method):
+    def __init__(self, mu=0.0, **settings):
+        super().__init__(**settings)
+        self.mu = mu
+
+    def aggregate(self, server, replies):
+        super().aggregate(server, replies)
+        server.log(mu=self.mu, public=0 if server.public is None else len(server.public))
+
+class Alone(fedlocal.Method):
+    keeps_models = True
+
+    def broadcast(self, server, client_id):
+        return None
+
+class Broken(fedlocal.Method):
+    def train(self, client, message):
+        return client.model
+
+class Rigid(fedlocal.Method):
+    def __init__(self, mu=0.0):
+        self.mu = mu
+
+def proximal(lr, period, mu=0.0):
+    return fedprox(lr, period, mu=mu)
+
+def create_model(input_shape, num_outputs, client_id):
+    return fedlocal.models.mlp(input_shape, num_outputs, hidden=[2 + client_id])
+"""
+
+
+@pytest.fixture(autouse=True)
+def mine(here):
+    (here / "mine.py").write_text(MINE)
+
+
+def read_last(folder):
+    return fedlocal.read_runs([Path(folder)])[0].history[-1]
+
+
+def test_a_sweep_compares_it_with_fedavg(cli, here):
+    line = "-m strategy=fedavg,mine.Mine +per_strategy.mine.Mine.strategy.mu=0.5 lr=0.05"
+    outcome = cli(*line.split(), *TINY, "dtype=float64", "hydra.sweep.dir=sweep")
+    assert outcome.code == 0, outcome.err
+    builtin, own = read_last("sweep/0"), read_last("sweep/1")
+    assert (own.pop("mu"), own.pop("public"), own["lr"]) == (0.5, 0, 0.05)
+    assert own == pytest.approx(builtin | {"wall_seconds": own["wall_seconds"]}, abs=1e-12)
+    files = [{path.name for path in (here / "sweep" / job).iterdir()} for job in "01"]
+    assert files[0] == files[1]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "strategy=mine.Mine +strategy.mu=0.25",
+        "strategy=mine.Mine strategy.mu=0.25",
+        "strategy=own strategy._target_=mine.Mine +strategy.mu=0.25",
+    ],
+)
+def test_arguments_reach_the_method(line, summary):
+    summary(*line.split(), *TINY, "dataset.validation_fraction=0.2", "+dataset.public_examples=7")
+    assert (read_last("run")["mu"], read_last("run")["public"]) == (0.25, 7)
+
+
+def test_the_dotted_form_takes_a_function_of_slots(summary):
+    own = summary("strategy=mine.proximal", "+strategy.mu=0.3", *TINY)
+    assert (
+        own["params_sha256"]
+        == summary("strategy=fedprox", "strategy.mu=0.3", *TINY)["params_sha256"]
+    )
+
+
+def test_an_option_file_of_that_name_wins(summary, here):
+    (here / "conf/strategy").mkdir(parents=True)
+    (here / "conf/strategy/mine.Mine.yaml").write_text("_target_: mine.Mine\nmu: 7\n")
+    summary("--config-dir=conf", "strategy=mine.Mine", *TINY)
+    assert read_last("run")["mu"] == 7
+
+
+def test_a_model_may_take_the_clients_id(summary, here):
+    found = summary("strategy=mine.Alone", "model=own", "model._target_=mine.create_model", *TINY)
+    models = [load_file(here / f"run/client_models/{k}.safetensors") for k in range(3)]
+    assert [min(one.numel() for one in model.values()) for model in models] == [2, 3, 4]
+    assert not (here / "run/model.safetensors").exists() and found["uplink_bytes"] == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("strategy=mine.Mine uplink=topk", "uplink cannot apply to the fedlocal.Method Mine: its"),
+        ("strategy=mine.Mine privacy=client privacy.clip=1 privacy.noise=1", "no epsilon would"),
+        ("strategy=mine.Mine inner=adam", "inner cannot apply"),
+        ("strategy=mine.Mine rate=cosine", "rate cannot apply"),
+        ("strategy=mine.Mine +strategy.nu=1", "nu"),
+        ("strategy=mine.Mine +dataset.public_examples=5", "raise dataset.validation_fraction"),
+        ("strategy=mine.Rigid", "Rigid.__init__ must take lr and period"),
+        ("strategy=mine.Nine", "Nine"),
+        ("strategy=fedavg model=own model._target_=mine.create_model", "only a fedlocal.Method"),
+    ],
+)
+def test_refusals(line, message, cli):
+    assert message in cli(*line.split(), *TINY).refused
+
+
+def test_a_broken_rule_gets_one_line(cli):
+    outcome = cli("strategy=mine.Broken", *TINY)
+    assert outcome.code == 2
+    (line,) = outcome.err.splitlines()
+    assert "Broken.train, client 0, round 1: the reply is of type" in line
+
+
+@pytest.mark.parametrize(("name", "client"), [("Mine", None), ("Alone", 1)])
+def test_a_run_on_a_table_predicts(name, client, summary, here):
+    x = np.random.default_rng(0).normal(size=(60, 2))
+    rows = [f"{a},{b},{'yes' if a > 0 else 'no'}" for a, b in x]
+    (here / "table.csv").write_text("\n".join(["a,b,y", *rows]))
+    line = "dataset=csv dataset.path=table.csv dataset.target=y partition=iid K=2 lr=1 rounds=2"
+    summary(f"strategy=mine.{name}", *line.split())
+    (here / "new.csv").write_text("a,b\n3,0\n-3,0\n")
+    assert [*fedlocal.predict("run", "new.csv", client=client).iloc[:, 0]] == ["yes", "no"]
