@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from inspect import signature
 from typing import Any, cast
 
 import numpy as np
@@ -128,6 +129,7 @@ def _create_model(
     """Return a new initial model of a client; equal architectures get equal weights."""
     model: Any = problem.model
     if callable(model) and not isinstance(model, nn.Module | type):
+        _check_takes_id(model)
         with seed_globals(seed % (1 << 32)):
             torch.default_generator.manual_seed(seed)
             model = model(client)
@@ -141,6 +143,15 @@ def _create_model(
     freeze(placed, problem.options.frozen)
     placed.zero_grad()
     return placed
+
+
+def _check_takes_id(function: Callable[..., Any]) -> None:
+    try:
+        signature(function).bind(0)
+    except TypeError as error:
+        raise ValueError(
+            f"model must be a torch.nn.Module, or a function of the client's id alone: {error}"
+        ) from None
 
 
 def _find_like(model: nn.Module, device: torch.device) -> Tensor:

@@ -20,6 +20,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import coefficients_of
 from fedlocal.runs.results.devices import node_devices
+from fedlocal.runs.results.method_predictions import predict_with_method
 from fedlocal.runs.results.predictions import predictions_of
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import as_csv, replace_non_finite, write_summary
@@ -78,7 +79,11 @@ def write_outcome(
     # Remove stale predictions: an extended run may diverge, and then writes no new ones.
     (folder / PREDICTIONS).unlink(missing_ok=True)
     site = str(job.tested.client) if isinstance(job.tested, Site) else ""
-    if isinstance(sim, Simulation) and (predictions := predictions_of(sim, result, site)):
+    if isinstance(sim, Simulation):
+        predictions = predictions_of(sim, result, site)
+    else:
+        predictions = predict_with_method(sim, result, site)
+    if predictions is not None:
         write_atomically(folder / PREDICTIONS, predictions.save)
     if job.terms and sim.account is not None:
         log.warning(

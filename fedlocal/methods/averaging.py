@@ -33,8 +33,12 @@ class _RunningMean:
 
 
 @torch.no_grad()
-def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> None:
-    """Set each entry of the global model to its mean over the replies that have it."""
+def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
+    """Set each entry of the global model to its mean over the replies that have it.
+
+    Returns:
+        The number of these entries.
+    """
     entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
     weights, means = get_weights(server), dict[str, _RunningMean]()
     total = float(weights[server.selected].sum())
@@ -45,6 +49,7 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> None:
             means[name].add(value, float(weights[client]) / total)
     for mean in means.values():
         mean.write()
+    return len(means)
 
 
 def _select_tensors(client: Any, reply: Any, entries: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -11,10 +11,12 @@ from torch import Tensor
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batches import draw_batches
+from fedlocal.data.dataset import are_token_targets
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.sources import ExampleSet, OrderedBatches, Source, as_seeds
+from fedlocal.methods.sources import ExampleSet, OrderedBatches, Source, TensorSource, as_seeds
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.steps.batch_reader import augment_batch
+from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.slots import Period
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.rng import Purpose, generator
@@ -52,6 +54,13 @@ class TrainingData:
         for client, size in self.loader_sizes.items():
             widths[client] = min(size, self.clients.sizes[client])
         return widths
+
+    def count_tokens(self, record: RoundRecord) -> int | None:
+        """Return the tokens of a round as `TrainedTokens` counts them; None for other targets."""
+        source = self.source
+        if not (isinstance(source, TensorSource) and are_token_targets(source.x, source.y)):
+            return None
+        return int(np.dot(record.steps, self.widths[record.clients])) * source.y.shape[1]
 
     def count_steps(self, client: int, round_index: int) -> int:
         """Return the number of batches in a client's round."""

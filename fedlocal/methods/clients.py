@@ -123,6 +123,8 @@ class ClientRunner:
 class LocalClients(MethodPopulation):
     """All clients in this process. Each trains when the server asks for its reply."""
 
+    is_local = True
+
     def __init__(self) -> None:
         self._runner: ClientRunner | None = None
 

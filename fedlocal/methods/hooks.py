@@ -10,6 +10,7 @@ from fedlocal.methods.errors import MethodError
 from fedlocal.methods.method import Method
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.utils.snapshot import Snapshot
+from fedlocal.utils.torch_private import count_writes
 from fedlocal.vectors.global_rng import seed_globals
 from fedlocal.vectors.rng import Purpose, generator
 
@@ -30,10 +31,11 @@ class HookCall(NamedTuple):
 class HookRunner:
     """Runs the hooks of one method in one process."""
 
-    def __init__(self, method: Method, seed: int, device: torch.device) -> None:
+    def __init__(self, method: Method, seed: int, device: torch.device, public: Any) -> None:
         self._method, self._seed, self._device = method, seed, device
         classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
         self._settings = Snapshot(method, _COMPARED, classes)
+        self._public = public
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
         """Return the result of a hook; call this inside `locate`."""
@@ -43,9 +45,12 @@ class HookRunner:
         on_device = nullcontext()
         if self._device.type != "cpu":
             on_device = seed_generators(torch.tensor(seed, device=self._device))
+        writes = self._count_public_writes()
         with seed_globals(seed), on_device, torch.set_grad_enabled(call.hook != "evaluate"):
             result = getattr(self._method, call.hook)(*arguments)
         self.check_settings(call)
+        if self._count_public_writes() != writes:
+            raise MethodError("the public data, which all share, were changed; change a clone()")
         return result
 
     def check_settings(self, call: HookCall) -> None:
@@ -68,6 +73,9 @@ class HookRunner:
             if not getattr(error, "is_located", False):
                 _add_place(error, self._describe(call))
             raise
+
+    def _count_public_writes(self) -> int:
+        return count_writes(self._public) if isinstance(self._public, torch.Tensor) else 0
 
     def _describe(self, call: HookCall) -> str:
         client = "" if call.client is None else f", client {call.client}"

@@ -1,5 +1,6 @@
 """The base class of methods in plain PyTorch. Its default hooks together are FedAvg."""
 
+import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -113,7 +114,13 @@ class Method:
             replies: The pairs (client id, reply) in the order of the ids. Iterate over them once:
                 a running sum needs the memory of one reply, and `dict(replies)` keeps all.
         """
-        average_replies(server, replies)
+        count = average_replies(server, replies)
+        if not count and server.model is not None and not self.keeps_models:
+            warnings.warn(
+                f"no reply of {type(self).__name__}.train has weights, so the global model stays as"
+                " it is; return client.model.state_dict(), or define aggregate",
+                stacklevel=2,
+            )
 
     def evaluate(self, model: nn.Module, batches: Iterable[Any]) -> dict[str, Any]:
         """Return the metrics of a model on one set of examples, by name.

@@ -68,7 +68,9 @@ class Update(NamedTuple):
 
 
 class MethodPopulation(ABC):
-    """Access to the clients, in this process or on other machines."""
+    """Access to the clients, in this process (`is_local`) or on other machines."""
+
+    is_local: ClassVar[bool] = False
 
     @abstractmethod
     def create_state(self, sim: "MethodSimulation") -> Any:
@@ -155,7 +157,7 @@ class MethodSimulation:
     @cached_property
     def hooks(self) -> HookRunner:
         """The runner of the method's hooks."""
-        return HookRunner(self.method, self.seed, self.device)
+        return HookRunner(self.method, self.seed, self.device, self.public)
 
     @cached_property
     def constants(self) -> dict[str, Tensor]:

@@ -15,6 +15,7 @@ from torch.nn import functional as F
 from torch.nn.utils.parametrize import is_parametrized
 
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.torch_private import count_writes
 from fedlocal.vectors.trees import Tree
 
 # (output [B, ...], target [B, ...], context) -> scalar.
@@ -85,7 +86,7 @@ class ForwardPass(NamedTuple):
             raise ValueError(
                 f"the layer {layer} returns a {kind} and not a tensor; name another layer"
             )
-        if found.output._version != found.version:
+        if count_writes(found.output) != found.version:
             raise ValueError(
                 f"the output of the layer {layer} is overwritten by a later layer; build the later"
                 " layer without inplace=True, or name the later layer instead"
@@ -208,7 +209,7 @@ def layers_of(model: nn.Module, observed: bool = True) -> Iterator[dict[str, Lay
         is_last = weights and not any(one.is_last for one in inside)
         layers.pop(name, None)
         first = next(iter((*args, *named.values())), None)
-        version = output._version if isinstance(output, Tensor) else 0
+        version = count_writes(output) if isinstance(output, Tensor) else 0
         layers[name] = Layer(first, output, is_last, version)
 
     every = [*model.named_modules()] if observed else []

@@ -22,7 +22,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.own_clients import TABLE
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import read_preparation
-from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.report.selection.hydra_records import read_record
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
@@ -87,12 +87,8 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
             ) from error
         saved = _checkpoint(folder)
     assert job.preparation is not None
-    sim, is_here = job.simulation, isinstance(saved.progress.state.clients, ClientTable)
-    if isinstance(sim, MethodSimulation):
-        is_here = not hasattr(saved.progress.state.clients, "machines")
-    if not is_here and (
-        sim.keeps_models if isinstance(sim, MethodSimulation) else has_own_models(sim)
-    ):
+    sim = job.simulation
+    if _needs_absent_models(sim, saved.progress.state.clients):
         raise ValueError(
             f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
             " after `fedlocal-deploy stop`, predict with models/ at a site"
@@ -141,6 +137,14 @@ def _checkpoint(folder: Path) -> Checkpoint:
     return saved
 
 
+def _needs_absent_models(sim: AnySimulation, clients: Any) -> bool:
+    """Return whether the result needs models that only the sites have; `clients` is their state."""
+    if isinstance(sim, MethodSimulation):
+        # The state of clients in this process is a plain tuple.
+        return sim.keeps_models and type(clients) is not tuple
+    return not isinstance(clients, ClientTable) and has_own_models(sim)
+
+
 def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     """Build the run; a relative path that is not found here is taken from where the run began.
 
@@ -156,10 +160,8 @@ def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     with chdir(began if is_there else "."):
         job = build(deepcopy(cfg), reading)
     saved = _checkpoint(folder)
-    if saved.identity.data not in (
-        "",
-        create_trainer(job.simulation).identify(saved.identity).data,
-    ):
+    trainer = create_trainer(job.simulation)
+    if saved.identity.data not in ("", trainer.identify(saved.identity).data):
         source = cfg.dataset.get("path") or cfg.dataset.get("repo") or "the dataset"
         raise ConfigError(f"{source} has changed, or is read differently now; restore it")
     return job, saved

@@ -7,6 +7,7 @@ from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.round import evaluate_state, run_round
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
+from fedlocal.rounds.extensions.tokens import TOKENS
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.fingerprint import Identity
@@ -43,8 +44,11 @@ class MethodTrainer(Trainer):
     def step(self, progress: Progress, release: bool) -> Step:
         keep_freed()
         state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
+        before = progress.history[-1] if progress.history else {}
+        if (tokens := self.sim.data.count_tokens(record)) is not None:
+            row.setdefault(TOKENS, int(before.get(TOKENS) or 0) + tokens)
         # A column stays in the rounds in which no hook fills it.
-        row = dict.fromkeys(progress.history[-1] if progress.history else ()) | row
+        row = dict.fromkeys(before) | row
         for key, column in self._list_watched_columns().items():
             if self.settings.is_evaluated(state) and not state.divergence:
                 _check_column(key, column, [*progress.history, row])

@@ -124,12 +124,29 @@ def test_a_broken_rule_gets_one_line(cli):
     assert "Broken.train, client 0, round 1: the reply is of type" in line
 
 
-@pytest.mark.parametrize(("name", "client"), [("Mine", None), ("Alone", 1)])
-def test_a_run_on_a_table_predicts(name, client, summary, here):
+@pytest.fixture
+def table(here):
     x = np.random.default_rng(0).normal(size=(60, 2))
     rows = [f"{a},{b},{'yes' if a > 0 else 'no'}" for a, b in x]
     (here / "table.csv").write_text("\n".join(["a,b,y", *rows]))
-    line = "dataset=csv dataset.path=table.csv dataset.target=y partition=iid K=2 lr=1 rounds=2"
-    summary(f"strategy=mine.{name}", *line.split())
+    return "dataset=csv dataset.path=table.csv dataset.target=y partition=iid K=2 rounds=2".split()
+
+
+@pytest.mark.parametrize(
+    ("own", "builtin", "by_clients"),
+    [("Mine", "fedavg", False), ("Mine", "fedavg", True), ("Alone", "local_only", True)],
+)
+def test_stored_predictions_are_those_of_built_in_methods(own, builtin, by_clients, summary, table):
+    for name in (f"mine.{own}", builtin):
+        summary(f"strategy={name}", f"evaluate.clients={by_clients}", *table, name=name)
+    with np.load(f"mine.{own}/predictions.npz") as a, np.load(f"{builtin}/predictions.npz") as b:
+        assert all(np.array_equal(a[key], b[key]) for key in ("names", "client", "target"))
+        assert np.array_equal(a["predicted"][0], b["predicted"][0])
+        assert a["logit"][0] == pytest.approx(b["logit"][0], abs=1e-5)
+
+
+@pytest.mark.parametrize(("name", "client"), [("Mine", None), ("Alone", 1)])
+def test_a_run_on_a_table_predicts(name, client, summary, here, table):
+    summary(f"strategy=mine.{name}", *table)
     (here / "new.csv").write_text("a,b\n3,0\n-3,0\n")
     assert [*fedlocal.predict("run", "new.csv", client=client).iloc[:, 0]] == ["yes", "no"]

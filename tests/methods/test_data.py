@@ -36,6 +36,7 @@ class Noisy(Dataset):
 class Collecting(Method):
     def train(self, client, message):
         client.state[client.round] = [*client.batches()]
+        return message
 
     def evaluate(self, model, batches):
         return {}
@@ -108,6 +109,7 @@ def test_all_examples_come_once_and_in_order():
     class Reading(Method):
         def train(self, client, message):
             client.state["x"] = torch.cat([x for x, _ in client.batches(all_examples=True)])
+            return message
 
     result = run(Reading(), rounds=1)
     assert_close([one["x"] for one in result.client_states], [x for x, _ in draw_clients()], atol=0)

@@ -92,6 +92,7 @@ def test_the_working_model_has_nothing_of_another_client():
             model[2].p, model[3] = 0.5, nn.ReLU()
             model[4].bias.register_hook(torch.zeros_like)
             model.eval().register_forward_hook(lambda module, inputs, output: 0 * output)
+            return message
 
     assert run(Careless(period=2), initial).history[-1]["local_steps"] == 6
 
@@ -181,6 +182,15 @@ def test_augmented_batches_are_those_of_built_in_methods():
     assert_close(own.params, builtin.params)
 
 
+def test_the_default_scores_a_language_model():
+    model = nn.Sequential(nn.Embedding(3, 4), nn.Linear(4, 3)).double()
+    windows = [y.repeat(3)[: 3 * (len(y) // 3) * 2].reshape(-1, 3) for _, y in draw_clients()]
+    test, *clients = [(one[:, :-1], one[:, 1:]) for one in windows]
+    own, builtin = (run(m(0.1, 3), model, clients, test=test) for m in (Method, strategies.fedavg))
+    assert own.history[-1]["tokens"] == 3 * 3 * 3 * 6 * 2 and own.history[-1]["test_perplexity"] > 1
+    assert drop_times(own)[-1] == pytest.approx(drop_times(builtin)[-1], abs=1e-12)
+
+
 def test_the_default_scores_a_regressor():
     model, (test, *clients) = nn.Linear(5, 1).double(), [(x, x.sum(1)) for x, _ in draw_clients()]
     own, builtin = (run(m(0.1, 3), model, clients, test=test) for m in (Method, strategies.fedavg))
@@ -215,6 +225,7 @@ def test_drawn_batches_count_as_steps():
             passes = [[x for x, _ in client.batches()] for _ in range(client.id)]
             assert client.id < 2 or not torch.equal(passes[0][0], passes[1][0])
             next(client.batches())
+            return message
 
     result = run(
         Uneven(period=3), rounds=1, clock=fedlocal.Clock(seconds_per_step=2.0, latency_seconds=0.0)

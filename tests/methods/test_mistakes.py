@@ -23,6 +23,7 @@ def keep(value):
     def train(self, client, message):
         if (client.id, client.round) == (1, 2):
             client.state["kept"] = value
+        return message
 
     return train
 
@@ -62,6 +63,7 @@ def draw_twice(self, client, message):
         ({"train": lambda s, c, m: [m]}, "aggregate, round 1: the reply of client 0 is a list"),
         ({"train": lambda s, c, m: c.log(size=torch.ones(2))}, "train.*size .* one number"),
         ({"train": lambda s, c, m: c.log(test_accuracy=1)}, "train.*'test_accuracy'"),
+        ({"train": lambda s, c, m: c.public[0].zero_()}, "train, client 0.*public data.*clone"),
         ({"train": draw_twice}, "train, client 0, round 1: these batches are used up"),
         ({"evaluate": lambda s, model, batches: 0.5}, "evaluate, round 1: it returned 0.5"),
         ({"keeps_models": True, "train": grow_model}, "train.*3.weight of client.model was added"),
@@ -69,7 +71,7 @@ def draw_twice(self, client, message):
 )
 def test_one_line_names_the_place(members, message):
     with pytest.raises(ValueError, match=rf"^Mine\.{message}") as raised:
-        run(define(**members))
+        run(define(**members), public=torch.ones(2, 5))
     assert "\n" not in str(raised.value)
 
 
@@ -93,6 +95,7 @@ def test_an_exception_keeps_its_type_and_frames_even_if_aggregate_catches_it():
         ({"agregate": lambda *_: None}, "agregate.*aggregate"),
         ({"setup_clients": lambda *_: None}, "setup_clients.*setup_client"),
         ({"keep_models": True}, "keep_models.*keeps_models"),
+        ({"train": lambda *_: None}, "no reply of Mine.train has weights"),
         ({"lr": 0.5}, "Mine.lr has no effect"),
     ],
 )
@@ -130,6 +133,11 @@ def test_a_constructor_must_pass_on_the_settings():
         run(Forgetful())
     with pytest.raises(ValueError, match=re.escape("write Forgetful(lr=0.1)")):
         run(Forgetful)
+
+
+def test_a_function_for_the_model_must_take_the_clients_id():
+    with pytest.raises(ValueError, match="a function of the client's id alone"):
+        run(Method(), lambda: create_mlp())
 
 
 def test_a_subclass_may_be_a_dataclass_with_other_defaults():

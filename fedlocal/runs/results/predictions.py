@@ -1,11 +1,12 @@
 """Compute the final models' predictions for the test examples; see `predictions_file.py`."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.clients import Clients
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.rounds.client_table import ClientTable
@@ -42,7 +43,7 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
     away = away or sim.clients.here is not None
     if y.is_floating_point() or y.ndim != 1 or away or sim.account is not None or result.divergence:
         return None
-    names = sim.clients.names or [f"client {k}" for k in range(len(sim.clients))]
+    names = name_clients(sim.clients)
     if by_clients:
         sets, places = client_examples(sim, sim.client_ids), [names[k] for k in sim.client_ids]
         used = LazyRows(sim.client_ids, result.evaluated_models)
@@ -61,6 +62,11 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
     return _predict_sets(sim, sets, places, models)
 
 
+def name_clients(clients: Clients) -> Sequence[str]:
+    """Return the names of the clients in the stored predictions."""
+    return clients.names or [f"client {k}" for k in range(len(clients))]
+
+
 @torch.no_grad()
 def _predict_sets(
     sim: Simulation, sets: list[Examples], places: Sequence[str], models: dict[str, Models | None]
@@ -71,6 +77,25 @@ def _predict_sets(
         for owner, some in models.items()
         if some is not None
     }
+    sizes = [len(examples.y) for examples in sets]
+    return build_predictions(dict.fromkeys(models) | evaluated, targets, places, sizes)
+
+
+def build_predictions(
+    models: Mapping[str, Evaluated | None],
+    targets: Tensor,
+    places: Sequence[str],
+    sizes: Sequence[int],
+) -> Predictions | None:
+    """Return the predictions of some models; None unless their outputs give a class per target.
+
+    Args:
+        models: The outputs of each owner's model on all sets; None if it has no model.
+        targets: The targets of all sets, [n].
+        places: The name of each set.
+        sizes: The number of examples in each set.
+    """
+    evaluated = {owner: one for owner, one in models.items() if one is not None}
     if not evaluated or any(one.rule is None or not one.is_defined for one in evaluated.values()):
         return None
     answers = {owner: _extract_classes_and_logits(one) for owner, one in evaluated.items()}
@@ -82,7 +107,7 @@ def _predict_sets(
     predicted, logit = map(np.stack, zip(*(answers.get(one, none) for one in models), strict=True))
     return Predictions(
         names=np.array(places),
-        client=np.repeat(np.arange(len(sets)), [len(examples.y) for examples in sets]),
+        client=np.repeat(np.arange(len(sizes)), sizes),
         target=targets.numpy(force=True),
         owners=np.array([*models]),
         predicted=predicted,

@@ -1,0 +1,50 @@
+"""Compute the final predictions of a `fedlocal.Method`'s run; see `predictions.py`."""
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.method import Method
+from fedlocal.methods.scoring import run_model
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.sources import ExampleSet, OrderedBatches, TensorSource
+from fedlocal.objective.accuracy import rule_of
+from fedlocal.objective.metrics import Evaluated
+from fedlocal.runs.results.predictions import build_predictions, name_clients
+from fedlocal.runs.results.predictions_file import Predictions
+from fedlocal.runs.results.result import Result
+from fedlocal.vectors.global_rng import seed_globals
+
+
+@torch.no_grad()
+def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Predictions | None:
+    """Return what `predictions_of` returns for other methods.
+
+    A method with its own `evaluate` gets None, because it may derive its classes in another way.
+    """
+    source = sim.data.source
+    if type(sim.method).evaluate is not Method.evaluate or not isinstance(source, TensorSource):
+        return None
+    is_away = sim.clients.here is not None or (sim.keeps_models and not sim.population.is_local)
+    if source.y.is_floating_point() or source.y.ndim != 1 or is_away or result.divergence:
+        return None
+    if sim.client_test is not None and not site:
+        ids, names = sim.client_ids.tolist(), name_clients(sim.clients)
+        sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
+        places = [names[k] for k in ids]
+        models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
+    elif sim.test is not None and (site or source.y.max() < 2) and result.own_models != "parts":
+        sets, places, models = [sim.test], [site or "test set"], [result.model]
+    else:
+        return None
+    pairs = [pair for each in zip(models, sets, strict=True) for pair in _run_on_set(sim, *each)]
+    output, targets = map(torch.cat, zip(*pairs, strict=True))
+    evaluated = Evaluated(output, targets, rule_of(output, targets, sim.loss))
+    return build_predictions({"": evaluated}, targets, places, [len(one.rows) for one in sets])
+
+
+def _run_on_set(
+    sim: MethodSimulation, model: nn.Module, examples: ExampleSet
+) -> list[tuple[Tensor, Tensor]]:
+    batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.seed)
+    with seed_globals(sim.seed % (1 << 32)):
+        return [run_model(model, batch) for batch in batches]
