@@ -2,6 +2,7 @@
 
 import warnings
 from collections.abc import Iterator
+from inspect import signature
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
@@ -48,7 +49,7 @@ def refuse_setting(method: Method, key: str) -> ValueError:
 
 
 def check_method(method: Method) -> None:
-    """Raise ValueError for a method without its settings; warn of a misnamed hook."""
+    """Raise ValueError for missing settings or a wrong signature; warn of a misnamed hook."""
     name = type(method).__name__
     if missing := [key for key in ("lr", "period", "epochs") if key not in vars(method)]:
         raise ValueError(
@@ -64,6 +65,8 @@ def check_method(method: Method) -> None:
                     f" strategy.{key}",
                     stacklevel=5,
                 )
+    for hook in HOOKS:
+        _check_signature(method, hook)
     if misnamed := find_misnamed_hook(type(method), [*HOOKS, "keeps_models"]):
         warnings.warn(f"{name} {misnamed}", stacklevel=5)
 
@@ -74,6 +77,16 @@ def check_settings_apply(
     """Raise ValueError for the first setting that the method's hooks would ignore."""
     for key in _list_given_settings(*groups):
         raise refuse_setting(method, key)
+
+
+def _check_signature(method: Method, hook: str) -> None:
+    arguments = [*signature(getattr(Method, hook)).parameters]
+    try:
+        signature(getattr(method, hook)).bind(*arguments[1:])
+    except TypeError as error:
+        raise ValueError(
+            f"{type(method).__name__}.{hook} must take ({', '.join(arguments)}): {error}"
+        ) from None
 
 
 def _list_fields(kind: type) -> list[str]:

@@ -1,5 +1,6 @@
 """Construct the `fedlocal.Method` of a configuration, and refuse the groups that cannot apply."""
 
+import warnings
 from inspect import Parameter, signature
 from typing import Any
 
@@ -14,6 +15,8 @@ from fedlocal.slots.period import ConstantPeriod, Epochs
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
 _OF_SLOTS = ("inner", "correction", "rate", "outer_rate", "companion")
+# The arguments that the command passes, with their keys and defaults in conf/config.yaml.
+_DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
 
 
 def check_constructor(cfg: DictConfig) -> None:
@@ -48,6 +51,7 @@ def build_own_method(cfg: DictConfig) -> Method | None:
             f"strategy={cfg.strategy._target_} cannot be instantiated: {error}; give an argument as"
             " strategy.NAME=VALUE"
         ) from error
+    _warn_of_defaults(method)
     given = [group for group in _OF_SLOTS if cfg.get(group) is not None]
     given += [k for k in ("uplink", "downlink") if instantiate_group(k, cfg[k]) != Identity()]
     given += ["period"] * (period is not None and not length)
@@ -55,6 +59,20 @@ def build_own_method(cfg: DictConfig) -> Method | None:
     if given:
         raise refuse_setting(method, given[0])
     return method
+
+
+def _warn_of_defaults(method: Method) -> None:
+    """Warn if a default of the command has replaced one that the user's class has chosen."""
+    kind = type(method)
+    for name, (key, of_command) in _DEFAULTS.items():
+        own = getattr(signature(kind).parameters.get(name), "default", Parameter.empty)
+        is_chosen = own not in (Parameter.empty, getattr(Method, name), of_command)
+        if is_chosen and getattr(method, name, None) == of_command:
+            warnings.warn(
+                f"{kind.__name__} has the default {name}={own}, but the command passes"
+                f" {key}={of_command}; give {key}={own} to use the former",
+                stacklevel=2,
+            )
 
 
 def _locate_strategy(cfg: DictConfig) -> Any:

@@ -27,11 +27,13 @@ class LazySet:
     """One set of examples that stay with their owner.
 
     Attributes:
+        name: The set's name in messages.
         items: The examples, by index.
         collate: Joins a list of examples into a batch.
         batch_size: The batch size of the set's `DataLoader`; None if it has none.
     """
 
+    name: str
     items: Any
     collate: Callable[[list[Any]], Any] = default_collate
     batch_size: int | None = None
@@ -60,7 +62,15 @@ class LazyExamples:
             for row, seed in zip((rows - self.starts[index]).tolist(), seeds.tolist(), strict=True):
                 set_global_seeds(seed)
                 items.append(source.items[row])
-            return source.collate(items)
+            try:
+                return source.collate(items)
+            except (RuntimeError, TypeError) as error:
+                if source.collate is not default_collate:
+                    raise
+                raise ValueError(
+                    f"the examples of {source.name} cannot be stacked: {error}; pass a DataLoader"
+                    " whose collate_fn joins them"
+                ) from None
 
 
 def open_set(given: Any, name: str) -> LazySet:
@@ -73,7 +83,7 @@ def open_set(given: Any, name: str) -> LazySet:
         found = _open_loader(given, name)
     else:
         is_arrays = isinstance(given, tuple) or (isinstance(given, list) and _is_pair(given))
-        found = LazySet(_Rows(given, name) if is_arrays else given)
+        found = LazySet(name, _Rows(given, name) if is_arrays else given)
     _check_indexed(found.items, name)
     if len(found.items) == 0:
         raise ValueError(f"{name} has no examples; at least 1 is needed")
@@ -126,15 +136,17 @@ def _open_loader(loader: DataLoader[Any], name: str) -> LazySet:
     sampler = loader.sampler
     if type(sampler) is SubsetRandomSampler:
         items = Subset(items, [int(index) for index in sampler.indices])
-    is_shuffle = type(sampler) is RandomSampler and not sampler.replacement
-    is_complete = type(sampler) is SequentialSampler or (is_shuffle and len(sampler) == len(items))  # type: ignore[arg-type]
+    is_shuffle = (
+        type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(items)
+    )
+    is_complete = type(sampler) is SequentialSampler or is_shuffle
     if loader.batch_size is None or not (is_complete or type(sampler) is SubsetRandomSampler):
         which = "no batch_size" if loader.batch_size is None else f"a {type(sampler).__name__}"
         raise ValueError(
             f"{name} is a DataLoader with {which}, but a run draws uniform batches itself; give the"
             " loader a batch_size and no sampler, and choose its examples with a Subset"
         )
-    return LazySet(items, loader.collate_fn, loader.batch_size)
+    return LazySet(name, items, loader.collate_fn, loader.batch_size)
 
 
 class _Rows:

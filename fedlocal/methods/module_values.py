@@ -16,6 +16,8 @@ from fedlocal.methods.packing import are_equal, pack
 from fedlocal.utils.torch_private import remove_gradient_hooks
 
 Values = dict[str, Any]
+# The private attributes of every module: its parameters, buffers, layers and hooks.
+_OF_TORCH = {key for key in vars(nn.Module()) if key.startswith("_")}
 
 
 class ModuleValues:
@@ -112,11 +114,11 @@ class _Layer:
                 (container.extend if isinstance(container, list) else container.update)(content)
 
     def find_changes(self) -> dict[str, Any]:
-        """Return the public attributes that have changed and can be stored, except tensors."""
+        """Return the attributes that have changed and can be stored, except tensors."""
         return {
             key: value
             for key, value in vars(self._layer).items()
-            if key[0] != "_" and self._has_changed(key, value) and _can_store(value)
+            if key not in _OF_TORCH and self._has_changed(key, value) and _can_store(value)
         }
 
     def _has_changed(self, key: str, value: Any) -> bool:
@@ -130,6 +132,10 @@ def _list_ids(container: Any) -> list[int]:
 
 
 def _can_store(value: Any) -> bool:
+    # A copy of a list of parameters, such as an LSTM has, would not be trained.
+    parts = value.values() if isinstance(value, dict) else value
+    if isinstance(value, dict | list | tuple) and any(isinstance(p, nn.Parameter) for p in parts):
+        return False
     try:
         pack(value, "", {})
     except MethodError:
@@ -142,13 +148,13 @@ def _collect_shapes(module: nn.Module) -> dict[str, torch.Size]:
 
 
 def _list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the parameters, the dense buffers, and the dense tensors in public attributes."""
+    """Yield the parameters, the dense buffers, and the dense tensors in attributes."""
     yield from module.named_parameters()
     attributes = (
         (f"{name}.{key}".lstrip("."), value)
         for name, layer in module.named_modules()
         for key, value in vars(layer).items()
-        if key[0] != "_" and isinstance(value, Tensor)
+        if isinstance(value, Tensor)
     )
     for name, tensor in (*module.named_buffers(), *attributes):
         if tensor.layout == torch.strided:

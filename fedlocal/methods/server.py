@@ -13,7 +13,7 @@ from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import Logs
 from fedlocal.methods.messages import Outbox
 from fedlocal.methods.module_values import ModuleValues
-from fedlocal.methods.packing import Packed, pack
+from fedlocal.methods.packing import Packed, are_equal, pack
 from fedlocal.methods.participants import Server
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.state_store import StateStore
@@ -50,6 +50,14 @@ class ServerRunner:
         """Return a copy of the model and the state; an error names this call."""
         with self._sim.hooks.locate(call):
             return self._store.save(self._state)
+
+    def is_used(self) -> bool:
+        """Return whether `model` is the global model, or else whether a hook has changed it."""
+        if self.is_global or self.model is None or self._sim.model is None:
+            return self.is_global
+        initial = self._sim.model.state_dict()
+        tensors = (pair for pair in self.model.state_dict().items() if torch.is_tensor(pair[1]))
+        return not all(are_equal(tensor, initial.get(name)) for name, tensor in tensors)
 
     def pack_model(self) -> Packed:
         """Return the values of the global model, for `ClientRunner.load_global`."""

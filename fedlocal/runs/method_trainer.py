@@ -1,6 +1,8 @@
 """The trainer of a `fedlocal.Method`, and the choice between it and the trainer of slots."""
 
-from functools import cached_property
+from functools import cache, cached_property
+
+import torch
 
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
@@ -43,6 +45,8 @@ class MethodTrainer(Trainer):
 
     def step(self, progress: Progress, release: bool) -> Step:
         keep_freed()
+        if self.sim.population.is_local:
+            _load_optimizers()
         state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         before = progress.history[-1] if progress.history else {}
         if (tokens := self.sim.data.count_tokens(record)) is not None:
@@ -75,6 +79,12 @@ class MethodTrainer(Trainer):
 def create_trainer(sim: AnySimulation) -> MethodTrainer | SlotTrainer:
     """Return the trainer of a run."""
     return MethodTrainer(sim) if isinstance(sim, MethodSimulation) else SlotTrainer(sim)
+
+
+@cache
+def _load_optimizers() -> None:
+    """Create an optimizer before a round is timed: the first one imports modules for seconds."""
+    torch.optim.SGD([torch.zeros(1)])
 
 
 def _check_column(key: str, column: str, history: list[Row]) -> None:

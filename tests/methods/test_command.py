@@ -32,6 +32,10 @@ class Broken(fedlocal.Method):
     def train(self, client, message):
         return client.model
 
+class Slow(fedlocal.Method):
+    def __init__(self, lr=0.001, period=3):
+        super().__init__(lr, period)
+
 class Rigid(fedlocal.Method):
     def __init__(self, mu=0.0):
         self.mu = mu
@@ -75,6 +79,13 @@ def test_a_sweep_compares_it_with_fedavg(cli, here):
 def test_arguments_reach_the_method(line, summary):
     summary(*line.split(), *TINY, "dataset.validation_fraction=0.2", "+dataset.public_examples=7")
     assert (read_last("run")["mu"], read_last("run")["public"]) == (0.25, 7)
+
+
+@pytest.mark.parametrize(("given", "unused"), [("H=2", "lr=0.001"), ("lr=0.2", "period=3")])
+def test_an_unused_default_of_the_class_gets_a_warning(given, unused, summary):
+    with pytest.warns(UserWarning, match=f"Slow has the default {unused}, but") as caught:
+        summary("strategy=mine.Slow", "dataset=synthetic", "K=2", "rounds=1", given)
+    assert len({str(one.message) for one in caught}) == 1
 
 
 def test_the_dotted_form_takes_a_function_of_slots(summary):

@@ -126,6 +126,7 @@ class Endless(IterableDataset):
     [
         (Endless(), "cannot be read by index"),
         (DataLoader(Noisy(*TEST), 2, sampler=WeightedRandomSampler([1, 2], 2)), "WeightedRandom"),
+        ([(torch.ones(n), 0) for n in (1, 2)], "cannot be stacked.*collate_fn"),
         (DataLoader([], 2), "no examples"),
         ((TEST[0], TEST[0][:3], TEST[1]), "arrays of one length"),
     ],

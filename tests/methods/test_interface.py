@@ -122,6 +122,27 @@ def test_kept_models_are_those_of_local_training():
     for name in ("client_accuracy_mean", "client_loss_max", "client_accuracy_pooled"):
         assert read_column(result, name) == pytest.approx(read_column(builtin, name), abs=1e-13)
     assert result.ledger.uplink_bytes == result.ledger.downlink_bytes == 0
+    assert result.model is None
+
+
+def test_a_kept_model_keeps_its_attributes():
+    class Counting(nn.Linear):
+        def __init__(self):
+            super().__init__(5, 3)
+            self.calls, self._calls, self._total = 0, 0, torch.zeros(())
+
+        def forward(self, x):
+            self.calls, self._calls = self.calls + 1, self._calls + 1
+            self._total += 1
+            return super().forward(x)
+
+    class Keeping(Method):
+        keeps_models = True
+
+    result = run(Keeping(period=2), Counting())
+    model = result.client_model(3)
+    assert (model.calls, model._calls, model._total) == (6, 6, 6)
+    assert result.model.calls == 0
 
 
 def test_clients_with_different_architectures_need_no_global_model():

@@ -64,6 +64,7 @@ def draw_twice(self, client, message):
         ({"train": lambda s, c, m: c.log(size=torch.ones(2))}, "train.*size .* one number"),
         ({"train": lambda s, c, m: c.log(test_accuracy=1)}, "train.*'test_accuracy'"),
         ({"train": lambda s, c, m: c.public[0].zero_()}, "train, client 0.*public data.*clone"),
+        ({"train": lambda s, c: None}, r"train must take \(self, client, message\)"),
         ({"train": draw_twice}, "train, client 0, round 1: these batches are used up"),
         ({"evaluate": lambda s, model, batches: 0.5}, "evaluate, round 1: it returned 0.5"),
         ({"keeps_models": True, "train": grow_model}, "train.*3.weight of client.model was added"),

@@ -134,7 +134,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     """Return the result of a run that ends with this progress."""
     state: MethodState = progress.state  # type: ignore[assignment]
     server_state = server.load(state.server)
-    model, server_state = deepcopy((server.model, server_state))
+    model, server_state = deepcopy((server.model if server.is_used() else None, server_state))
     params = sim.like if model is None else _flatten(model.eval(), sim.like)
     seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
     unused: Any = None
