@@ -62,9 +62,9 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
     return _predict_sets(sim, sets, places, models)
 
 
-def name_clients(clients: Clients) -> Sequence[str]:
+def name_clients(clients: Clients) -> list[str]:
     """Return the names of the clients in the stored predictions."""
-    return clients.names or [f"client {k}" for k in range(len(clients))]
+    return [*(clients.names or (f"client {k}" for k in range(len(clients))))]
 
 
 @torch.no_grad()
