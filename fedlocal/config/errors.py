@@ -3,11 +3,13 @@
 An error in the user's code is reported with its file and line.
 """
 
+import os
 import sysconfig
 import traceback
 from collections.abc import Sequence
+from difflib import get_close_matches
 from pathlib import Path
-from re import sub
+from re import match, sub
 from typing import Any
 
 from hydra.errors import (
@@ -21,6 +23,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 
 from fedlocal._compat.package_shadowing import users_own, with_full_names
+from fedlocal.config.arguments import OF_SEVERAL
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.users_names import OWN
 from fedlocal.config.usual_names import hint_for
@@ -33,6 +36,10 @@ OURS = ("fedlocal.", "strategies.", "partitions.")
 ROOT = Path(__file__).parents[2]
 OUR_FOLDERS = tuple(f"{ROOT / name}/" for name in ("fedlocal", "strategies", "partitions"))
 LIBRARIES = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")}, "<frozen")
+# A message lists the options of a group only up to this number.
+MOST_LISTED = 50
+# Hydra's messages about a sweep without `-m`.
+_SWEEP = r"Ambiguous value for argument '(.*)'\n|Sweep parameters '(.*)' requires --multirun"
 
 
 class ConfigError(Exception):
@@ -61,6 +68,8 @@ def _message(error: BaseException) -> str:
         return _unknown_option(error.missing_cfg_file, list(error.options))
     if isinstance(error, OverrideParseException):
         return _malformed(error)
+    if isinstance(error, HydraException) and (sweep := match(_SWEEP, str(error))):
+        return _explain_sweep(sweep[1] or sweep[2], is_list=bool(sweep[1]))
     for one in (error, cause):
         if isinstance(one, ConfigAttributeError | ConfigKeyError):
             return _unknown_key(one)
@@ -83,9 +92,52 @@ def _unknown_option(given: str, options: list[str]) -> str:
             f"there is no {group}={option}; for {folder} add"
             f" 'hydra.searchpath=[file://{folder.parts[0]}]'"
         )
+    if usage := _explain_module(group, option.removesuffix(".py"), options):
+        return f"there is no {group}={option}; {usage}"
+    near = _suggest_option(option, options)
+    listed = f"one of {', '.join(options)}"
+    if len(options) > MOST_LISTED:
+        listed = f"fedlocal --help lists all {len(options)} options"
+    return f"there is no {group}={option}{near}; {listed}"
+
+
+def _explain_module(group: str, module: str, options: list[str]) -> str:
+    """Return how to choose an object of a module in the working directory; "" if there is none."""
+    files = [file for file in (f"{module}.py", f"{module}/__init__.py") if os.path.isfile(file)]
+    if not files or not module.isidentifier() or "own" not in options:
+        return ""
+    if group == "strategy":
+        return (
+            f"for your method in {files[0]} write strategy={module}.NAME, where NAME is a subclass"
+            " of fedlocal.Method or a function that returns a Strategy"
+        )
+    target = "metrics.own" if group == "metrics" else group
     return (
-        f"there is no {group}={option}{did_you_mean(option, options)}; one of {', '.join(options)}"
+        f"for a function or class in {files[0]} write {group}=own {target}._target_={module}.NAME"
     )
+
+
+def _suggest_option(option: str, options: list[str]) -> str:
+    """Return the nearest option in brackets, whatever its case and hyphens; "" if none is near.
+
+    >>> _suggest_option("VRL-SGD", ["local_sgd", "vrl_sgd"]), _suggest_option("ldawa", ["diana"])
+    (' (did you mean vrl_sgd?)', '')
+    """
+    plain = {sub(r"[-_ ]", "", one.lower()): one for one in options}
+    near = get_close_matches(sub(r"[-_ ]", "", option.lower()), plain, n=1, cutoff=0.65)
+    return suggest([plain[one] for one in near])
+
+
+def _explain_sweep(override: str, is_list: bool) -> str:
+    """Return the message for an override with several values in a command without `-m`."""
+    key, _, value = override.partition("=")
+    line = f"{override} has several values; add -m for a sweep with one run per value"
+    if not is_list or (key in top_level()[1] and key not in OF_SEVERAL):
+        return line
+    if match(r"\d+,\d+$", value) and key.endswith("lr"):
+        return f"{line}, or write the number as {key}={value.replace(',', '.')}"
+    text = "" if key in OF_SEVERAL else f", or '{key}=\"{value}\"' for a text"
+    return f"{line}, or write '{key}=[{value}]' for a list{text}"
 
 
 def _malformed(error: OverrideParseException) -> str:

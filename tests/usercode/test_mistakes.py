@@ -631,7 +631,7 @@ MISTAKES = {
         python=python(strategy={}),
     ),
     "strategy: misspelt": Mistake(
-        "there is no strategy=fedavgg (did you mean fedavg?); one of ad_psgd, …",
+        "there is no strategy=fedavgg (did you mean fedavg?); fedlocal --help lists all …",
         command=command("strategy=fedavgg"),
     ),
     "strategy: other arguments": Mistake(
@@ -680,7 +680,8 @@ MISTAKES = {
         python=lambda: local_sgd(True, 2),
     ),
     "strategy: a comma in a number": Mistake(
-        "Ambiguous value for argument 'lr=0,1'; 1. To use it as a list, use key=[value1,value2]…",
+        "lr=0,1 has several values; add -m for a sweep with one run per value, or write the number"
+        " as lr=0.1",
         command=command("lr=0,1"),
     ),
     "partition: alpha at the top level": Mistake(
