@@ -18,11 +18,11 @@ from strategies.vrl_sgd import DriftCorrection, vrl_sgd
 @pytest.mark.parametrize(
     ("slot", "piece", "reason"),
     [
-        ("outer", SlowMomentum(), "the next anchor is the weighted mean"),
-        ("outer", OuterSGD(lr=0.5), "the next anchor is the weighted mean"),
-        ("outer", OuterSGD(momentum=0.9), "the next anchor is the weighted mean"),
-        ("downlink", ErrorFeedback(TopK(0.1)), "every client receives the anchor exactly"),
-        ("downlink", QSGD(4), "every client receives the anchor exactly"),
+        ("outer", SlowMomentum(), "the next global model is the weighted mean"),
+        ("outer", OuterSGD(lr=0.5), "the next global model is the weighted mean"),
+        ("outer", OuterSGD(momentum=0.9), "the next global model is the weighted mean"),
+        ("downlink", ErrorFeedback(TopK(0.1)), "every client receives the global model exactly"),
+        ("downlink", QSGD(4), "every client receives the global model exactly"),
         ("period", Epochs(1), "all clients take the same number of local steps"),
     ],
 )
@@ -55,7 +55,7 @@ def test_a_piece_that_says_nothing_is_not_trusted_with_more_than_it_needs():
         replace(d_pasgd(0.1, 5), correction=Silent())
     with pytest.raises(ValueError, match=r"Silent.*needs: a round begins when"):
         replace(plain, correction=Silent(), timing=Timing.ASYNCHRONOUS)
-    with pytest.raises(ValueError, match=r"needs: the next anchor.*outer=Mute"):
+    with pytest.raises(ValueError, match=r"needs: the next global model.*outer=Mute"):
         replace(vrl_sgd(0.1, 5), outer=Mute())
     assert replace(plain, correction=Silent(), outer=Mute()).outer == Mute()
 

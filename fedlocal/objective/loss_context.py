@@ -99,7 +99,11 @@ class ForwardPass(NamedTuple):
 
 
 class OtherModel:
-    """A model that is not being trained; it runs on the same batch once, on first access."""
+    """A model that is not being trained; it runs on the same batch once, on first access.
+
+    Attributes:
+        parameters: The model's values of the trained parameters, by name.
+    """
 
     def __init__(self, parameters: dict[str, Tensor], run: Callable[[], ForwardPass]) -> None:
         """Store the trained parameters by name, and a function that runs the forward pass."""
@@ -120,9 +124,24 @@ class OtherModel:
 
 
 class LossContext:
-    """Client state that a loss can read during a local step.
+    """The features, models and label counts that a loss can read during a local step.
 
-    Models other than the one in training process the batch without gradients.
+    A loss receives the context if its third argument is required and named `context`, or is
+    annotated as `LossContext`. In evaluations the argument is None. The run builds the context, so
+    you do not call the constructor.
+
+    `features` and `parameters` belong to the model in training, and have gradients. `received` and
+    `previous` process the same batch without gradients, once per step and only if the loss reads
+    them. The context does not contain the batch's inputs, the client's id or the round.
+
+    Attributes:
+        parameters: Trained parameters of the model by name, as in `named_parameters()`.
+
+    >>> def distill(output, target, context):
+    ...     loss = F.cross_entropy(output, target)
+    ...     if context is None:
+    ...         return loss
+    ...     return loss + F.mse_loss(output, context.received.output)
     """
 
     def __init__(
@@ -133,30 +152,31 @@ class LossContext:
         known: ClientContext,
         other: Callable[[Tensor], OtherModel],
     ) -> None:
-        """Build the context of one local step.
-
-        Args:
-            own: Forward pass of the model that is trained.
-            parameters: Its trained parameters by name.
-            target: Targets of the batch, [B, ...].
-            known: Tensors of the client.
-            other: Returns another model, from its shared parameters [P].
-        """
+        # `own` is the forward pass of the model in training, and `other` returns another model from
+        # its shared parameters [P].
         self.parameters = parameters
         self._own, self._target, self._known, self._other = own, target, known, other
 
     def features(self, layer: str | None = None) -> Tensor:
-        """Return the output of a layer, [B, ...]; by default the input of the last layer."""
+        """Return the output of a layer of the model in training, [B, ...].
+
+        Args:
+            layer: Name of the layer, as in `named_modules()`. None selects the input of the last
+                layer that has parameters.
+
+        Raises:
+            ValueError: The model has no such layer, or its output is no tensor or was overwritten.
+        """
         return self._own.features(layer)
 
     @cached_property
     def received(self) -> OtherModel:
-        """The model that the client received in this round."""
+        """The global model that the client received in this round, applied to the batch."""
         return self._other(self._known.received)
 
     @cached_property
     def previous(self) -> OtherModel:
-        """The model that the client's last round ended with.
+        """The model that the client's last round ended with; at first, the initial model.
 
         Raises:
             ValueError: The loss has set `reads_previous = False`.

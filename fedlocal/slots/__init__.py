@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fedlocal.slots.reads_sums import ReadsSums
     from fedlocal.slots.sampling import Sampling
     from fedlocal.slots.strategy import Strategy
+    from fedlocal.vectors.trees import ParamSpec
 
 __all__ = [
     "Companion",
@@ -42,6 +43,7 @@ __all__ = [
     "Mixing",
     "OptionalField",
     "OuterOptimiser",
+    "ParamSpec",
     "Period",
     "Rate",
     "ReadsSums",
@@ -66,6 +68,7 @@ HOMES = {
     "Mixing": "mixing.base",
     "OptionalField": "compress.base",
     "OuterOptimiser": "outer.base",
+    "ParamSpec": "component",
     "Period": "period.base",
     "Rate": "inner.base",
     "ReadsSums": "reads_sums",

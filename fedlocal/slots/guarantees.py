@@ -10,9 +10,41 @@ from fedlocal.vectors.trees import Tree
 
 
 class Guarantee(Enum):
-    """A property that a component may require; the value is its text in error messages.
+    """A property of a run that a component may need in order to be correct.
 
-    In these texts "anchor" is the global model, and "the mixing" is the aggregation rule.
+    A component lists the guarantees that it needs in `requires`, and those that it violates in
+    `breaks`. A strategy or a run that has a guarantee on both sides is refused. The base classes of
+    the slots have cautious defaults, which a subclass replaces with a class attribute:
+    `requires = frozenset()` needs nothing, and `requires = frozenset({Guarantee.BARRIER})` needs
+    only synchronous rounds.
+
+    Attributes:
+        PLAIN_MEAN: The next global model is the weighted mean of the clients' models. Robust
+            aggregation, server momentum and a server learning rate other than 1 break it.
+        FRESH_PUBLIC_COPY: The server's copy of a client's model starts every round at the broadcast
+            model, so an update is the change from that model. Rules that keep the copies between
+            rounds break it.
+        LOSSLESS_UPLINK: The server receives every update exactly. A lossy `uplink` breaks it.
+        LOSSLESS_DOWNLINK: Every client receives the global model exactly. A lossy `downlink` breaks
+            it.
+        EQUAL_STEPS: All clients take the same number of local steps in a round.
+        FULL_PARTICIPATION: Every client takes part in every round. `participation` below 1, client
+            dropout and asynchronous timing break it.
+        AVERAGING_SERVER: A server averages the models of clients that all start from its global
+            model. Gossip and local-only training break it.
+        BARRIER: A round begins when the previous round has finished. Asynchronous timing breaks it.
+        EQUAL_WEIGHTS: All clients have the same weight in the mean. Weights by example count break
+            it.
+        LINEAR_STEPS: Each local step is a known multiple of its direction, as in SGD. Adaptive
+            optimizers such as Adam break it.
+        EQUAL_BUFFERS: The buffers of the client optimizer, such as momentum, are equal on all
+            clients when a round begins (`buffers=reset` or `average`).
+        FRESH_BUFFERS: The buffers of the client optimizer begin every round at zero
+            (`buffers=reset`).
+        HONEST_REPORTS: What a single client reports, such as its loss, is true. Robust aggregation
+            rules break it, because they assume Byzantine clients.
+        SCREENED_UPDATES: Every component reads the same updates as the aggregation rule, so an
+            update that a robust rule rejects affects no other component.
     """
 
     # Do not reword the values: pickles and the fingerprints of users' components contain them.

@@ -13,6 +13,7 @@ from fedlocal.slots.adapters.base import Adapters
 from fedlocal.slots.companion.base import Companion
 from fedlocal.slots.component import Component
 from fedlocal.slots.compress.base import Compressor, Field, Identity
+from fedlocal.slots.conflicts import advise_on_defaults, describe_guarantee
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.example_weights import check_example_weights
 from fedlocal.slots.custom_checks import record_weights, warn_of_unused_methods
@@ -83,14 +84,16 @@ class Strategy:
         for slot, component in self.components():
             for broken in sorted(component.requires & self.timing.breaks, key=str):
                 raise ValueError(
-                    f"{slot}={component} needs: {broken.value}; timing={self.timing.value}"
-                    " breaks that. Change one of the two"
+                    f"{slot}={component} needs: {describe_guarantee(broken)};"
+                    f" timing={self.timing.value} breaks that. Choose another {slot} or another"
+                    f" timing{advise_on_defaults(broken, component, None)}"
                 )
             for other_slot, other in self.components():
                 for broken in sorted(component.requires & self._breaks(other_slot, other), key=str):
                     raise ValueError(
-                        f"{slot}={component} needs: {broken.value}; {other_slot}={other}"
-                        " breaks that. Change one of the two"
+                        f"{slot}={component} needs: {describe_guarantee(broken)};"
+                        f" {other_slot}={other} breaks that. Choose another {slot} or another"
+                        f" {other_slot}{advise_on_defaults(broken, component, other)}"
                     )
 
     def components(self) -> Iterator[tuple[str, Component]]:
@@ -188,8 +191,9 @@ class Strategy:
                 log.warning("%s=%s", slot, line)
             for other_slot, other in self.components():
                 if doubts := component.requires & ours(other).unstated:
+                    needed = "; ".join(sorted(map(describe_guarantee, doubts)))
                     warnings.warn(
-                        f"{slot}={component} needs: {'; '.join(sorted(d.value for d in doubts))};"
+                        f"{slot}={component} needs: {needed};"
                         f" {other_slot}={other} does not say whether that holds: {_mend(doubts)}",
                         stacklevel=4,
                     )

@@ -42,7 +42,7 @@ def test_a_sweep_and_a_star_do_not(cli):
         (("strategy.graph=[[0.5,0.5],[0.5,0.5]]",), ("2 x 2", "there are 4")),
         (("strategy.graph=erdos_renyi:0.5:1:directed",), ("every row of W must sum to 1", "sgp")),
         (("participation=0.5",), ("every client takes part",)),
-        (("downlink=qsgd",), ("every client receives the anchor exactly",)),
+        (("downlink=qsgd",), ("every client receives the global model exactly",)),
         (("strategy.order=foo",), ("adapt_then_combine or combine_then_adapt, got 'foo'",)),
     ],
 )

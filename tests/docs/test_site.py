@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
+from fedlocal.slots import Guarantee
 from tests.strategies_in_conf import CONF, NAMES
 
 pytestmark = pytest.mark.integration
@@ -100,6 +101,7 @@ def pages(site) -> dict[Path, Page]:
         ("reference/simulate.html", "fedlocal.Result"),
         ("reference/strategy.html", "fedlocal.Strategy"),
         ("reference/pieces.html", "fedlocal.slots.Correction.end"),
+        ("reference/pieces.html", "fedlocal.slots.ParamSpec.named"),
         ("reference/server.html", "fedlocal.slots.outer.OuterSGD"),
         ("reference/compress.html", "fedlocal.slots.compress.TopK"),
         ("reference/mixing.html", "fedlocal.slots.mixing.spectral_gap"),
@@ -151,6 +153,11 @@ def test_no_page_of_the_reference_is_large(site):
 
 def test_arguments_from_an_internal_base_class_are_shown(site):
     assert "From the base class" in (site / "reference/privacy.html").read_text()
+
+
+def test_every_guarantee_is_explained(site):
+    page = (site / "reference/pieces.html").read_text()
+    assert [one.name for one in Guarantee if f">{one.name}<" not in page] == []
 
 
 def test_every_partition_is_in_the_reference(site, pages):

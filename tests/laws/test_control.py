@@ -350,7 +350,7 @@ CONTROLLED = {
 
 @pytest.mark.parametrize("name", CONTROLLED)
 def test_clients_that_start_from_models_of_their_own_are_refused(name):
-    with pytest.raises(ValueError, match="start from its anchor"):
+    with pytest.raises(ValueError, match="start from its global model"):
         replace(CONTROLLED[name], mixing=ElasticAveraging(0.1))
 
 

@@ -167,7 +167,7 @@ def test_overlapped_rounds_take_the_longer_and_others_the_sum(
 
 @pytest.mark.parametrize("make", [overlap_local_sgd, cocod_sgd])
 def test_a_lossy_downlink_is_refused(make):
-    with pytest.raises(ValueError, match="every client receives the anchor exactly"):
+    with pytest.raises(ValueError, match="every client receives the global model exactly"):
         replace(make(0.1, 4), downlink=TopK(0.1))
 
 

@@ -146,5 +146,5 @@ def test_sampled_clients_are_refused():
 
 
 def test_a_lossy_downlink_is_refused():
-    with pytest.raises(ValueError, match="every client receives the anchor exactly"):
+    with pytest.raises(ValueError, match="every client receives the global model exactly"):
         replace(choco_sgd(0.1), downlink=QSGD(4))

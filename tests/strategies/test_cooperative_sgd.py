@@ -102,7 +102,7 @@ def test_columns_keep_the_mean_and_say_must_be_equal():
 
 def test_what_a_server_would_have_to_do_is_refused():
     base = cooperative_sgd(0.02, 2, "ring")
-    with pytest.raises(ValueError, match="every client receives the anchor exactly"):
+    with pytest.raises(ValueError, match="every client receives the global model exactly"):
         replace(base, downlink=TopK(0.5))
     with pytest.raises(ValueError, match="a server averages the models"):
         replace(base, outer=OuterSGD(lr=1.0, momentum=0.5))

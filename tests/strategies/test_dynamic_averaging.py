@@ -79,7 +79,7 @@ def test_what_is_lossy_is_refused():
     plain = dynamic_averaging(0.1, 4)
     with pytest.raises(ValueError, match="the server reads every upload exactly"):
         Strategy(plain.inner, plain.period, uplink=TopK(0.1), mixing=plain.mixing)
-    with pytest.raises(ValueError, match="every client receives the anchor exactly"):
+    with pytest.raises(ValueError, match="every client receives the global model exactly"):
         Strategy(plain.inner, plain.period, downlink=TopK(0.1), mixing=plain.mixing)
 
 

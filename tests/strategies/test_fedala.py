@@ -54,5 +54,5 @@ def test_without_steps_of_the_weights_it_is_fedavg():
 
 
 def test_methods_that_need_clients_at_the_anchor_refuse_it():
-    with pytest.raises(ValueError, match="clients that start from its anchor"):
+    with pytest.raises(ValueError, match="clients that all start from its global model"):
         replace(fedala(weights="uniform"), correction=ControlVariates())

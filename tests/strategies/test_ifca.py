@@ -127,7 +127,7 @@ def test_what_does_not_fit_is_refused():
     with pytest.raises(ValueError, match=r"clusters=5 is more than the 4 clients"):
         simulate(GROUPS, ifca(clusters=5, spread=0.1), 1)
     with pytest.raises(
-        ValueError, match=r"averages the models of clients that start from its anchor"
+        ValueError, match=r"averages the models of clients that all start from its global model"
     ):
         replace(scaffold(), mixing=ClusterMeans())
     with pytest.raises(ValueError, match="is part of this method"):

@@ -20,6 +20,7 @@ from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.ledger import REGION_BYTES
 from fedlocal.rounds.metrics import OF_ROUNDS, columns_of
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.conflicts import describe_guarantee
 from fedlocal.utils.stable_repr import get_stored_name
 
 ORDER = (
@@ -122,7 +123,7 @@ def _check_own(sim: Simulation, extension: Extension) -> None:
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(
-                f"{slot}={component} needs: {broken.value}; {name} may break that. Use another"
-                " method, or, if the extension keeps this guarantee, set breaks = frozenset() in"
-                " its class"
+                f"{slot}={component} needs: {describe_guarantee(broken)}; {name} may break that."
+                " Use another method, or, if the extension keeps this guarantee, set"
+                " breaks = frozenset() in its class"
             )

@@ -40,9 +40,10 @@ class Correction(Component):
     def learns(self) -> bool:
         """Whether the correction is estimated from earlier rounds, as control variates are.
 
-        A `Chain` allows only one such correction. Override this property in a correction that
-        defines one of the end-of-round methods but corrects nothing that another correction might
-        also correct.
+        A `Chain` allows only one such correction, because two of them would both compensate the
+        same client drift. The default is true if the class defines `end`, `combine` or
+        `combine_gradients`. Set `learns = False` if your class uses these hooks for something other
+        than estimating the drift, such as collecting statistics.
         """
         ends = ("end", "combine", "combine_gradients")
         return any(getattr(type(self), name) is not getattr(Correction, name) for name in ends)
