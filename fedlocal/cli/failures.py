@@ -3,7 +3,6 @@
 import logging
 import shutil
 import sys
-import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,10 +10,12 @@ from typing import Any
 
 from hydra.types import RunMode
 
+from fedlocal.cli.tracebacks import print_traceback
 from fedlocal.config.errors import ConfigError, one_line
 from fedlocal.jobs.job_names import own_settings
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.run_layout import ERROR, FAILED, HYDRA_RECORDS, SUMMARY, SWEEP
 
@@ -45,20 +46,24 @@ def end_job(conf: Any, error: Exception) -> int:
         error: What ended it.
     """
     code, reason = 1, str(error)
+    # A note of several lines is the traceback of another process.
+    notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
     # Other jobs need it, and in a search it may be empty.
     sweep = Path(conf.sweep.dir) if conf.mode == RunMode.MULTIRUN else None
     if is_out_of_memory(error):
         remove_unused(Path(conf.runtime.output_dir), sweep)
         # Before the rounds nothing else is large.
         large = ["the data, the model or the graph of the clients is too large"]
-        advice = getattr(error, "__notes__", large)[0]
-        reason = f"not enough memory: {one_line(error)}; {advice}"
+        reason = "; ".join([f"not enough memory: {one_line(error)}", *(notes or large)])
     elif isinstance(error, ConfigError):
         remove_unused(Path(conf.runtime.output_dir), sweep)
         code, reason = 2, one_line(error)
+    elif isinstance(error, HookError):
+        code, reason = 2, one_line(error)
+        _note(Path(conf.runtime.output_dir), reason)
     elif not isinstance(error, Diverged):
-        traceback.print_exception(error)
-        reason = f"{type(error).__name__}: {one_line(error)}"
+        print_traceback(error)
+        reason = "; ".join([f"{type(error).__name__}: {one_line(error)}", *notes])
         if conf.mode != RunMode.MULTIRUN:
             _note(Path(conf.runtime.output_dir), reason)
             return code

@@ -49,7 +49,8 @@ SEARCH = "hydra_plugins.hydra_optuna_sweeper._impl"
 def main() -> None:
     """Run the command; exit with code 2 and one line for user errors, 1 and a traceback for bugs.
 
-    A single run that diverges ends with code 1 and one line.
+    The traceback of an exception in the user's code has only the user's frames. A single run that
+    diverges ends with code 1 and one line.
     In a sweep the other jobs continue; the code of a bug takes precedence.
     """
     keep_outputs()

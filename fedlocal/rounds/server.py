@@ -20,6 +20,7 @@ from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.hook_error import HookError
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.shared_rows import SharedRows, distinct_rows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
@@ -223,7 +224,8 @@ def _step(
     updates, mixing = hooks.screen(state.mixing, updates, info)
     info = hooks.screen_info(info)
     received = updates.changes
-    move, mixing = mix(mixing, state.anchor, received, clients, info)
+    mixed = mix(mixing, state.anchor, received, clients, info)
+    move, mixing = _check_mixed(mixed, strategy, info)
     if move is None:
         return state._replace(mixing=mixing), ()
     move = move if info.scale == 1 else info.scale * move
@@ -244,6 +246,19 @@ def _step(
             buffers=weighted_mean(updates.buffers, info.weights),
         ),
         message,
+    )
+
+
+def _check_mixed(mixed: Any, strategy: Strategy, info: Round) -> tuple[Tensor | None, Tree]:
+    """Return the update and the state that `mix` returned; raise HookError for anything else."""
+    is_sequence = isinstance(mixed, tuple | list)
+    if is_sequence and len(mixed) == 2:
+        return mixed[0], mixed[1]
+    found = f"a {type(mixed).__name__}" + (f" of length {len(mixed)}" if is_sequence else "")
+    raise HookError(
+        f"{type(strategy.mixing).__name__}.mix returned {'None' if mixed is None else found} in"
+        f" round {info.round_index + 1}, but must return the change of the global model and the"
+        " next state; write `return update, state`, also if the rule keeps no state"
     )
 
 

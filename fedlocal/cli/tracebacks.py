@@ -1,0 +1,69 @@
+"""Print the traceback of a failed job: the user's frames, or all frames for a bug of fedlocal."""
+
+import os
+import sys
+from collections.abc import Iterator
+from itertools import dropwhile
+from pathlib import Path
+from traceback import FrameSummary, StackSummary, TracebackException
+
+from fedlocal.config.errors import LIBRARIES, OUR_FOLDERS
+from fedlocal.utils.checks import did_you_mean
+
+# Environment variable that keeps all frames.
+FULL = "FEDLOCAL_FULL_TRACEBACK"
+# Folders of packages that are installed outside the environment.
+_INSTALLED = {"site-packages", "dist-packages"}
+
+
+def print_traceback(error: BaseException) -> None:
+    """Print an exception with its notes, and the exceptions that led to it.
+
+    If it passed through the user's code, each traceback begins at the user's first frame and omits
+    fedlocal's frames.
+    """
+    report = TracebackException.from_exception(error)
+    is_short = _has_user_frames(report) and os.environ.get(FULL, "0") in ("", "0")
+    for part in _walk_chain(report) if is_short else ():
+        part.stack = _select_frames(part.stack)
+    lines = [*report.format()]
+    if is_short:
+        lines += _list_attributes(error)
+        lines.append(f"(fedlocal's own frames are hidden; {FULL}=1 shows them)\n")
+    print("".join(lines), end="", file=sys.stderr)
+
+
+def _has_user_frames(report: TracebackException) -> bool:
+    """Return whether an exception, or one that it was raised from, passed through user code."""
+    cause = report.__cause__
+    return any(map(_is_users, report.stack)) or (cause is not None and _has_user_frames(cause))
+
+
+def _walk_chain(report: TracebackException) -> Iterator[TracebackException]:
+    yield report
+    for earlier in filter(None, (report.__cause__, report.__context__)):
+        yield from _walk_chain(earlier)
+
+
+def _select_frames(stack: StackSummary) -> StackSummary:
+    frames = dropwhile(lambda frame: not _is_users(frame), stack)
+    return StackSummary(frame for frame in frames if not frame.filename.startswith(OUR_FOLDERS))
+
+
+def _is_users(frame: FrameSummary) -> bool:
+    # Generated code and compiled extensions have names such as <string> and lib.pyx.
+    file = Path(frame.filename)
+    is_library = frame.filename.startswith(LIBRARIES) or bool(_INSTALLED & {*file.parts})
+    return file.is_absolute() and not is_library and not frame.filename.startswith(OUR_FOLDERS)
+
+
+def _list_attributes(error: BaseException) -> list[str]:
+    """Return a line with the fields of our tuple, such as `View`, if it lacks an attribute."""
+    if not isinstance(error, AttributeError):
+        return []
+    kind = type(error.obj)
+    fields = getattr(kind, "_fields", ())
+    if not fields or not kind.__module__.startswith("fedlocal."):
+        return []
+    near = did_you_mean(error.name or "", fields)
+    return [f"The attributes of this object are {', '.join(fields)}{near}\n"]
