@@ -93,7 +93,7 @@ def main(arguments: list[str] | None = None) -> None:
             *(options.heat, options.metric, options.target, clock),
             *(options.best, options.by, options.label, options.compare),
         )
-        report = report_on(runs, chosen)
+        report = report_on(runs, chosen, options.percent)
         # They may explain why a comparison is refused.
         _tell([*notes, *report.notes])
         paper = build_paper_tables(report, options.columns, options.across, options.against)
@@ -197,9 +197,16 @@ def _parser() -> argparse.ArgumentParser:
         "--label", action="append", default=[], metavar="NAME=TEXT",
         help="print a value, a setting or a metric as this text; may be given several times",
     )  # fmt: skip
+    parser.add_argument(
+        "--percent",
+        action="store_true",
+        help="show accuracies and similar fractions in percent; .csv files and --target keep"
+        " fractions",
+    )
     figure = parser.add_argument_group(
         "figure for a paper",
-        "Colors distinguish methods; line styles and panels distinguish the other settings.",
+        "Colors and markers distinguish methods; line styles and panels distinguish the other"
+        " settings. The command prints the text for the figure's caption.",
     )
     figure.add_argument(
         "--figure",

@@ -1,5 +1,6 @@
 """Format names and numbers for a paper."""
 
+import re
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,7 +9,9 @@ from math import floor, isfinite, isnan, log10
 
 from fedlocal._compat.package_shadowing import HOME
 from fedlocal.report.analysis.series import COSTS, METRICS, REGION_COSTS
+from fedlocal.report.method_names import STRATEGY, TARGET, OwnMethods
 from fedlocal.report.overrides import NAME, labels, short_names
+from fedlocal.report.runs import Group
 from fedlocal.utils.checks import did_you_mean
 
 WORDS = (
@@ -23,6 +26,12 @@ WORDS = (
         "auc": "AUC",
         "brier": "Brier score",
     }
+)
+# Metrics that `--percent` converts; a column that ends in _n counts clients.
+FRACTIONS = re.compile(
+    r"((best|test|validation|train|local|client)_(\w+_)?(accuracy|top_k|f1)"
+    r"|accuracy|attack_success|sensitivity|specificity)"
+    r"(_(mean|std|min|max|pooled|p\d+|worst10|best10))*"
 )
 # Last parts of keys that mislead by themselves.
 VAGUE = ("seed", "clients")
@@ -44,13 +53,17 @@ NOISE = 1e-9
 
 @dataclass(frozen=True)
 class Names:
-    """Display names: those of `--label`, or else the methods' spelling in their papers.
+    """Display names and units: those of `--label`, or else the methods' spelling in their papers.
 
     Attributes:
         chosen: Text for a value of any setting, for a key, or for a metric.
+        own: The user's methods.
+        percent: Whether accuracies and similar fractions are shown in percent.
     """
 
     chosen: Mapping[str, str] = field(default_factory=dict)
+    own: OwnMethods = field(default_factory=lambda: OwnMethods({}, {}))
+    percent: bool = False
 
     @classmethod
     def of(cls, arguments: Sequence[str], allowed: Iterable[str]) -> "Names":
@@ -72,11 +85,17 @@ class Names:
 
     def value(self, key: str, text: str) -> str:
         """Return the value of a setting."""
-        return self.chosen.get(text) or (spellings().get(text, text) if key == "strategy" else text)
+        if text in self.chosen or key not in (STRATEGY, TARGET):
+            return self.chosen.get(text, text)
+        path = self.own.find_path(text)
+        if (name := self.own.names.get(path)) is None:
+            return spellings().get(text, text)
+        return self.chosen.get(path) or self.chosen.get(name, name)
 
     def keys(self, keys: Sequence[str]) -> dict[str, str]:
         """Return the name of each of some settings."""
-        short = short_names([*keys]) | {"strategy": "method"}
+        is_method = self.own.names and STRATEGY not in keys
+        short = short_names([*keys]) | {TARGET if is_method else STRATEGY: "method"}
         short |= {key: key for key in keys if short[key] in VAGUE}
         return {
             key: self.chosen.get(key) or self.chosen.get(short[key], short[key]) for key in keys
@@ -86,14 +105,26 @@ class Names:
         """Return the name of a metric or a cost."""
         return self.chosen.get(key) or name_of(key)
 
+    def factor(self, metric: str) -> int:
+        """Return the factor from the stored values of a metric to the displayed ones."""
+        return 100 if self.percent and FRACTIONS.fullmatch(metric) else 1
+
+    def add_unit(self, metric: str, label: str) -> str:
+        """Return the label of a metric, marked if the metric is shown in percent."""
+        return label if self.factor(metric) == 1 else f"{label} (%)"
+
+    def format_level(self, metric: str, level: float) -> str:
+        """Return a value of a metric for a heading, such as "0.9" or "90%"."""
+        return f"{level:g}" if self.factor(metric) == 1 else f"{100 * level:g}%"
+
     def title(self, row: Mapping[str, str], keys: Sequence[str], empty: str = "none") -> str:
         """Return some settings with their names; `empty` stands for no value, and "" skips it.
 
         >>> Names().title({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
         'alpha = 1'
         """
-        if (named := self.by_variant({key: row[key] for key in keys})) is not None:
-            row, keys = named, [key for key in keys if key != VARIANT]
+        (row,) = self.merge_method_keys([{key: row[key] for key in keys}])
+        keys = [*row]
         heads = self._heads(keys)
         return ", ".join(
             heads[key] + self.value(key, row[key] or empty) for key in keys if row[key] or empty
@@ -101,21 +132,35 @@ class Names:
 
     def labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
         """Return a label for each row; see `fedlocal.report.overrides.labels`."""
-        rows = [self.by_variant(row) or row for row in rows]
+        rows = self.merge_method_keys(rows)
         keys = sorted(rows[0], key=lambda key: key != "strategy")
         spelled = [{key: self.value(key, row[key]) for key in keys} for row in rows]
         varied = [key for key in keys if len({row[key] for row in rows}) > 1]
         return [one.replace("  ", ", ") for one in labels(spelled, self._heads(varied))]
 
-    def by_variant(self, row: Mapping[str, str]) -> dict[str, str] | None:
-        """Return settings with the name of the method's variant; None if they name no variant."""
+    def merge_method_keys(self, rows: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
+        """Return settings whose `strategy` names a variant or a user's method by itself.
+
+        The keys that it then implies are emptied, and dropped if that leaves them without a value.
+        """
+        merged = [self.own.absorb_keys(self._name_variant(row)) for row in rows]
+        before, after = ({k for row in some for k in row if row[k]} for some in (rows, merged))
+        return [{key: row[key] for key in row if key not in before - after} for row in merged]
+
+    def merge_groups(self, groups: Sequence[Group]) -> list[Group]:
+        """Return groups with the settings of `merge_method_keys`; several get display labels."""
+        rows = self.merge_method_keys([group.settings for group in groups])
+        texts = self.labels(rows) if len(groups) > 1 else [group.label for group in groups]
+        return [*map(Group, texts, rows, (group.runs for group in groups))]
+
+    def _name_variant(self, row: Mapping[str, str]) -> Mapping[str, str]:
         given = row.get("strategy", ""), row.get(VARIANT, "")
         if given not in VARIANTS or self.chosen.keys() & {*given}:
-            return None
+            return row
         return {**row, "strategy": VARIANTS[given], VARIANT: ""}
 
     def _heads(self, keys: Sequence[str]) -> dict[str, str]:
-        plain = NAME, "strategy", "client"
+        plain = NAME, STRATEGY, "client", *[TARGET] * bool(self.own.names)
         return {key: "" if key in plain else f"{name} = " for key, name in self.keys(keys).items()}
 
 

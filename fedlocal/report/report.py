@@ -1,7 +1,7 @@
 """Contents of a report on finished runs, before they are drawn or written."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -26,8 +26,9 @@ from fedlocal.report.analysis.target import (
 from fedlocal.report.analysis.tuning import Tuned, select_best_values
 from fedlocal.report.figures.heat_maps import default_metric, heat_keys, size_problem
 from fedlocal.report.figures.lines import USUAL, Design
+from fedlocal.report.method_names import find_own_methods
 from fedlocal.report.overrides import flat_text, resolved_value, with_method_keys
-from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.printing import Names, spellings
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import (
     choice_notes,
@@ -108,6 +109,11 @@ class Report:
         return repeat_shared_groups(self.groups)
 
     @cached_property
+    def heat_groups(self) -> list[Group]:
+        """The groups of the heat maps, in which `strategy` alone names a method if it can."""
+        return _select_heat_groups(self.groups, self.design.names, self.heat)
+
+    @cached_property
     def published(self) -> list[Comparison]:
         """The groups with the published results that their recipes state."""
         return comparisons_of(self.groups)
@@ -118,8 +124,8 @@ class Report:
         return choice_notes(self.runs)
 
 
-def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
-    """Make the report.
+def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
+    """Make the report; with `percent` it displays accuracies and similar fractions in percent.
 
     Raises:
         ValueError: An option does not fit the runs; names the values that would.
@@ -132,7 +138,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
     uncapped, on_caps = without_caps(runs)
     groups = groups_of(uncapped)
     notes = notes + more + on_schedules + on_caps + repeat_notes(groups)
-    names = Names.of(options.labels, _nameable(groups)) if options.labels else PLAIN
+    names = replace(_read_labels(options.labels, groups), percent=percent)
     tuned = select_best_values(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups, notes = tuned.groups, notes + tuned.notes
@@ -140,8 +146,9 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
     notes += schedule_notes(
         rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
     )
-    heat = heat_keys(groups, options.heat)
-    if heat is not None and (reason := size_problem(groups, heat, options.heat is None)):
+    heat = heat_keys(groups if options.heat else names.merge_groups(groups), options.heat)
+    mapped = _select_heat_groups(groups, names, heat)
+    if heat is not None and (reason := size_problem(mapped, heat, options.heat is None)):
         if options.heat is not None:
             raise ValueError(reason)
         heat, notes = None, [*notes, reason]
@@ -163,6 +170,24 @@ def report_on(runs: list[FinishedRun], options: ReportOptions) -> Report:
         Design(names=names, compared=compared),
         tuned,
     )
+
+
+def _select_heat_groups(
+    groups: list[Group], names: Names, keys: tuple[str, str] | None
+) -> list[Group]:
+    """Return the groups of `Names.merge_groups`, unless they lose a key of the heat maps."""
+    merged = names.merge_groups(groups)
+    pairs = [*zip(merged, groups, strict=True)]
+    changed = (key for key in keys or () if key != "strategy")
+    if any(one.settings.get(key) != old.settings[key] for key in changed for one, old in pairs):
+        return groups
+    return merged
+
+
+def _read_labels(arguments: Sequence[str], groups: list[Group]) -> Names:
+    own = find_own_methods([run for group in groups for run in group.runs], spellings())
+    allowed = {*_nameable(groups), *own.names, *own.names.values()} if arguments else ()
+    return replace(Names.of(arguments, allowed), own=own)
 
 
 def _nameable(groups: list[Group]) -> set[str]:

@@ -10,10 +10,12 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.table import Table
 
+from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.series import is_evaluation
 from fedlocal.report.overrides import labels, short_names, unless_named, varied_keys
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.utils.escaping import terminal, visible
+from fedlocal.utils.plurals import count_of
 
 if TYPE_CHECKING:
     from fedlocal.report.report import Report
@@ -28,18 +30,18 @@ COLUMNS = {
     "test_accuracy": ("test acc", "{:.4f}".format),
     "test_perplexity": ("perplexity", "{:.4g}".format),
     "test_r2": ("test R2", "{:.4f}".format),
-    "client_loss_mean": ("client loss", "{:.4g}".format),
-    "client_accuracy_mean": ("client mean", "{:.4f}".format),
-    "client_accuracy_std": ("client std", "{:.4f}".format),
-    "client_accuracy_worst10": ("worst 10%", "{:.4f}".format),
-    "client_accuracy_p10": ("client p10", "{:.4f}".format),
+    "client_loss_mean": ("mean client loss", "{:.4g}".format),
+    "client_accuracy_mean": ("mean client acc", "{:.4f}".format),
+    "client_accuracy_std": ("std of client acc", "{:.4f}".format),
+    "client_accuracy_worst10": ("acc of worst 10% of clients", "{:.4f}".format),
+    "client_accuracy_p10": ("10th percentile of client acc", "{:.4f}".format),
     "attack_success": ("attack success", "{:.4f}".format),
     "epsilon": ("epsilon", "{:.3g}".format),
     "uplink_bytes": ("up", decimal),
     "downlink_bytes": ("down", decimal),
     "region_uplink_bytes": ("regions up", decimal),
     "region_downlink_bytes": ("regions down", decimal),
-    "sim_seconds": ("sim s", "{:.4g}".format),
+    "sim_seconds": ("simulated s", "{:.4g}".format),
     "wall_seconds": ("wall s", "{:.3g}".format),
 }
 # Columns that are shown where another one is empty. Data or parts of models on other machines have
@@ -62,13 +64,16 @@ def show(report: "Report", folder: Path) -> None:
 
     Runs that differ in seed and fold alone have one row.
     """
-    table = report.run_table.to_dict("records")
+    from fedlocal.report.tabular.tables import apply_names
+
+    names = report.design.names
+    table = apply_names(report.run_table, names).to_dict("records")
     settings = [key for key in table[0] if key not in COLUMNS and not is_evaluation(key)]
     texts = [{key: str(row[key]) for key in settings} for row in table]
     same = [key for key in settings if len({row[key] for row in texts}) == 1 and texts[0][key]]
-    shared = " ".join(f"{key}={table[0][key]}" for key in same if key != "run")
+    shared = _describe_shared({key: table[0][key] for key in same}, len(table))
     means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
-    if head := ", ".join(
+    if head := "; ".join(
         filter(None, (shared, "" if means else unless_named(_without_run(texts))))
     ):
         print(visible(head))
@@ -77,11 +82,21 @@ def show(report: "Report", folder: Path) -> None:
 
         show_table(build_paper_tables(report).results)
     else:
-        print_rows(table, varied_keys(texts))
-    show_published(report.published, report.design.names)
+        print_rows(table, varied_keys(texts), names)
+    show_published(report.published, names)
     print(visible(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
     for remark in () if means else report.below:
         print(visible(remark))
+
+
+def _describe_shared(same: dict[str, Any], runs: int) -> str:
+    """Return the settings and the length that all runs have in common; "" if there are none."""
+    given = [f"{key}={value}" for key, value in same.items() if key not in (*PLACE, PER_STRATEGY)]
+    nouns = {"round": "round", "local_steps": "local step"}
+    length = [count_of(same[key], noun) for key, noun in nouns.items() if same.get(key) is not None]
+    ran = f"ran {' and '.join(length)}" if length else ""
+    text = "; ".join(filter(None, [" ".join(given), ran]))
+    return f"all runs: {text}" if text and runs > 1 else text
 
 
 def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) -> None:
@@ -122,7 +137,8 @@ def show_rounds(history: list[dict[str, Any]], count: int = 10) -> None:
     """
     evaluated = [row for row in history if row["train_loss"] is not None] or history
     stride = max(1, len(evaluated) // count)
-    print_rows(evaluated[::-1][::stride][::-1], ["round", "local_steps"])
+    rows = [row | {"steps": row["local_steps"]} for row in evaluated[::-1][::stride][::-1]]
+    print_rows(rows, ["round", "steps"])
 
 
 def time_spent(summary: dict[str, Any]) -> str:
@@ -134,14 +150,17 @@ def time_spent(summary: dict[str, Any]) -> str:
     return f"  {summary['wall_seconds']:.1f} s ({each})"
 
 
-def print_rows(rows: list[dict[str, Any]], settings: list[str]) -> None:
-    """Print some settings of runs or rounds, and the usual metrics."""
+def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = PLAIN) -> None:
+    """Print some settings of runs or rounds, and the usual metrics, in the units of `names`."""
     shown = [key for key in COLUMNS if any(row.get(key) is not None for row in rows)]
     shown = [key for key in shown if IN_PLACE_OF.get(key) not in shown]
-    metrics = {COLUMNS[key][0]: [_cell(key, row[key]) for row in rows] for key in shown}
+    metrics = {
+        names.add_unit(key, COLUMNS[key][0]): [_cell(key, row[key], names) for row in rows]
+        for key in shown
+    }
     # The setting privacy.epsilon is no metric.
-    names = {key: key if name in metrics else name for key, name in short_names(settings).items()}
-    texts = {name: [visible(str(row[key])) for row in rows] for key, name in names.items()}
+    heads = {key: key if name in metrics else name for key, name in short_names(settings).items()}
+    texts = {name: [visible(str(row[key])) for row in rows] for key, name in heads.items()}
     least = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
     least += sum(_width([name, *cells]) + 2 for name, cells in metrics.items())
     others = _without_run([{key: str(row[key]) for key in settings} for row in rows])
@@ -193,5 +212,7 @@ def _width(texts: list[str]) -> int:
     return max(map(cell_len, texts))
 
 
-def _cell(key: str, value: Any) -> str:
-    return "" if value is None else COLUMNS[key][1](value)
+def _cell(key: str, value: Any, names: Names) -> str:
+    if value is None:
+        return ""
+    return COLUMNS[key][1](value) if names.factor(key) == 1 else f"{value:.2f}"

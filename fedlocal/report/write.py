@@ -17,7 +17,13 @@ from fedlocal.report.figures.panels import (
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.published import write_published
-from fedlocal.report.tabular.tables import format_cell, format_table, write_table
+from fedlocal.report.tabular.tables import (
+    apply_names,
+    format_cell,
+    format_table,
+    mark_units,
+    write_table,
+)
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.run_layout import CURVES, SUMMARY
 
@@ -44,26 +50,30 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     for name in SOMETIMES:
         # Of an earlier report here.
         (into / name).unlink(missing_ok=True)
-    write_table(report.run_table, report.run_table.map(format_cell), into / "summary")
+    names = report.design.names
+    runs = apply_names(report.run_table, names).map(format_cell)
+    write_table(report.run_table, mark_units(runs, names), into / "summary")
     with (into / "summary.md").open("a", encoding="utf-8") as table:
         table.writelines(f"\n{remark}\n" for remark in report.below)
-    write_table(report.group_table, format_table(report.group_table), into / "groups")
-    if report.target_table is not None:
-        write_table(report.target_table, format_table(report.target_table), into / "target")
+    for stem, means in (("groups", report.group_table), ("target", report.target_table)):
+        if means is not None:
+            texts = format_table(apply_names(means, names))
+            write_table(means, mark_units(texts, names), into / stem)
     if report.published:
-        write_published(report.published, report.design.names, into)
+        write_published(report.published, names, into)
     draw(report.shown, into / CURVES, report.design)
     if has_clients(report.groups):
-        draw_clients(report.groups, into / "clients.png", report.design.names)
+        draw_clients(report.groups, into / "clients.png", names)
     if parts := split_by_client(report.shown):
-        write_client_table(parts, report.design.names, into)
+        write_client_table(parts, names, into)
     for kind in OF_CLASSIFIER if "auc" in predicted_metrics(report.groups) else ():
         plot = classifier_plot(report.shown, kind)
         save_picture(figure_of(plot, add_client_panels(plot, report.design)), into / f"{kind}.png")
     if report.heat is not None:
-        maps = heat_maps(report.groups, report.heat, report.metric)
+        maps = heat_maps(report.heat_groups, report.heat, report.metric, names)
         sign = direction(report.metric, report.groups)
-        draw_heat(maps, report.metric.replace("_", " "), into / "heat.png", sign)
+        label = names.add_unit(report.metric, report.metric.replace("_", " "))
+        draw_heat(maps, label, into / "heat.png", sign)
     if html:
         # Its graphs are built from their strategies, which need torch.
         from fedlocal.report.webpage.page import write_page

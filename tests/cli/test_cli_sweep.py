@@ -73,9 +73,11 @@ def test_sweep(cli, here, monkeypatch):
     assert not (folder / "report.html").exists()
     printed = outcome.out.splitlines()[-6:]
     assert printed[0].split()[:4] == ["run", "K", "strategy", "train"]
-    assert [line.split()[2] for line in printed[1:5]] == [row["strategy"] for row in table]
+    methods = 2 * ["Local SGD", "VRL-SGD"]
+    assert all(method in line for method, line in zip(methods, printed[1:5], strict=True))
     # What all share is said once.
-    assert outcome.out.splitlines()[-7].startswith("dataset=quadratic rounds=2 model.bias=")
+    shared = outcome.out.splitlines()[-7]
+    assert shared.startswith("all runs: dataset=quadratic rounds=2 model.bias=")
     assert printed[5].startswith("4 runs -> ")
 
 

@@ -40,7 +40,7 @@ def cheapest(found):
     """Return the methods that reach the target in a bold number of rounds."""
     table = target_tables(found).costs["rounds"]
     head, *rows = cells(table)
-    return {rows[row][0].split()[0] for row, column in bold(table) if head[column] == "0.8"}
+    return {rows[row][0].split(",")[0] for row, column in bold(table) if head[column] == "0.8"}
 
 
 def lines_over_periods(found):
@@ -52,7 +52,7 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
     planned = {"a": 2, "b": 3}
     found = sweep(tmp_path, "ab", config=lambda m: {"rounds": 3, "rate": {"rounds": planned[m]}})
     assert maps(found) == {
-        "scheduled_for=2 rounds": [[0.9, 0.9], [None, None]],
+        "scheduled_for = 2 rounds": [[0.9, 0.9], [None, None]],
         "default": [[None, None], [0.8, 0.8]],
     }
     marked = ["scheduled_for = 2 rounds" in line.name for line in lines_of(found.shown)]
@@ -62,12 +62,12 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
 
 def test_given_schedules_are_kept_apart_unless_they_are_compared(tmp_path):
     found = sweep(tmp_path, "ab", lambda method, _: [f"rate.shift={2 if method == 'a' else 3}"])
-    assert [*maps(found)] == ["shift=2", "shift=3"] and cheapest(found) == set()
+    assert [*maps(found)] == ["shift = 2", "shift = 3"] and cheapest(found) == set()
     assert [line.name[-9:] for line in lines_of(found.shown)] == 2 * ["shift = 2"] + 2 * [
         "shift = 3"
     ]
     compared = report(tmp_path, target=0.8, compared=["strategy", "rate.shift"])
-    assert cheapest(compared) == {"strategy=a"}
+    assert cheapest(compared) == {"a"}
 
 
 def test_a_line_over_a_setting_does_not_join_different_schedules(tmp_path):
@@ -81,7 +81,7 @@ def test_methods_with_their_own_learning_rates_are_compared(tmp_path, is_tuned_b
         return [f"lr={'.abc'.index(method) * (period if is_tuned_by_period else 1)}"]
 
     found = sweep(tmp_path, "abc", rate)
-    assert found.heat == ("strategy", "H") and cheapest(found) == {"strategy=a"}
+    assert found.heat == ("strategy", "H") and cheapest(found) == {"a"}
     assert maps(found) == {"each with its own lr": [[0.9, 0.9], [0.8, 0.8], [0.85, 0.85]]}
     lines = lines_over_periods(found)
     assert [(x, y) for _, x, y in lines] == [([1, 5], [end, end]) for end in (0.9, 0.8, 0.85)]
@@ -105,7 +105,7 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
         given = {"accuracies": (0.5,), "columns": {metric: (value,)}}
         run_folder(tmp_path / str(value), f"K={clients}", f"H={period}", **given)
     found, figures = report(tmp_path, metric=metric), []
-    ((_, table),) = heat_tables(found)[metric.replace("_", " ")]
+    ((_, table),) = heat_tables(found)[found.design.names.metric(metric)]
     row, column = re.search(rf"row(\d)_col(\d) {{\s*background-color: {BRIGHTEST}", table).groups()
     assert float(cells(table)[int(row) + 1][int(column)]) == best
 

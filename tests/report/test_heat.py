@@ -45,10 +45,10 @@ def test_a_map_for_each_setting_of_the_other_keys(tmp_path):
     # More values of another key do not matter where K and H vary.
     assert heat_keys(found, None) == ("K", "H")
     maps = heat_maps(found, ("K", "H"), "train_loss")
-    assert [one.title for one in maps] == ["alpha=1", "alpha=2"]
+    assert [one.title for one in maps] == ["alpha = 1", "alpha = 2"]
     assert heat_keys(found, "alpha, K") == ("partition.alpha", "K")
     maps = heat_maps(found, ("partition.alpha", "K"), "train_loss")
-    assert [(one.title, one.row_key) for one in maps] == [("H=5", "alpha"), ("H=6", "alpha")]
+    assert [(one.title, one.row_key) for one in maps] == [("H = 5", "alpha"), ("H = 6", "alpha")]
     draw_heat(maps, "train loss", tmp_path / "heat.png")
     assert (tmp_path / "heat.png").read_bytes().startswith(b"\x89PNG")
 

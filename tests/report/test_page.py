@@ -189,7 +189,7 @@ def test_a_sweep_has_everything_in_it(drawn):
     assert len(re.findall('class="js-fill"', section(text, "curves"))) == 8
     assert "8 runs, 4 configurations" in text
     assert "one standard deviation" in section(text, "curves")
-    assert "until the test accuracy is" in section(text, "target")
+    assert "needed to reach the test accuracy" in section(text, "target")
     assert "0.790" not in section(text, "heat") and "0.300" in section(text, "heat")
     for name in ("partitions", "graphs"):
         assert "main-svg" in section(text, name)
@@ -202,7 +202,7 @@ def test_a_sweep_has_everything_in_it(drawn):
 def test_a_single_run_without_an_accuracy_has_what_there_is(drawn):
     text = drawn[a_single_run_without_an_accuracy]["html"]
     assert points_of_lines(section(text, "curves")) == [2]
-    assert re.findall('<section id="(.*?)"', text) == ["curves", "groups", "runs"]
+    assert re.findall('<section id="(.*?)"', text) == ["groups", "curves", "runs"]
 
 
 def test_menus_choose_metric_axis_scale_and_lines(drawn):

@@ -21,7 +21,7 @@ def test_mean_and_band_of_a_loss_on_a_logarithmic_axis(tmp_path, monkeypatch):
         run_folder(tmp_path / str(seed), f"seed={seed}", accuracies=(0.1, 0.2, 0.5, 0.6, last))
     monkeypatch.setattr(page_curves, "MAX_POINTS", 3)
     charts = {chart.name: chart for chart in curve_charts(groups_of(read_runs([tmp_path])))}
-    chart = charts["train loss against megabytes, both ways"]
+    chart = charts["train loss against megabytes (up + down)"]
     band, line = chart.data
     assert chart.layout["yaxis"]["type"] == "log" and "to 3 evenly" in chart.caption
     assert numbers(line, "x") == pytest.approx([0.008, 0.024, 0.04])

@@ -33,18 +33,18 @@ def test_the_cheapest_setting_comes_first_and_lower_targets_have_a_column(tmp_pa
     found = target_tables(report(tmp_path))
     assert (found.accuracy, found.main) == ("test accuracy", "0.9")
     # A constant setting of the same name does not hide the rounds.
-    assert list(found.costs)[:2] == ["megabytes, both ways", "rounds"]
+    assert list(found.costs)[:2] == ["megabytes (up + down)", "rounds"]
     megabytes, rounds, *_ = found.costs.values()
     assert cells(megabytes) == [
         ["setting", "0.5", "0.9"],
-        ["H=2", "0.008", "0.008"],
-        ["H=1", "0.016", "0.024"],
-        ["H=3", "0.008", "-"],
-        ["H=4", "0.012 ± 0.006", "1 of 2"],
+        ["H = 2", "0.008", "0.008"],
+        ["H = 1", "0.016", "0.024"],
+        ["H = 3", "0.008", "-"],
+        ["H = 4", "0.012 ± 0.006", "1 of 2"],
     ]
     # Not the mean over some of the seeds.
     assert bold(megabytes) == bold(rounds) == {(0, 1), (2, 1), (0, 2)}
-    assert cells(rounds)[4] == ["H=4", "1.5 ± 0.7", "1 of 2"]
+    assert cells(rounds)[4] == ["H = 4", "1.5 ± 0.7", "1 of 2"]
     given = target_tables(report(tmp_path, target=0.95))
     assert [row[-1] for row in cells(given.costs["rounds"])] == ["0.95", "-", "-", "-", "-"]
 

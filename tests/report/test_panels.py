@@ -171,14 +171,15 @@ def test_other_files(tmp_path):
         draw_panels(curves(), tmp_path / "a.txt", "x", "y")
 
 
-def test_only_values_of_a_setting_are_marked(tmp_path, monkeypatch):
+def test_every_value_of_a_setting_is_marked(tmp_path, monkeypatch):
     drawn = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     for steps in (5, 20):
         run_folder(tmp_path / str(steps), f"H={steps}")
     for axis in ("rounds", "H"):
         draw_groups(groups_of(read_runs([tmp_path])), tmp_path / "f.svg", "train_loss", axis)
-    assert [figure.axes[0].get_lines()[0].get_marker() for figure in drawn] == ["None", "."]
+    assert [figure.axes[0].get_lines()[0].get_marker() for figure in drawn] == ["o", "."]
+    assert [figure.axes[0].get_lines()[0].get_markevery() for figure in drawn] == [(0, 1), None]
 
 
 def test_the_command(tmp_path, capsys):

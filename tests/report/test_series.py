@@ -122,7 +122,7 @@ def test_the_picture_has_four_axes_and_the_bands_of_several_seeds(tmp_path, monk
 
 
 @pytest.mark.smoke
-def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch):
+def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch, capsys):
     from matplotlib.figure import Figure
 
     run_folder(tmp_path / "0", accuracies=(0.2, 0.4, 0.6, 0.7, 0.9))
@@ -145,8 +145,9 @@ def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch):
     drawn, note = [], "a run that ended early keeps its last value"
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     main([str(tmp_path), "--figure", "curve.pdf", "--y", "test_accuracy"])
-    assert all(note in one.legends[0].get_title().get_text().replace("\n", " ") for one in drawn)
-    assert note in BAND
+    overview, for_paper = sorted(drawn, key=lambda one: not one.legends)
+    assert note in overview.legends[0].get_title().get_text().replace("\n", " ")
+    assert not for_paper.legends and note in capsys.readouterr().err and note in BAND
 
 
 def test_positions_move_on_as_those_of_the_longer_runs_do(tmp_path):

@@ -120,8 +120,10 @@ def test_a_narrow_terminal_shows_all_columns_in_several_tables(tmp_path, monkeyp
     cells = ("0.1234", "0.5678", "123.5 kB", "234.6 kB", "0.3456", "0.789")
     assert [text.count(cell) for cell in cells] == [2] * 6
     assert [line.split() for line in tables[-3:]] == [
-        ["run", "wall", "s"], ["some/1", "0.789"], ["some/2", "0.789"],
-    ]  # fmt: skip
+        ["run", "simulated", "s", "wall", "s"],
+        ["some/1", "0.3456", "0.789"],
+        ["some/2", "0.3456", "0.789"],
+    ]
 
 
 def test_latex_has_booktabs_rules():

@@ -69,7 +69,7 @@ def test_unfinished_runs_are_marked_and_kept_apart(sweep, capsys):
     assert [row["pairs"] for row in rows(sweep / "comparison.csv")] == ["2"]
     marked = [row for row in cells(table) if "round 3" in row]
     assert len(marked) == 2 and "**" not in str(marked)
-    assert "unfinished=round 3" in (sweep / "report.html").read_text()
+    assert "unfinished = round 3" in (sweep / "report.html").read_text()
     report([str(sweep), "--best", "strategy", "--by", "train_loss"])
     assert [row["seeds"] for row in rows(sweep / "groups.csv")] == ["1 2"]
 

@@ -42,7 +42,7 @@ AXES = (
     Axis("local_steps", "local steps", lambda row: row["local_steps"]),
     Axis(
         "bytes",
-        "megabytes, both ways",
+        "megabytes (up + down)",
         lambda row: (row["uplink_bytes"] + row["downlink_bytes"]) / 1e6,
     ),
     Axis("seconds", "simulated seconds", lambda row: row["sim_seconds"]),
@@ -52,7 +52,7 @@ OTHER_AXES = (
     Axis("epsilon", "epsilon", lambda row: row.get("epsilon")),
     Axis("tokens", "tokens", lambda row: row.get("tokens")),
     Axis("uplink", "megabytes sent by clients", lambda row: row["uplink_bytes"] / 1e6),
-    Axis("region_bytes", "megabytes of the regions, both ways", _sum_region_megabytes),
+    Axis("region_bytes", "megabytes of the regions (up + down)", _sum_region_megabytes),
 )
 METRICS = {
     "test_accuracy": "test accuracy",
@@ -129,6 +129,11 @@ def series(group: Group, metric: str, axis: Axis) -> Series:
         mean = values[:, :, 1].mean(axis=0)
         deviation = values[:, :, 1].std(axis=0, ddof=1).tolist() if group.size > 1 else []
     return Series(_average_positions(values[:, :, 0], lasts), mean.tolist(), deviation)
+
+
+def scale_series(one: Series, factor: float) -> Series:
+    """Return a curve whose means and deviations are multiplied by a factor."""
+    return Series(one.x, *([factor * value for value in values] for values in one[1:]))
 
 
 def _average_positions(x: FloatArray, lasts: NDArray[np.bool_]) -> list[float]:

@@ -34,9 +34,7 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     """
     from matplotlib.figure import Figure
 
-    if len(groups) > 1:
-        labels = names.labels([group.settings for group in groups])
-        groups = [one._replace(label=label) for one, label in zip(groups, labels, strict=True)]
+    groups = names.merge_groups(groups)
     tables = [(group, _read_group_scores(group)) for group in groups]
     tables = [(group, table) for group, table in tables if len(table)]
     drawn = (name for name in DRAWN if any(len(_values(t, name)) for _, t in tables))
@@ -49,12 +47,13 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     for number, (group, table) in enumerate(tables):
         kinds = {column: (group.label, 0), TUNED + column: (f"{group.label}, fine-tuned", second)}
         for name, (label, more) in kinds.items():
-            values = _values(table, name)
+            values = names.factor(column) * _values(table, name)
             if len(values):
                 curve = distribution(values, column == "loss")
                 (lines[label],) = plot.step(*curve, where="post", **line_style(number + more))
     plot.axhline(TENTH, color="grey", linestyle=":", linewidth=1)
-    plot.set(xlabel=f"{column} on a client's own test examples", ylabel="share of clients")
+    label = names.add_unit(column, f"{column} on a client's own test examples")
+    plot.set(xlabel=label, ylabel="share of clients")
     if column == "loss":
         plot.invert_xaxis()
     plot.grid(alpha=0.3)

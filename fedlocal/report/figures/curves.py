@@ -4,7 +4,15 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.analysis.comparable import accuracy_of
-from fedlocal.report.analysis.series import AXES, METRICS, Axis, band_note, metrics_of, series
+from fedlocal.report.analysis.series import (
+    AXES,
+    METRICS,
+    Series,
+    band_note,
+    metrics_of,
+    scale_series,
+    series,
+)
 from fedlocal.report.figures.axes import band, is_unseen, limit_losses, set_scale
 from fedlocal.report.figures.lines import USUAL, Design, Styles, add_key, save_picture, styles_of
 from fedlocal.report.figures.panels import figure_of, plot_of
@@ -25,14 +33,17 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
     design = design._replace(panels=(), width=2.5 * WIDE)
     styles = styles_of([group.settings for group in groups], design)
     if len(styles.panels) > 1:
-        save_picture(figure_of(plot_of(groups, drawn[-1], "local_steps"), design), path)
+        plot = plot_of(groups, drawn[-1], "local_steps", design.names)
+        save_picture(figure_of(plot, design), path)
         return
     figure = Figure(figsize=(WIDE * len(AXES), HIGH * len(drawn) + 0.6))
     grid: Any = figure.subplots(len(drawn), len(AXES), squeeze=False, sharex="col", sharey="row")
     for plots, key in zip(grid, drawn, strict=True):
-        plots[0].set_ylabel(known[key])
+        plots[0].set_ylabel(design.names.add_unit(key, known[key]))
+        factor = design.names.factor(key)
         for plot, axis in zip(plots, AXES, strict=True):
-            _plot(plot, groups, styles, key, axis)
+            curves = [scale_series(series(group, key, axis), factor) for group in groups]
+            _plot(plot, curves, styles, key)
     for plot, axis in zip(grid[-1], AXES, strict=True):
         plot.set_xlabel(axis.label)
     lines = zip(styles.each, grid[0][0].get_lines(), strict=True)
@@ -58,8 +69,7 @@ def _margins(figure: Any, **inches: float) -> dict[str, float]:
     }
 
 
-def _plot(plot: Any, groups: list[Group], styles: Styles, key: str, axis: Axis) -> None:
-    drawn = [series(group, key, axis) for group in groups]
+def _plot(plot: Any, drawn: list[Series], styles: Styles, key: str) -> None:
     for style, one in zip(styles.each, drawn, strict=True):
         look = styles.drawn(style, len(one.x))
         plot.plot(one.x, one.mean, **{"marker": "." if len(one.x) < 20 else ""} | look)

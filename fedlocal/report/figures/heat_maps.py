@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.report.analysis.comparable import accuracy_of
-from fedlocal.report.analysis.comparison_keys import find_per_method_keys
+from fedlocal.report.analysis.comparison_keys import find_per_method_keys, values_of
 from fedlocal.report.figures.lines import save_picture, wrap_label
-from fedlocal.report.overrides import labels, short_names
+from fedlocal.report.overrides import short_names
+from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import Group
 from fedlocal.report.selection.groups import varied_settings
 from fedlocal.report.tabular.tables import means, result
@@ -86,19 +87,25 @@ def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
     return first, second
 
 
-def heat_maps(groups: list[Group], keys: tuple[str, str], metric: str) -> list[HeatMap]:
+def heat_maps(
+    groups: list[Group], keys: tuple[str, str], metric: str, names: Names = PLAIN
+) -> list[HeatMap]:
     """Make a map for each setting of the other keys."""
-    titles = labels(_select_other_settings(groups, keys))
+    titles = names.labels(_select_other_settings(groups, keys))
     rows, columns = (_sort_values([group.settings[key] for group in groups]) for key in keys)
-    name = short_names(list(keys))
+    name = names.keys(keys)
+    heads = [
+        [names.value(keys[at], one) for one in some] for at, some in enumerate((rows, columns))
+    ]
     own = ", ".join(short_names(_find_per_cell_keys(groups, keys)).values())
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
         some = [group for group, other in zip(groups, titles, strict=True) if other == title]
-        cells = _cells(some, keys, rows, columns, metric)
+        found = {values_of(one.settings, keys): _cell(one, metric, names) for one in some}
+        cells = [[found.get((row, column)) for column in columns] for row in rows]
         parts = [title] * (len(set(titles)) > 1) + [f"each with its own {own}"] * bool(own)
         shown = "; ".join(parts)
-        maps.append(HeatMap(shown, name[keys[0]], name[keys[1]], rows, columns, cells))
+        maps.append(HeatMap(shown, name[keys[0]], name[keys[1]], heads[0], heads[1], cells))
     return maps
 
 
@@ -160,17 +167,11 @@ def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
     return given[0], given[1]
 
 
-def _cells(
-    groups: list[Group], keys: tuple[str, str], rows: list[str], columns: list[str], metric: str
-) -> list[list[Cell | None]]:
-    at = {tuple(group.settings[key] for key in keys): _cell(group, metric) for group in groups}
-    return [[at.get((row, column)) for column in columns] for row in rows]
-
-
-def _cell(group: Group, metric: str) -> Cell | None:
+def _cell(group: Group, metric: str, names: Names) -> Cell | None:
     value = means({"": [result(run, metric) for run in group.runs]})[""]
     if value is None:
         return None
+    value *= names.factor(metric)
     return Cell(value, "diverged" if isnan(value) else f"{value:#.3g}".rstrip("."))
 
 

@@ -39,6 +39,8 @@ PER_INCH = 130
 # Width in characters of a legend handle plus the space between columns.
 BESIDE = 10
 PAD = 0.1
+# Width of all lines of a figure for a paper, in points.
+PAPER_WIDTH = 1.3
 DPI = 110
 # Larger figures need gigabytes of memory, and longer ones are refused by matplotlib.
 PIXELS, LONGEST_SIDE = 1e8, 6e4
@@ -94,12 +96,15 @@ class Styles(NamedTuple):
         """Return the name of a line within its panel."""
         return ", ".join(filter(None, [self.colours[style.colour], self.dashes[style.dashes]]))
 
-    def drawn(self, style: Style, points: int = 0) -> dict[str, Any]:
-        """Return matplotlib's arguments for a line with this number of points."""
+    def drawn(self, style: Style, points: int = 0, for_paper: bool = False) -> dict[str, Any]:
+        """Return matplotlib's arguments for a line with this number of points.
+
+        For a paper all lines are equally wide, and markers distinguish them in grayscale.
+        """
         count = len(self.colours)
         arguments = line_style(style.colour + COLOURS * style.dashes)
-        arguments["linewidth"] = line_width(style.colour, count)
-        if count > PLAIN_COLOURS:
+        arguments["linewidth"] = PAPER_WIDTH if for_paper else line_width(style.colour, count)
+        if count > (1 if for_paper else PLAIN_COLOURS):
             every = max(1, points // 5)
             marks = every * style.colour // count, every
             arguments |= {"marker": MARKERS[style.colour % COLOURS], "markevery": marks}
@@ -187,7 +192,23 @@ def _index_combinations(
     return each, [dict(zip(keys, values, strict=True)) for values in numbers]
 
 
-def add_key(figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str = "") -> float:
+def list_notes(styles: Styles, seen: Mapping[Style, bool], note: str = "") -> list[str]:
+    """Return the sentences that explain a figure; the arguments are those of `add_key`."""
+    marked = _find_diverged_colors(styles, seen)
+    lost = [style for style, is_seen in seen.items() if not is_seen and style.colour not in marked]
+    names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in lost]
+    return [*filter(None, [note, styles.usual, f"diverged: {'; '.join(names)}" * any(names)])]
+
+
+def _find_diverged_colors(styles: Styles, seen: Mapping[Style, bool]) -> set[int]:
+    """Return the colors of the legend that have no line in view."""
+    in_view = {style.colour for style, is_seen in seen.items() if is_seen}
+    return {style.colour for style in seen if len(styles.colours) > 1} - in_view
+
+
+def add_key(
+    figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str = "", for_paper: bool = False
+) -> float:
     """Add the legend of the colors and dashes, if there is more than one line or a note.
 
     Args:
@@ -195,6 +216,7 @@ def add_key(figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str =
         styles: Styles of all lines.
         seen: For each drawn line, whether any part of it is in view.
         note: Caption that explains the lines and bands.
+        for_paper: Whether the sentences of `list_notes` are left to the paper's caption.
 
     Returns:
         See `add_legend`.
@@ -202,17 +224,13 @@ def add_key(figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str =
     from matplotlib.lines import Line2D
 
     entries = list[tuple[dict[str, Any], str]]()
-    lost = [style for style, is_seen in seen.items() if not is_seen]
+    gone = _find_diverged_colors(styles, seen)
     for colour in sorted({style.colour for style in seen}) if len(styles.colours) > 1 else []:
-        if gone := all(style in lost for style in seen if style.colour == colour):
-            lost = [style for style in lost if style.colour != colour]
-        look = styles.drawn(Style(colour)) | {"markevery": None}
-        entries.append((look, styles.colours[colour] + DIVERGED * gone))
+        look = styles.drawn(Style(colour), for_paper=for_paper) | {"markevery": None}
+        entries.append((look, styles.colours[colour] + DIVERGED * (colour in gone)))
     for dashes in sorted({style.dashes for style in seen}) if len(styles.dashes) > 1 else []:
         entries.append(({"color": "black", "linestyle": DASHES[dashes]}, styles.dashes[dashes]))
-    names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in lost]
-    notes = [note, styles.usual, f"diverged: {'; '.join(names)}" if any(names) else ""]
-    title = "\n".join(filter(None, notes))
+    title = "" if for_paper else "\n".join(list_notes(styles, seen, note))
     if not entries and not title:
         return 0.0
     lines = [Line2D([], [], **look) for look, _ in entries]

@@ -16,11 +16,20 @@ from fedlocal.report.analysis.series import (
     finals_of,
     metrics_of,
     repeats_of,
+    scale_series,
     series,
     summarize_last_values,
 )
 from fedlocal.report.figures.axes import band, is_unseen, limit_losses, mark_values, set_scale
-from fedlocal.report.figures.lines import LINES, USUAL, Design, add_key, styles_of, wrap_label
+from fedlocal.report.figures.lines import (
+    LINES,
+    USUAL,
+    Design,
+    add_key,
+    list_notes,
+    styles_of,
+    wrap_label,
+)
 from fedlocal.report.overrides import labels, varied_keys
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import Group
@@ -72,10 +81,11 @@ class Plot(NamedTuple):
 def draw_groups(
     groups: list[Group], path: Path, metric: str, axis: str, design: Design = USUAL
 ) -> list[str]:
-    """Draw a metric of all groups against an axis or a setting, or the curves of a classifier.
+    """Draw a figure for a paper: a metric against an axis or a setting, or a classifier's curves.
 
     Returns:
-        A note on the lines that are left out, since they have no finite value.
+        The text for the figure's caption, and a note on the lines that are left out, since they
+        have no finite value.
 
     Raises:
         ValueError: No run has the metric, or an option does not fit.
@@ -86,12 +96,12 @@ def draw_groups(
     else:
         plot = plot_of(groups, metric, axis, design.names)
         needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
-    draw_panels(plot, path, design)
+    caption = "; ".join(draw_panels(plot, path, design, for_paper=True))
     names = labels([curve.settings for curve in plot.curves])
     drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
     missing = "; ".join(name for name, seen in zip(names, drawn, strict=True) if not seen)
     note = f"{path.name} leaves out the lines without a finite {needed}: {missing}"
-    return [note] * bool(missing)
+    return [f"for the caption of {path.name}: {caption}"] * bool(caption) + [note] * bool(missing)
 
 
 def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> Plot:
@@ -111,9 +121,13 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     metrics = metrics_of(groups) | costs_of(groups) if x in axes else finals_of(groups)
     if metric not in metrics:
         raise ValueError(f"--y must be one of {', '.join(metrics)}, got {metric}")
-    y_label, note, losses = names.metric(metric), band_note(groups), "loss" in metric
+    y_label, factor = names.add_unit(metric, names.metric(metric)), names.factor(metric)
+    note, losses = band_note(groups), "loss" in metric
     if x in axes:
-        curves = [Curve(group.settings, series(group, metric, axes[x])) for group in groups]
+        curves = [
+            Curve(group.settings, scale_series(series(group, metric, axes[x]), factor))
+            for group in groups
+        ]
         return Plot(curves, names.chosen.get(x, axes[x].label), y_label, False, note, losses=losses)
     varied = varied_keys([group.settings for group in groups])
     numbers = [key for key in varied if all(_is_number(group.settings[key]) for group in groups)]
@@ -132,7 +146,8 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     ]
     own = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
     note = "; ".join(filter(None, [note, own]))
-    return Plot(join_points(rows, x), names.keys([x])[x], y_label, True, note, losses=losses)
+    curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x)]
+    return Plot(curves, names.keys([x])[x], y_label, True, note, losses=losses)
 
 
 def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
@@ -191,8 +206,13 @@ def _is_number(text: str) -> bool:
         return False
 
 
-def draw_panels(plot: Plot, path: Path, design: Design = USUAL) -> None:
+def draw_panels(
+    plot: Plot, path: Path, design: Design = USUAL, for_paper: bool = False
+) -> list[str]:
     """Draw a figure into a file that ends in .svg, .pdf or .png.
+
+    Returns:
+        The sentences that explain the figure, which it contains unless it is `for_paper`.
 
     Raises:
         ValueError: The file type is unsupported, or a setting of the panels does not vary.
@@ -201,11 +221,12 @@ def draw_panels(plot: Plot, path: Path, design: Design = USUAL) -> None:
 
     if path.suffix[1:] not in FORMATS:
         raise ValueError(f"a figure is a file ending in {', '.join(FORMATS)}, got {path.name}")
-    figure = figure_of(plot, design)
+    figure, notes = _build_figure(plot, design, for_paper)
     # Make the file reproducible, and avoid Type 3 fonts, which publishers reject.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none", "pdf.fonttype": 42}):
         dated = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(path.suffix[1:])
         figure.savefig(path, dpi=200, metadata=dated)
+    return notes
 
 
 def figure_of(plot: Plot, design: Design = USUAL) -> "Figure":
@@ -213,13 +234,17 @@ def figure_of(plot: Plot, design: Design = USUAL) -> "Figure":
 
     An axis is logarithmic if its values are far apart, as the bytes with and without compression.
     """
+    return _build_figure(plot, design, for_paper=False)[0]
+
+
+def _build_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure", list[str]]:
     from matplotlib import rc_context
 
     with rc_context({"font.size": LARGE if design.width > 5 else SMALL}):
-        return _figure(plot, design)
+        return _lay_out_figure(plot, design, for_paper)
 
 
-def _figure(plot: Plot, design: Design) -> "Figure":
+def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure", list[str]]:
     from matplotlib.figure import Figure
 
     styles = styles_of([curve.settings for curve in plot.curves], design)
@@ -233,7 +258,7 @@ def _figure(plot: Plot, design: Design) -> "Figure":
     lines = {}
     for (_, points), style in zip(plot.curves, styles.each, strict=True):
         if count := sum(map(isfinite, points.mean)):
-            look = styles.drawn(style, count)
+            look = styles.drawn(style, count, for_paper)
             look |= {"marker": look.get("marker", "."), "markevery": None} if plot.markers else {}
             (lines[style],) = panels[style.panel].plot(points.x, points.mean, **look)
             edges = band(points)
@@ -251,8 +276,8 @@ def _figure(plot: Plot, design: Design) -> "Figure":
         if place % columns == 0:
             panel.set_ylabel(wrap_label(plot.y_label, int(14 * high)))
     seen = {style: not is_unseen(line) for style, line in lines.items()}
-    add_key(figure, styles, seen, plot.note)
-    return figure
+    add_key(figure, styles, seen, plot.note, for_paper)
+    return figure, list_notes(styles, seen, plot.note)
 
 
 def columns_of(panels: int, of_grid: int, most: int) -> int:

@@ -35,16 +35,19 @@ def write_client_table(parts: list[Group], names: Names, into: Path) -> None:
     columns.append(Column("n", [str(one["examples"]) for one in scores], plain))
     for metric in SCORES:
         if not all(isnan(one[metric]) for one in scores):
-            columns.append(Column(names.metric(metric), [_text(x, metric) for x in scores], plain))
+            texts = [_text(one, metric, names.factor(metric)) for one in scores]
+            columns.append(Column(names.add_unit(metric, names.metric(metric)), texts, plain))
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
     table = table_of(columns, breaks)._replace(notes=NOTES)
     for kind in ("md", "tex"):
         table.write(into / f"by_client.{kind}")
 
 
-def _text(scores: dict[str, float], metric: str) -> str:
+def _text(scores: dict[str, float], metric: str, factor: int) -> str:
     if isnan(scores[metric]):
         return "-"
+    if factor != 1:
+        return f"{factor * scores[metric]:.1f}"
     if metric == "auc" and not isnan(scores["auc_low"]):
         return "{auc:.3f} [{auc_low:.3f}, {auc_high:.3f}]".format(**scores)
     return f"{scores[metric]:.{2 if metric == 'calibration_slope' else 3}f}"

@@ -29,9 +29,9 @@ from fedlocal.report.tabular.paper_table import (
     Column,
     PaperTable,
     best_of,
+    choose_unit,
     setting_columns,
     table_of,
-    unit_of,
 )
 from fedlocal.report.tabular.tables import write_csv
 
@@ -156,8 +156,7 @@ def comparison_table(
     plain, cells = [False] * len(comparisons), dict[int, tuple[str, str, str]]()
     metrics = [*dict.fromkeys(one.metric for one in comparisons)]
     for metric in metrics:
-        target = finals.target if finals.is_cost(metric) else None
-        heading, size = unit_of(metric, finals.of(metric), names, target)
+        heading, size = choose_unit(finals, metric, metrics, names)
         places = [at for at, one in enumerate(comparisons) if one.metric == metric]
         numbers = [[value / size for value in comparisons[at].interval[1:]] for at in places]
         texts = zip(*interval_columns(numbers), strict=True)

@@ -16,9 +16,9 @@ from fedlocal.report.analysis.comparison_keys import (
 )
 from fedlocal.report.analysis.final_metrics import Finals, direction
 from fedlocal.report.analysis.series import repeats_of
-from fedlocal.report.analysis.target import MetricTarget
+from fedlocal.report.analysis.target import MetricTarget, metric_of
 from fedlocal.report.analysis.uncertainty import Sample, may_be_equal
-from fedlocal.report.printing import PLAIN, VARIANT, Names, column
+from fedlocal.report.printing import PLAIN, Names, column
 from fedlocal.report.tabular.tables import to_latex, to_markdown
 from fedlocal.utils.escaping import markdown, visible
 
@@ -36,8 +36,12 @@ UNITS = {
 OF_TARGET = {"bytes": ("{}", OF_BYTES), "seconds": ("simulated {}", OF_TIME)}
 # LaTeX tables with more columns than this get narrower column spacing.
 ROOMY = 8
-BOLD = "Bold: the best mean{}, and all means down to the worst one whose difference from the best"
-BOLD += " has a 95% interval that includes 0."
+BOLD = (
+    "Bold: the best mean{}, every mean that is not significantly worse (the 95% confidence interval"
+    " of the difference includes 0), and every mean in between."
+)
+# Columns that share their unit, so that they can be compared.
+PAIRED = ({"uplink_bytes", "downlink_bytes"}, {"region_uplink_bytes", "region_downlink_bytes"})
 
 
 class PaperTable(NamedTuple):
@@ -105,7 +109,10 @@ def paper_table(
     blocks = split_comparison_keys(rows).blocks(rows)
     samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
     signs = {key: 0 if key in unranked else direction(key) for key in samples}
-    columns = [_column(key, signs[key], some, blocks, PLAIN) for key, some in samples.items()]
+    columns = [
+        _column(unit_of(key, some, PLAIN), signs[key], some, blocks, key in UNITS)
+        for key, some in samples.items()
+    ]
     keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
     return table_of([*keys, *columns])
 
@@ -147,9 +154,9 @@ def sweep_table(
     columns = setting_columns([dict(zip(down, line, strict=True)) for line in lines], down, names)
     notes = []
     for metric in metrics:
-        target = finals.target if finals.is_cost(metric) else None
-        sign = direction(metric, finals.groups)
-        whole = _column(metric, sign, finals.of(metric), blocks, names, target)
+        sign, unit = direction(metric, finals.groups), choose_unit(finals, metric, metrics, names)
+        is_cost = metric in UNITS or finals.is_cost(metric)
+        whole = _column(unit, sign, finals.of(metric), blocks, is_cost)
         for top in tops:
             title = names.title(dict(zip(across, top, strict=True)), across)
             alone = title and len(metrics) == 1
@@ -163,15 +170,13 @@ def sweep_table(
     starts = [at for at in range(1, len(lines)) if lines[at][:shared] != lines[at - 1][:shared]]
     table = table_of(columns, starts if len(first) < len(lines) else [])
     notes += _notes(finals, metrics, contest, names, table)
-    return table._replace(notes=notes, results=len(columns) - len(down))
+    return table._replace(notes=notes, results=len(metrics) * len(tops))
 
 
 def setting_columns(rows: Sequence[Settings], keys: Sequence[str], names: Names) -> list[Column]:
-    """Return a column for each of some settings; a variant's name replaces its setting."""
-    named = [names.by_variant({key: row[key] for key in keys}) for row in rows]
-    rows = [variant or row for variant, row in zip(named, rows, strict=True)]
-    if any(named) and not any(row[VARIANT] for row in rows):
-        keys = [key for key in keys if key != VARIANT]
+    """Return a column for each of some settings, except those that a method's name implies."""
+    rows = names.merge_method_keys([{key: row[key] for key in keys} for row in rows])
+    keys = [key for key in keys if all(key in row for row in rows)]
     return [
         Column(heading, [names.value(key, row[key]) for row in rows], [False] * len(rows))
         for key, heading in names.keys(keys).items()
@@ -187,22 +192,34 @@ def table_of(columns: Sequence[Column], breaks: Sequence[int] = ()) -> PaperTabl
     return PaperTable(texts, best, breaks=breaks)
 
 
+def choose_unit(
+    finals: Finals, metric: str, metrics: Sequence[str], names: Names
+) -> tuple[str, float]:
+    """Return `unit_of` one of a table's metrics; the bytes of both directions share a unit."""
+    alike = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
+    samples = [sample for key in alike for sample in finals.of(key)]
+    if (target := finals.target) is None or not finals.is_cost(metric):
+        return unit_of(metric, samples, names)
+    of_other = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
+    level = names.format_level(metric_of(target, finals.groups), target)
+    return unit_of(metric, samples, names, of_other + level)
+
+
 def unit_of(
-    metric: str, samples: Sequence[Sample], names: Names, target: float | None = None
+    metric: str, samples: Sequence[Sample], names: Names, target: str = ""
 ) -> tuple[str, float]:
     """Return the heading of a column with its unit, and the size of the unit.
 
-    `target` is the target whose cost the column is.
+    `target` names the target whose cost the column is.
     """
-    heading, size = names.metric(metric), 1.0
-    form, units = (UNITS if target is None else OF_TARGET).get(metric, ("", ()))
+    heading, size = names.add_unit(metric, names.metric(metric)), 1 / names.factor(metric)
+    form, units = (OF_TARGET if target else UNITS).get(metric, ("", ()))
     largest = max((one.mean for one in samples if isfinite(one.mean)), default=0.0)
     if units:
         unit, size, _ = next(one for one in units if largest >= one[1] * one[2])
         chosen = names.chosen.get(metric)
         heading = f"{chosen} ({unit})" if chosen else form.format(unit)
-    of_other = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
-    return heading + (f" to {of_other}{target:g}" if target is not None else ""), size
+    return heading + (f" to {target}" if target else ""), size
 
 
 def best_of(samples: Sequence[Sample], sign: int) -> int | None:
@@ -212,19 +229,18 @@ def best_of(samples: Sequence[Sample], sign: int) -> int | None:
 
 
 def _column(
-    metric: str,
+    unit: tuple[str, float],
     sign: int,
     samples: Sequence[Sample],
     blocks: Sequence[Sequence[int]],
-    names: Names,
-    target: float | None = None,
+    is_cost: bool,
 ) -> Column:
-    heading, size = unit_of(metric, samples, names, target)
+    heading, size = unit
     deviations = [one.deviation or (0.0 if one.size > 1 else nan) for one in samples]
     numbers = column(
         [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)]
     )
-    if metric in UNITS or target is not None:
+    if is_cost:
         # A method that sends nothing does not compete for the lowest value.
         samples = [one if one.mean else one._replace(mean=nan) for one in samples]
     best = [False] * len(samples)
@@ -260,7 +276,7 @@ def _notes(
     if repeats := repeats_of(groups):
         notes.append(f"± is the standard deviation over {repeats}.")
     if table.best.any(axis=None):
-        conditions = ", ".join(names.keys(contest.conditions).values())
+        conditions = " and ".join(names.keys(contest.conditions).values())
         within = f" for each {conditions}" if conditions else ""
         notes.append(BOLD.format(within) if repeats else f"Bold: the best value{within}.")
     costs = [one for key in metrics if finals.is_cost(key) for one in finals.of(key)]

@@ -13,8 +13,9 @@ import numpy as np
 import pandas as pd
 
 from fedlocal.report.analysis.series import REGION_COSTS, is_evaluation
-from fedlocal.report.overrides import as_text, override_keys, resolved_value
-from fedlocal.report.printing import column
+from fedlocal.report.method_names import STRATEGY, TARGET
+from fedlocal.report.overrides import NAME, as_text, override_keys, resolved_value
+from fedlocal.report.printing import VARIANT, Names, column
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.escaping import csv_cell, is_number, latex, markdown, visible
 
@@ -110,6 +111,29 @@ def _round_value(value: float | np.floating[Any]) -> float:
 def seeds(group: Group) -> str:
     """Return the seeds of a group's runs, separated by spaces."""
     return " ".join(dict.fromkeys(str(run.summary.get("seed", "")) for run in group.runs)).strip()
+
+
+def apply_names(table: pd.DataFrame, names: Names) -> pd.DataFrame:
+    """Return a table of runs or groups with the display names of methods, and displayed units."""
+    keys = [key for key in (STRATEGY, TARGET, VARIANT, NAME) if key in table]
+    settings = [{key: str(row[key]) for key in keys} for row in table.to_dict("records")]
+    rows = names.merge_method_keys(settings)
+    columns: dict[str, list[Any]] = {
+        key: [names.value(key, row[key]) for row in rows] for key in rows[0]
+    }
+    for key in (str(key) for key in table if names.factor(str(key)) != 1):
+        # A setting may have the name of a metric; its values are texts.
+        columns[key] = [
+            value * names.factor(key) if isinstance(value, int | float) else value
+            for value in table[key]
+        ]
+    shown = table.drop(columns=[key for key in keys if key not in rows[0]])
+    return shown.assign(**{key: pd.Series(cells, dtype=object) for key, cells in columns.items()})
+
+
+def mark_units(texts: pd.DataFrame, names: Names) -> pd.DataFrame:
+    """Return a table whose headings mark the metrics that are in percent."""
+    return texts.rename(columns=lambda key: names.add_unit(key, key))
 
 
 def format_table(table: pd.DataFrame) -> pd.DataFrame:

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.figures.graphs import graphs_of
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.published import published_table
@@ -45,17 +46,20 @@ def write_page(report: Report, path: Path) -> None:
         lstrip_blocks=True,
     )
     parts.filters["json"] = as_json
-    graphs = graphs_of(report.groups)
+    names = report.design.names
+    named = names.merge_groups(report.groups)
+    graphs = graphs_of(named)
     lost = [f"the graph of {label} is not drawn: {why}" for label, why in graphs.lost.items()]
-    settings = report.groups[0].settings
-    alike = [key for key in settings if len({one.settings[key] for one in report.groups}) == 1]
+    settings = named[0].settings
+    alike = [key for key in settings if len({one.settings[key] for one in named}) == 1]
+    shared = {key: names.value(key, settings[key]) for key in alike if key != PER_STRATEGY}
     curves = curve_charts(report.shown, report.design)
-    published = published_table(report.published, report.design.names) if report.published else None
+    published = published_table(report.published, names) if report.published else None
     page = parts.get_template("page.html").render(
         plotly=get_plotlyjs,
         runs=len(report.runs),
         groups=report.groups,
-        alike=[f"{key}={settings[key]}" for key in alike if settings[key]],
+        alike=[f"{key}={value}" for key, value in shared.items() if value],
         notes=report.notes + report.below + lost,
         published=published and text_table(published.texts, "published"),
         published_notes=published and published.notes,
@@ -67,7 +71,7 @@ def write_page(report: Report, path: Path) -> None:
         heat=heat_tables(report),
         partitions=partition_charts(report.runs),
         graphs=graph_charts(graphs.pictures),
-        results=result_table(report.group_table, alike, "groups"),
-        single=result_table(report.run_table, alike, "runs"),
+        results=result_table(report.group_table, alike, "groups", names),
+        single=result_table(report.run_table, alike, "runs", names),
     )
     path.write_text(page, encoding="utf-8")

@@ -12,9 +12,10 @@ from fedlocal.report.runs import FinishedRun
 from fedlocal.report.webpage.partition_summary import (
     MAX_PICTURES,
     PartitionSummary,
+    read_class_names,
     summarise_partitions,
 )
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import html, visible
 
 GRID = {
     "gridcolor": "#e6e8eb",
@@ -79,7 +80,11 @@ def partition_charts(runs: list[FinishedRun]) -> list[Chart]:
     found = summarise_partitions(runs)
     left = len(found) - MAX_PICTURES
     more = f" {left} further partitions are left out of this page." if left > 0 else ""
-    return [chart for one in found[:MAX_PICTURES] for chart in _chart_partition(one, more)]
+    return [
+        chart
+        for folder, one in [*found.items()][:MAX_PICTURES]
+        for chart in _chart_partition(one, read_class_names(folder), more)
+    ]
 
 
 def graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
@@ -87,7 +92,7 @@ def graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
     return [_chart_graph(one) for one in pictures]
 
 
-def _chart_partition(one: PartitionSummary, more: str) -> list[Chart]:
+def _chart_partition(one: PartitionSummary, classes: Sequence[str], more: str) -> list[Chart]:
     several = (
         "No two clients hold the same example."
         if one.shared is None
@@ -108,7 +113,12 @@ def _chart_partition(one: PartitionSummary, more: str) -> list[Chart]:
             "reversescale": True,
             "hovertemplate": "client %{y}, class %{x}: %{z} examples<extra></extra>",
         }
-        layout = {"xaxis": _build_integer_axis("class", one.counts.shape[1]), "yaxis": down}
+        across = _build_integer_axis("class", count := one.counts.shape[1])
+        # The last classes may have no training example, and so no column.
+        if len({*classes[:count]}) == count:
+            counts["x"] = [str(html(name)) for name in classes[:count]]
+            across = {"title": across["title"], "type": "category", "automargin": True}
+        layout = {"xaxis": across, "yaxis": down}
         charts = [Chart(f"{before}examples of each class", [counts], layout, caption)]
     if one.shared is not None:
         shares = _cells(one.shared.round(3), "Viridis", "share", 144) | {

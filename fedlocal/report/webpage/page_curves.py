@@ -7,7 +7,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedlocal.report.analysis.comparable import accuracy_of
-from fedlocal.report.analysis.series import AXES, KEPT, Axis, Series, metrics_of, series
+from fedlocal.report.analysis.series import (
+    AXES,
+    KEPT,
+    Axis,
+    Series,
+    metrics_of,
+    scale_series,
+    series,
+)
 from fedlocal.report.figures.axes import is_wide
 from fedlocal.report.figures.lines import (
     COLOURS,
@@ -18,6 +26,7 @@ from fedlocal.report.figures.lines import (
     line_width,
     styles_of,
 )
+from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 from fedlocal.report.webpage.page_charts import GRID, Chart, pack_numbers
 from fedlocal.utils.escaping import html, visible
@@ -68,7 +77,7 @@ def curve_charts(groups: list[Group], design: Design = USUAL) -> list[Chart]:
     """Return a chart for each metric and axis that some group has values of."""
     lines = lines_of(groups, design)
     charts = (
-        _chart(groups, lines, metric, label, axis)
+        _chart(groups, lines, metric, label, axis, design.names)
         for metric, label in metrics_of(groups).items()
         for axis in AXES
     )
@@ -91,8 +100,10 @@ def _name(metric: str, axis: Axis) -> str:
     return f"{metric} against {axis.label}"
 
 
-def _chart(groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis) -> Chart:
-    found = [series(group, metric, axis) for group in groups]
+def _chart(
+    groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis, names: Names
+) -> Chart:
+    found = [scale_series(series(group, metric, axis), names.factor(metric)) for group in groups]
     values = [value for one in found for value in one.mean]
     log_x = is_wide([one.x[-1] for one in found if one.x], 8)
     log_y = "loss" in metric and is_wide(values, 3)
@@ -107,7 +118,7 @@ def _chart(groups: list[Group], lines: list[Line], metric: str, label: str, axis
         data += [trace | more for trace in _traces(one, line, floor)] if one.x else []
     x, y = (
         GRID | {"title": {"text": html(text)}, "type": "log" if log else "linear"}
-        for text, log in ((axis.label, log_x), (label, log_y))
+        for text, log in ((axis.label, log_x), (names.add_unit(metric, label), log_y))
     )
     long = any(len(one.x) > MAX_POINTS for one in found)
     caption = f"Longer lines are subsampled to {MAX_POINTS} evenly spaced points." if long else ""

@@ -16,10 +16,16 @@ from fedlocal.report.analysis.target import (
     tabulate_target,
 )
 from fedlocal.report.figures.heat_maps import HeatMap, color_map, heat_maps
-from fedlocal.report.overrides import UNFINISHED, short_names, varied_keys
-from fedlocal.report.printing import column, name_of
+from fedlocal.report.overrides import UNFINISHED, varied_keys
+from fedlocal.report.printing import PLAIN, WORDS, Names, column, name_of
 from fedlocal.report.report import Report
-from fedlocal.report.tabular.tables import DEVIATION, RESULTS, format_table, is_numeric
+from fedlocal.report.tabular.tables import (
+    DEVIATION,
+    RESULTS,
+    apply_names,
+    format_table,
+    is_numeric,
+)
 from fedlocal.utils.escaping import html
 
 if TYPE_CHECKING:
@@ -52,22 +58,27 @@ class Target(NamedTuple):
     costs: dict[str, str]
 
 
-def result_table(table: pd.DataFrame, left_out: list[str], name: str) -> str:
+def result_table(table: pd.DataFrame, left_out: list[str], name: str, names: Names = PLAIN) -> str:
     """Return the settings and final results of runs or groups, with bytes in MB.
 
     Args:
         table: Row per run or group.
         left_out: Columns that the page shows elsewhere.
         name: Distinguishes the tables of the page.
+        names: Display names and units.
     """
+    table = apply_names(table, names)
     scaled = {
         key: pd.Series([value and value / MEGA for value in table[key]], dtype=object)
         for key in (*MEGABYTES, *(f"{key}{DEVIATION}" for key in MEGABYTES))
         if key in table
     }
     read = format_table(table.assign(**scaled)).drop(columns=left_out, errors="ignore")
-    heads = short_names(list(read)) | MEGABYTES
-    return _style_table(read, [heads[key].replace("_", " ") for key in read], name).to_html()
+    heads = names.keys(list(read)) | {key: names.metric(key) for key in WORDS} | MEGABYTES
+    # The number of rounds may be a setting, too.
+    heads |= {"round": "last round"} if "rounds" in read else {}
+    texts = [names.add_unit(key, heads[key].replace("_", " ")) for key in map(str, read)]
+    return _style_table(read, texts, name).to_html()
 
 
 def text_table(texts: pd.DataFrame, name: str) -> str:
@@ -97,7 +108,9 @@ def target_tables(report: Report) -> Target | None:
         ]
 
     order = sorted(range(len(report.groups)), key=cost)
-    labels = [report.groups[row].label for row in order]
+    names, metric = report.design.names, metric_of(report.target, report.groups)
+    named = names.merge_groups(report.groups)
+    labels = [named[row].label for row in order]
     # Different values of H are compared here, too.
     rows = [group.settings for group in report.groups]
     compared = [key for key in report.design.compared if key in varied_keys(rows)]
@@ -106,10 +119,13 @@ def target_tables(report: Report) -> Target | None:
     blocks = [
         str(row if rows[row].get(UNFINISHED) else values_of(rows[row], conditions)) for row in order
     ]
-    columns = {f"{level:g}": [rows[row] for row in order] for level, rows in found.items()}
+    columns = {
+        names.format_level(metric, level): [rows[row] for row in order]
+        for level, rows in found.items()
+    }
     return Target(
-        name_of(metric_of(report.target, report.groups)),
-        f"{report.target:g}",
+        name_of(metric),
+        names.format_level(metric, report.target),
         report.target_reason,
         {
             axis.label: _cost_table(axis.key, labels, blocks, columns)
@@ -123,9 +139,12 @@ def heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     if report.heat is None:
         return {}
     metrics = dict.fromkeys((report.metric, accuracy_of(report.groups), "train_loss", *RESULTS))
-    maps = {metric: heat_maps(report.groups, report.heat, metric) for metric in metrics}
+    names = report.design.names
+    maps = {metric: heat_maps(report.heat_groups, report.heat, metric, names) for metric in metrics}
     return {
-        metric.replace("_", " "): _render_heat_maps(some, metric, direction(metric, report.groups))
+        names.add_unit(metric, names.metric(metric)): _render_heat_maps(
+            some, metric, direction(metric, report.groups)
+        )
         for metric, some in maps.items()
         if metric == report.metric
         or len({cell.text for one in some for row in one.cells for cell in row if cell}) > 1

@@ -1,15 +1,19 @@
 """Summaries of partitions: the examples that each client holds, from partition.npz."""
 
+from collections.abc import Sequence
 from math import ceil
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.data.loaders.text.stored_vocabulary import read_vocabulary
+from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.report.overrides import labels, resolved_settings
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.reading import read_npz
-from fedlocal.utils.run_layout import PARTITION
+from fedlocal.utils.run_layout import PARTITION, PREPARATION, VOCABULARY
 
 # More rows than this cannot be told apart.
 MAX_CLIENTS = 100
@@ -46,8 +50,18 @@ class PartitionSummary(NamedTuple):
         return f"{len(self.clients)} of {self.total} clients are shown, evenly spaced"
 
 
-def summarise_partitions(runs: list[FinishedRun]) -> list[PartitionSummary]:
-    """Summarize the distinct partitions of the runs, skipping runs without a partition file."""
+def read_class_names(folder: Path) -> Sequence[str]:
+    """Return the names of the classes of a run's data; () if the run has stored none."""
+    if (folder / PREPARATION).exists():
+        return read_preparation(folder / PREPARATION).target.classes or ()
+    return read_vocabulary(folder / VOCABULARY).classes if (folder / VOCABULARY).exists() else ()
+
+
+def summarise_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary]:
+    """Summarize the distinct partitions, each under the folder of its first run.
+
+    Runs without a partition file are skipped.
+    """
     first: dict[str, FinishedRun] = {}
     for run in runs:
         if (run.folder / PARTITION).exists():
@@ -56,8 +70,8 @@ def summarise_partitions(runs: list[FinishedRun]) -> list[PartitionSummary]:
     settings = [resolved_settings(run, runs) for run in found]
     rows = [{k: v for k, v in row.items() if _is_relevant(k)} for row in settings]
     names = labels(rows) if len(rows) > 1 else [""] * len(rows)
-    parts = (_summary(run, name) for run, name in zip(found, names, strict=True))
-    return [part for part in parts if part is not None]
+    parts = {run.folder: _summary(run, name) for run, name in zip(found, names, strict=True)}
+    return {folder: part for folder, part in parts.items() if part is not None}
 
 
 def _is_relevant(key: str) -> bool:

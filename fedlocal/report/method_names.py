@@ -1,0 +1,81 @@
+"""Name the user's own methods in a report after their classes and functions."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from fedlocal.report.overrides import NAME, resolved_value
+from fedlocal.report.runs import FinishedRun
+
+STRATEGY, TARGET, OWN = "strategy", "strategy._target_", "own"
+
+
+class OwnMethods(NamedTuple):
+    """The user's methods in a report; each has a dotted path such as `mine.Mine`.
+
+    Attributes:
+        names: The display name of each path.
+        targets: The values of `strategy._target_` that the runs have, for each value of `strategy`.
+    """
+
+    names: Mapping[str, str]
+    targets: Mapping[str, set[str]]
+
+    def find_path(self, choice: str) -> str:
+        """Return the path of `own` if all its runs have the same one, or else the given choice."""
+        targets = self.targets.get(choice, set())
+        return min(targets) if choice == OWN and len(targets) == 1 else choice
+
+    def absorb_keys(self, row: Mapping[str, str]) -> dict[str, str]:
+        """Return settings whose `strategy` identifies the method, with the implied keys empty."""
+        if not self.names or STRATEGY not in row:
+            return {**row}
+        choice = row[STRATEGY]
+        is_one = len(self.targets.get(choice, ())) <= 1
+        path = choice if is_one or choice != OWN else row.get(TARGET, choice)
+        implied = [TARGET] * (is_one or choice == OWN)
+        implied += [NAME] * (row.get(NAME) == self.names.get(self.find_path(path)))
+        return {**row, STRATEGY: path} | {key: "" for key in implied if key in row}
+
+
+def find_own_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str]) -> OwnMethods:
+    """Return the user's methods, named by the last part of their paths.
+
+    A method keeps its whole path if another method of the report has the same name. If only some
+    runs have a `name`, a name that all runs of a method and no other runs have takes precedence.
+
+    Args:
+        runs: The runs of a report.
+        spellings: Display names of the built-in methods.
+    """
+    targets: dict[str, set[str]] = {}
+    given: dict[str, set[str]] = {}
+    for run in runs:
+        choice, target = resolved_value(run, STRATEGY), resolved_value(run, TARGET)
+        targets.setdefault(choice, set()).add(target)
+        path = target or choice if choice == OWN else choice
+        given.setdefault(path, set()).add(resolved_value(run, NAME))
+    short = {path: _shorten_path(path) for path in given}
+    taken = Counter(
+        name
+        for path, last in short.items()
+        for name in {last.lower(), spellings.get(path, last).lower()}
+    )
+    names = {
+        path: _find_given_name(path, given) or (last if taken[last.lower()] == 1 else path)
+        for path, last in short.items()
+        if last != path
+    }
+    return OwnMethods(names, targets)
+
+
+def _shorten_path(path: str) -> str:
+    """Return the last part of a dotted path; other texts, such as `fedavg_lr0.1`, stay whole."""
+    parts = path.split(".")
+    return parts[-1] if all(map(str.isidentifier, parts)) else path
+
+
+def _find_given_name(path: str, given: Mapping[str, set[str]]) -> str:
+    others = {name for other, names in given.items() if other != path for name in names}
+    is_unique = len(given[path]) == 1 and not given[path] & others
+    return min(given[path]) if is_unique and "" in others else ""
