@@ -11,6 +11,7 @@ from fedlocal.report.show import show_published_run, show_rounds, time_spent
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_bar import rate, status
+from fedlocal.runtime.explanation import explain_execution
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.published import PUBLISHED
@@ -68,7 +69,7 @@ def print_result(
     if sweep is None:
         show_rounds(history)
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.cohort.about):
-            print(executor)
+            print(explain_execution(executor))
         if PUBLISHED in description:
             show_published_run(folder)
         spent = time_spent(read_json(folder / SUMMARY))

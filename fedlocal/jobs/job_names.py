@@ -16,10 +16,14 @@ from fedlocal.utils.used_settings import with_used
 
 def line_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
     """Return the name of a run in the log; in a sweep, what distinguishes it from other jobs."""
-    if sweep is None or about["config"].get("name"):
+    if sweep is None:
         return about["name"]
     used = {key: value if key == "lr" else None for key, value in about["used"].items()}
     given = with_used(about["overrides"], used)
+    if name := about["config"].get("name"):
+        others = [one for one in given if not one.lstrip("+").startswith("name=")]
+        own = own_settings(str(folder.parent), others)
+        return f"{name} ({own})" if own else str(name)
     return own_settings(str(folder.parent), given) or about["name"]
 
 

@@ -71,7 +71,7 @@ class Changes:
                 " module"
             )
         self._followed = True
-        runner.stop_tracing("the loss or the strategy has changed")
+        runner.stop_tracing("a Python value that the local step reads changed between rounds")
 
     def _is_called(self, runner: Runner) -> bool:
         """Return whether each step calls the user's objects, and so sees any change to them."""

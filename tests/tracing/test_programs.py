@@ -304,8 +304,8 @@ def test_padding_is_not_tried_where_two_clients_do_not_fit_into_memory(monkeypat
     model = nn.Sequential(nn.Linear(4, 1500), nn.Linear(1500, 1500), nn.Linear(1500, 3))
     result = simulate(model, clients, local_sgd(0.1, 1), rounds=1, batch_size=6, device="cpu")
     assert result.executor == (
-        "sequential: 3 clients; local steps run eagerly; one client at a time: two clients take"
-        " more than 32 MiB, the budget of a batch"
+        "sequential: 3 clients; local steps run eagerly; one client at a time: two clients"
+        " together would need more than 32 MiB (runtime.clients_per_batch overrides this limit)"
     )
 
 

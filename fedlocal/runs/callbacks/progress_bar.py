@@ -58,8 +58,8 @@ class ProgressBar(Callback):
     """Shows loss, accuracy, bytes and rounds per second; silent without a terminal."""
 
     def __init__(self, name: str, console: Console) -> None:
-        # The other columns take 83 characters.
-        room = Column(no_wrap=True, overflow="ellipsis", max_width=max(8, console.width - 83))
+        # The other columns take 89 characters.
+        room = Column(no_wrap=True, overflow="ellipsis", max_width=max(8, console.width - 89))
         self._bar = Bar(
             # Overrides hold brackets, which rich would read as markup.
             TextColumn("{task.description}", markup=False, table_column=room),
@@ -86,7 +86,7 @@ class ProgressBar(Callback):
 
     def _show(self, run: Snapshot) -> None:
         if not self._bar.disable:
-            metrics = f"{status(run.row)}  {rate(run.row)}" if run.row else ""
+            metrics = f"{status(run.row, short=True)}  {rate(run.row)}" if run.row else ""
             self._bar.update(self._task, completed=run.round, total=run.rounds, metrics=metrics)
 
 
@@ -146,12 +146,14 @@ class NotebookLine(Callback):
             self._line.update({"text/plain": text}, raw=True)
 
 
-def status(row: dict[str, Any]) -> str:
+def status(row: dict[str, Any], short: bool = False) -> str:
     """Return a line with a round's loss, accuracy (R2 for regression) if defined, and bytes.
 
-    If clients are evaluated, the accuracy is the mean of the clients' accuracies.
+    If clients are evaluated, the accuracy is the mean of the clients' accuracies. A `short` line
+    has the total of the bytes in place of each direction.
     """
-    moved = row["uplink_bytes"] + row["downlink_bytes"]
+    up, down = row["uplink_bytes"], row["downlink_bytes"]
+    moved = f"{decimal(up + down)} total" if short else f"{decimal(up)} up  {decimal(down)} down"
     is_own = row.get(CLIENT_ACCURACY) is not None
     accuracy = ("client acc", CLIENT_ACCURACY) if is_own else ("acc", "test_accuracy")
     parts = [
@@ -159,7 +161,7 @@ def status(row: dict[str, Any]) -> str:
         for label, key in (("loss", "train_loss"), accuracy, ("test R2", "test_r2"))
         if row.get(key) is not None
     ]
-    return "  ".join([*parts, decimal(moved)])
+    return "  ".join([*parts, moved])
 
 
 def rate(row: dict[str, Any]) -> str:
