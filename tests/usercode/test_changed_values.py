@@ -423,7 +423,7 @@ def test_a_value_of_the_strategy_is_followed():
         )  # fmt: skip
         found.append(result.params.tolist())
     assert found[1] == pytest.approx(found[0], rel=1e-12)
-    assert "the strategy has changed" in result.executor
+    assert "a Python value that the local step reads changed" in result.executor
 
 
 def test_a_change_outside_of_callbacks_is_found_in_the_last_round():
