@@ -23,6 +23,7 @@ from fedlocal.cli.hydra_job import add_import_path, attempt, get_rank
 from fedlocal.cli.lazy_help import lazy_help_allowed
 from fedlocal.cli.restarts import note_folder, with_former_folder
 from fedlocal.cli.resume_arguments import resume_arguments
+from fedlocal.cli.tracebacks import shorten_warnings
 from fedlocal.config.arguments import (
     check_spelling,
     digits_as_text,
@@ -81,7 +82,7 @@ def main() -> None:
             arguments = with_former_folder(typed, arguments)
         # Hydra's parser accepts a flag only before or after all overrides.
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
-        with NOTICES.once_each(), lazy_help_allowed():
+        with NOTICES.once_each(), lazy_help_allowed(), shorten_warnings():
             app()
     except REFUSED as error:
         codes.append(refuse(error))

@@ -1,14 +1,18 @@
-"""Print the traceback of a failed job: the user's frames, or all frames for a bug of fedlocal."""
+"""Print tracebacks and warnings without fedlocal's own frames, unless fedlocal has a bug."""
 
 import os
 import sys
+import warnings
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import dropwhile
 from pathlib import Path
 from traceback import FrameSummary, StackSummary, TracebackException
+from typing import Any
 
 from fedlocal.config.errors import LIBRARIES, OUR_FOLDERS
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.escaping import visible
 
 # Environment variable that keeps all frames.
 FULL = "FEDLOCAL_FULL_TRACEBACK"
@@ -31,6 +35,23 @@ def print_traceback(error: BaseException) -> None:
         lines += _list_attributes(error)
         lines.append(f"(fedlocal's own frames are hidden; {FULL}=1 shows them)\n")
     print("".join(lines), end="", file=sys.stderr)
+
+
+@contextmanager
+def shorten_warnings() -> Iterator[None]:
+    """Print a `UserWarning` from fedlocal's code as one line, without its place in that code."""
+    original = warnings.formatwarning
+
+    def format_warning(message: object, category: type, filename: str, *place: Any) -> str:
+        if category is UserWarning and filename.startswith(OUR_FOLDERS):
+            return f"fedlocal: {visible(str(message))}\n"
+        return original(message, category, filename, *place)  # type: ignore[arg-type]
+
+    warnings.formatwarning = format_warning
+    try:
+        yield
+    finally:
+        warnings.formatwarning = original
 
 
 def _has_user_frames(report: TracebackException) -> bool:

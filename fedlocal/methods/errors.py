@@ -1,7 +1,9 @@
 """The error for a hook that breaks a rule of `fedlocal.Method`."""
 
+from fedlocal.utils.hook_error import HookError
 
-class MethodError(ValueError):
+
+class MethodError(HookError):
     """A mistake in a method that one line explains, so the command prints no traceback.
 
     Attributes:

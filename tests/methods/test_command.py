@@ -1,5 +1,7 @@
 """`strategy=module.Name` on the command line."""
 
+import re
+import warnings
 from pathlib import Path
 
 import numpy as np
@@ -7,6 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 import fedlocal
+from fedlocal.cli.tracebacks import shorten_warnings
 
 TINY = "dataset=synthetic K=3 H=2 rounds=2".split()
 MINE = """
@@ -35,6 +38,10 @@ class Broken(fedlocal.Method):
 class Slow(fedlocal.Method):
     def __init__(self, lr=0.001, period=3):
         super().__init__(lr, period)
+
+class Failing(fedlocal.Method):
+    def train(self, client, message):
+        return message["missing"]
 
 class Rigid(fedlocal.Method):
     def __init__(self, mu=0.0):
@@ -66,6 +73,7 @@ def test_a_sweep_compares_it_with_fedavg(cli, here):
     assert own == pytest.approx(builtin | {"wall_seconds": own["wall_seconds"]}, abs=1e-12)
     files = [{path.name for path in (here / "sweep" / job).iterdir()} for job in "01"]
     assert files[0] == files[1]
+    assert re.search(r"(?m)^ +\d? +Mine ", outcome.out)
 
 
 @pytest.mark.parametrize(
@@ -133,6 +141,21 @@ def test_a_broken_rule_gets_one_line(cli):
     assert outcome.code == 2
     (line,) = outcome.err.splitlines()
     assert "Broken.train, client 0, round 1: the reply is of type" in line
+
+
+def test_an_exception_shows_the_users_frames_and_the_place(cli):
+    outcome = cli("strategy=mine.Failing", *TINY)
+    assert outcome.code == 1 and "\nin Failing.train, client 0, round 1\n" in outcome.err
+    assert re.findall(r'File ".*/(\w+)\.py', outcome.err) == ["mine"]
+
+
+def test_a_warning_of_fedlocal_takes_one_line():
+    with shorten_warnings():
+        ours, other = (
+            warnings.formatwarning("text", UserWarning, file, 1, None)
+            for file in (fedlocal.__file__, "/elsewhere.py")
+        )
+    assert (ours, other) == ("fedlocal: text\n", "/elsewhere.py:1: UserWarning: text\n")
 
 
 @pytest.fixture
