@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
+from fedlocal.config.dotted_strategy import find_dotted_target
 from fedlocal.flower.deploy.allow.literals import Setting, parts_of, refusal
 from fedlocal.flower.deploy.allow.targets import is_defined
 from fedlocal.utils.reading import read_toml
@@ -39,9 +40,10 @@ def check_overrides(
     for setting in settings:
         if setting.text.lstrip("+") in further:
             continue
-        if setting.key == "strategy" and "." in str(setting.value):
-            # The dotted form names a class or a function, as a `_target_` does.
-            _check_target(setting, files)
+        if target := find_dotted_target(f"{setting.key}/{setting.value}"):
+            # The dotted form names a class or a function, as `strategy._target_` does.
+            if not any(f"{key}={target}" in further for key in ("strategy", "strategy._target_")):
+                _check_target(setting, files)
         elif setting.key in OPTIONS:
             _check_option(setting, further)
         elif setting.key.endswith("._target_"):
