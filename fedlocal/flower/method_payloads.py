@@ -23,7 +23,8 @@ from fedlocal.rounds.evaluations.scoring import ClientScore
 _WORD = struct.Struct("<I")
 # What reading a payload of another program may raise.
 _BROKEN = (
-    SafetensorError, struct.error, AttributeError, IndexError, KeyError, RecursionError, TypeError,
+    SafetensorError, struct.error, AttributeError, IndexError, KeyError, OverflowError,
+    RuntimeError, TypeError,
 )  # fmt: skip
 _SETS = ("train", "test", "validation", "client")
 # No client takes more steps in a round; the clock needs memory for each.
@@ -34,8 +35,7 @@ NOTHING = Packed("null", ())
 def write_payload(packed: Packed, **about: Any) -> bytes:
     """Return the bytes of a packed value, with further entries of the header."""
     header = json.dumps(about | {"structure": packed.structure}).encode()
-    host = torch.device("cpu")
-    tensors = save({str(at): copy_tensor(one, host) for at, one in enumerate(packed.tensors)})
+    tensors = save(dict(_encode_tensor(at, one) for at, one in enumerate(packed.tensors)))
     body = b"".join([_WORD.pack(len(header)), header, tensors])
     return _WORD.pack(zlib.crc32(body)) + body
 
@@ -52,7 +52,7 @@ def read_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
         start = 2 * _WORD.size
         end = start + _WORD.unpack_from(data, _WORD.size)[0]
         about, tensors = json.loads(data[start:end]), load(data[end:])
-        ordered = tuple(tensors[str(at)] for at in range(len(tensors)))
+        ordered = tuple(_decode_tensor(at, tensors) for at in range(len(tensors)))
         return Packed(about.pop("structure"), ordered), about
     except _BROKEN as error:
         raise ValueError(f"the message cannot be read: {error!r}") from error
@@ -96,6 +96,19 @@ def read_set_scores(data: bytes) -> SetScores:
         return {name: _read_score(*sets[name]) for name in _SETS if name in sets}
     except _BROKEN as error:
         raise ValueError(f"the scores cannot be read: {error!r}") from error
+
+
+def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
+    """Return the name and the stored form of a tensor; safetensors has no complex128."""
+    copy = copy_tensor(tensor, torch.device("cpu"))
+    return (
+        (f"{position}j", torch.view_as_real(copy)) if copy.is_complex() else (str(position), copy)
+    )
+
+
+def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
+    pairs = tensors.get(f"{position}j")
+    return tensors[str(position)] if pairs is None else torch.view_as_complex(pairs)
 
 
 def _read_score(values: Any, states: Any) -> ClientScore:

@@ -77,7 +77,10 @@ def answer_as(
     except (LostError, FileRefused) as error:
         reply = write_refusal(LOST, str(error))
     except HookFailed as error:
-        reply = write_refusal(HOOK_FAILED, str(error))
+        # A site that cannot write its model does not make a finished run fail.
+        reply = write_refusal(
+            BROKEN if CLOSING in node_request.content else HOOK_FAILED, str(error)
+        )
     except Refused as error:
         print(visible(f"this site refuses the request: {error}"), flush=True)
         reply = write_refusal(DIFFERENT, str(error))

@@ -5,6 +5,7 @@ request names the round that the server has counted.
 """
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -12,6 +13,7 @@ from traceback import print_exception
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+from torch import nn
 
 from fedlocal.config.errors import own_failure
 from fedlocal.data.tables.preparation import Preparation
@@ -57,10 +59,8 @@ class MethodNode:
         index, payloads = request.delivery.plan.round_index, []
         states = _read_states(records, request.run)
         for client, counted, message, stored in self._open(request, states):
-            try:
+            with self._report_errors():
                 update = self._runner.train(client, index + 1, message, stored)
-            except Exception as error:
-                raise self._explain(error) from error
             payloads.append(write_update(update, index + 1))
             before = states.get(client, {})
             states[client] = {} if counted == FRESH else {counted: before[counted]}
@@ -74,12 +74,10 @@ class MethodNode:
         """Evaluate the model in the request on the members, or else their own models."""
         number, payloads = request.delivery.plan.round_index, []
         for client, _, model, stored in self._open(request, _read_states(records, request.run)):
-            try:
+            with self._report_errors():
                 scores = self._runner.score(
                     client, number, None if model == NOTHING else model, stored
                 )
-            except Exception as error:
-                raise self._explain(error) from error
             payloads.append(write_set_scores(scores))
         return write_answer(payloads)
 
@@ -87,13 +85,17 @@ class MethodNode:
         self, request: TrainRequest, records: RecordDict, content: RecordDict, site: str, home: Path
     ) -> None:
         """Write the model of the closing message, or the members' own models, into `home`."""
-        members, runner = self._open(request, _read_states(records, request.run)), self._runner
-        models = (
-            runner.load(client, stored)[0] if model == NOTHING else runner.load_global(model)
-            for client, _, model, stored in members
-        )
+        members = self._open(request, _read_states(records, request.run))
+        models = (self._load_model(client, model, stored) for client, _, model, stored in members)
         parts = ((model, list_trained_names(model), {}) for model in models)
         write_models(parts, self.sim.keeps_models, self.preparation, request, content, site, home)
+
+    def _load_model(self, client: int, model: Packed, stored: Packed | None) -> nn.Module:
+        """Return the global model, or the client's own if the message has none."""
+        with self._report_errors():
+            if model == NOTHING:
+                return self._runner.load(client, stored)[0]
+            return self._runner.load_global(model)
 
     def _open(
         self, request: TrainRequest, states: dict[int, dict[int, Array]]
@@ -110,15 +112,29 @@ class MethodNode:
             state = None if stored is None else read_payload(stored)[0]
             yield client, counted, read_payload(delivery.payloads[row])[0], state
 
-    def _explain(self, error: Exception) -> HookFailed:
-        """Print a hook's error; return it without text that may quote the site's own data."""
-        place = "".join(f"{note}: " for note in getattr(error, "__notes__", ())[-1:])
-        if self.data_digest:
-            return HookFailed(place + kept_at_site(error))
-        if isinstance(error, MethodError):
-            return HookFailed(str(error))
-        print_exception(error)
-        return HookFailed(place + (own_failure(error) or f"{type(error).__name__}: {error}"))
+    @contextmanager
+    def _report_errors(self) -> Iterator[None]:
+        """Turn an error into HookFailed, without text that may quote the site's own data."""
+        try:
+            yield
+        except Exception as error:
+            place, reason = _split_place(error)
+            if self.data_digest:
+                reason = kept_at_site(error)
+            elif not isinstance(error, MethodError):
+                print_exception(error)
+                reason = own_failure(error) or f"{type(error).__name__}: {reason}"
+            raise HookFailed(f"{place}: {reason}" if place else reason) from error
+
+
+def _split_place(error: Exception) -> tuple[str, str]:
+    """Return the place that `HookRunner.locate` has added to an error, or "", and the rest."""
+    if not getattr(error, "is_located", False):
+        return "", str(error)
+    if isinstance(error, MethodError):
+        place, _, reason = str(error).partition(": ")
+        return f"in {place}", reason
+    return error.__notes__[-1], str(error)
 
 
 def _read_states(records: RecordDict, run: str) -> dict[int, dict[int, Array]]:

@@ -264,3 +264,9 @@ def _warn_of_limits(job: Job) -> None:
         )
     if sim.keep_best is not None and _has_models_on_nodes(sim):
         log.warning("the best round is not kept: the clients' models are on their nodes")
+    if isinstance(sim, MethodSimulation) and sim.keeps_models:
+        if sim.test is not None and sim.clients.here is not None:
+            log.warning(
+                "dataset.test does not score the clients' own models, which never leave their"
+                " sites; evaluate.clients=true scores each on rows of its site"
+            )

@@ -63,7 +63,9 @@ def write_site_model(
     if has_stored_base(model):
         save_pretrained(model, trained, merged, folder / ADAPTER)
     else:
-        save_tensors(model.state_dict(), folder / MODEL)
+        # `get_extra_state` adds other values.
+        tensors = {k: one for k, one in model.state_dict().items() if isinstance(one, Tensor)}
+        save_tensors(tensors, folder / MODEL)
     if preparation is not None:
         write_atomically(folder / PREPARATION, preparation.to_json())
     text = json.dumps({"format": FORMAT} | asdict(about), indent=1) + "\n"
