@@ -250,6 +250,11 @@ def split_public(
     count, validation = _chosen(cfg.dataset).get(PUBLIC), pair(dataset.x_val, dataset.y_val)
     if not count:
         return None, validation
+    if dataset.here is not None:
+        raise ValueError(
+            f"dataset.{PUBLIC}={count} needs a validation set, and dataset=on_nodes has none; load"
+            " the public inputs in the method's setup_server or setup_client"
+        )
     size = 0 if validation is None else len(validation[0])
     if validation is None or not 0 < count <= size:
         raise ValueError(
