@@ -1,5 +1,6 @@
 """`runtime=flower`: run a job on Flower's simulation engine, with many clients per SuperNode."""
 
+import re
 import shlex
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,11 +14,11 @@ from fedlocal.config.build import Job
 from fedlocal.config.compose import is_command
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
-from fedlocal.flower.engine import Engine, TooBusy, check_system, run_app
+from fedlocal.flower.engine import Engine, EngineError, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_shares import placed
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
-from fedlocal.methods.simulation import get_device
+from fedlocal.methods.simulation import MethodSimulation, get_device
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
@@ -28,6 +29,9 @@ from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import gpu_count
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.run_layout import CHECKPOINT, NODE_STATES
+
+# First line of an EngineError whose ServerApp has explained its failure.
+_ONE_LINE = re.compile(r"the Flower run has failed: ConfigError: (.*)")
 
 
 @dataclass(frozen=True)
@@ -77,7 +81,7 @@ class FlowerEngine(Engine, PlansDevices):
 
         Raises:
             ConfigError: The machine lacks the given GPUs, or is too busy for the engine to start,
-                or the run cannot use secure aggregation.
+                or the run cannot use secure aggregation, or a hook of its method fails on a node.
             EngineError: The run failed; the message contains the end of its log.
         """
         if self.secure_aggregation:
@@ -102,6 +106,13 @@ class FlowerEngine(Engine, PlansDevices):
                 run_app(app, engine, partial(_show, named))
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
+            except EngineError as error:
+                # The server's traceback would only hide the line about the user's hook.
+                if isinstance(job.simulation, MethodSimulation) and (
+                    found := _ONE_LINE.match(str(error))
+                ):
+                    raise ConfigError(found[1]) from error
+                raise
         return read_rows(folder)
 
 

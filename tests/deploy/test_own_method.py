@@ -28,6 +28,7 @@ from tests.deploy.loopback import LocalDeployment
 from tests.flower import own_methods
 from tests.flower.test_own_method import drop_wall_time, read_bits
 
+FEDLOCAL = str(Path(DEPLOY).with_name("fedlocal"))
 FILES = {"mine.py": b"import os\nfrom other import Theirs\nclass Mine: ...\ndef sharp(): ..."}
 RUN = "dataset=synthetic K=3 H=2 batch_size=8 device=cpu evaluate.every=1 evaluate.clients=true"
 STATEFUL = f"{RUN} model=own model._target_=mine.create_net strategy=mine.Stateful strategy.mu=0.1"
@@ -134,7 +135,7 @@ def run_command(folder, *words):
 
 def run_fedlocal(app, name, overrides):
     words = *overrides.split(), f"hydra.run.dir={app.parent / name}"
-    code, output = run_command(app, str(Path(DEPLOY).with_name("fedlocal")), *words)
+    code, output = run_command(app, FEDLOCAL, *words)
     assert code == 0, output
     return app.parent / name
 
@@ -152,6 +153,15 @@ def test_the_engine_gives_the_bits_of_the_local_run(app):
     engine = run_fedlocal(app, "engine", f"{overrides} runtime=flower runtime.supernodes=2")
     assert read_bits(engine / MODEL) == read_bits(local / MODEL)
     assert_same_rows(engine, local)
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+def test_the_engine_reports_an_error_of_a_hook_in_one_line(app):
+    overrides = f"{RUN} evaluate.clients=false strategy=mine.Failing runtime=flower runtime.cpus=2"
+    code, output = run_command(app, FEDLOCAL, *overrides.split())
+    assert code != 0 and "Traceback" not in output
+    assert "at site 0, in Failing.train, client 1, round 2: mine.py, line" in output
 
 
 @pytest.mark.slow
