@@ -33,7 +33,9 @@ _REASONS = {
     "period": "its rounds have H batches, or strategy.epochs passes; train may take fewer or more",
     "mixing": "its aggregate hook combines the replies",
     "privacy": "fedlocal cannot bound what its training code reveals, so no epsilon would hold",
-    "evaluate.fine_tune_steps": "its train hook takes the local steps; fine-tune in evaluate",
+    "evaluate.fine_tune_steps": (
+        "its train hook takes the local steps; fine-tune there, with keeps_models = True"
+    ),
     "loss with a context": "its train hook calls client.loss(output, target); add the term there",
     "runtime=distributed": "its clients run in one process, or on Flower with runtime=flower",
     "runtime.secure_aggregation": (

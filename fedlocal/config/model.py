@@ -18,6 +18,7 @@ from fedlocal.config.errors import instantiate_group, own_failure
 from fedlocal.config.image_format import image_format_of
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.config.initial_weights import check_source_run
+from fedlocal.config.target_lookup import locate
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
@@ -66,6 +67,12 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None =
             f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), which"
             f" fails: {error}{'; only a fedlocal.Method gives client_id' * takes_client_id(cfg)}"
         ) from error
+    if client is None and takes_client_id(cfg):
+        log.warning(
+            "all clients get the model of %s's default client_id: only a fedlocal.Method has a"
+            " model per client",
+            cfg.model._target_,
+        )
     # A run copies its model, and without a GPU both stay in the host's memory.
     copies = 1 if torch.accelerator.is_available() else 2
     with torch.random.fork_rng(devices=[]), refusing_huge_models(copies):
@@ -90,8 +97,11 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None =
 
 def takes_client_id(cfg: DictConfig) -> bool:
     """Return whether the chosen model has an argument `client_id` without a value."""
-    found = inspect.signature(model_maker(cfg)).parameters.get("client_id")
-    return found is not None and "client_id" not in cfg.model
+    try:
+        parameters = inspect.signature(locate("model", cfg.model._target_)).parameters
+    except (TypeError, ValueError):
+        return False
+    return "client_id" in parameters and "client_id" not in cfg.model
 
 
 def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:

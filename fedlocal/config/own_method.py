@@ -52,6 +52,12 @@ def build_own_method(cfg: DictConfig) -> Method | None:
             " strategy.NAME=VALUE"
         ) from error
     _warn_of_defaults(method)
+    if period is None and getattr(method, "epochs", None) and cfg.H != _DEFAULTS["period"][1]:
+        warnings.warn(
+            f"H={cfg.H} does not set the length of a round: {type(method).__name__} has"
+            f" epochs={method.epochs}; add strategy.epochs=null to take H steps",
+            stacklevel=2,
+        )
     given = [group for group in _OF_SLOTS if cfg.get(group) is not None]
     given += [k for k in ("uplink", "downlink") if instantiate_group(k, cfg[k]) != Identity()]
     given += ["period"] * (period is not None and not length)

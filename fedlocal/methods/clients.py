@@ -104,7 +104,8 @@ class ClientRunner:
         sim, client_id = self._sim, call.client or 0
         size = int(sim.clients.sizes[client_id])
         return Client(
-            client_id, call.round, model, sim.loss, size, state, sim.device, sim.public, drawer
+            *(client_id, call.round, model, sim.loss, size, state, sim.device, sim.public),
+            *(sim.new_model, drawer),
         )
 
     def _reset_working_model(self) -> nn.Module:

@@ -38,6 +38,7 @@ class Client:
     state: dict[Any, Any]
     device: torch.device
     public: Any
+    _create_model: Callable[[int], nn.Module]
     _drawer: BatchDrawer
     _logs: Logs = field(default_factory=Logs)
 
@@ -53,6 +54,14 @@ class Client:
                 augmentation.
         """
         return self._drawer.read_all() if all_examples else self._drawer.draw()
+
+    def new_model(self, client_id: int) -> nn.Module:
+        """Return a new model of any client, as `Server.new_model` does.
+
+        Args:
+            client_id: The client, from 0 to K - 1.
+        """
+        return self._create_model(client_id)
 
     def log(self, **values: float | Tensor) -> None:
         """Record metrics of `train`, each of which becomes a column of the run.
@@ -108,10 +117,7 @@ class Server:
         Args:
             client_id: The client, from 0 to K - 1.
         """
-        if client_id not in range(len(self.num_examples)):
-            last = len(self.num_examples) - 1
-            raise MethodError(f"new_model got {client_id!r}, and the clients are 0 to {last}")
-        return self._create_model(int(client_id))
+        return self._create_model(client_id)
 
     def log(self, **values: float | Tensor) -> None:
         """Record metrics of the round; each becomes a column with the mean of its values.

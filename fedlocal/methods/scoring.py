@@ -1,5 +1,6 @@
 """The default evaluation of a `fedlocal.Method`: loss and metrics of a classifier or regressor."""
 
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
 from fedlocal.objective.accuracy import Count, rule_of
+from fedlocal.objective.checks.dry_run import BROADCAST, check_pairing
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity, is_token_likelihood
@@ -22,6 +24,9 @@ from fedlocal.rounds.evaluations.scoring import (
     score_predictions,
     sum_parts,
 )
+
+# Number of examples on which the shapes of outputs and targets are checked.
+_PAIRED = 8
 
 
 @dataclass
@@ -68,6 +73,7 @@ def score_batches(model: Callable[..., Any], batches: Iterable[Any]) -> Scores:
     pairs = _compute_outputs(model, batches)
     first = next(pairs)
     pairs, targets = chain([first], pairs), first[1]
+    _check_shapes(scoring.loss, *first)
     if is_mean_over_tokens(scoring.loss, targets) and not scoring.metrics.metrics:
         # The outputs of a language model on a whole set would not fit into memory.
         parts = (_score_outputs(scoring, *pair) for pair in pairs)
@@ -77,6 +83,18 @@ def score_batches(model: Callable[..., Any], batches: Iterable[Any]) -> Scores:
     if is_token_likelihood(scoring.loss, targets) and scores["loss"] is not None:
         return {"perplexity": compute_perplexity(scores["loss"])} | scores
     return scores
+
+
+def _check_shapes(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> None:
+    """Refuse a loss that broadcasts [n, 1] against [n], as built-in methods do."""
+    if output.shape == targets.shape or not targets.is_floating_point():
+        return
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", BROADCAST)
+            check_pairing(loss, output[:_PAIRED], targets[:_PAIRED])
+    except ValueError as error:
+        raise MethodError(str(error)) from error
 
 
 def _compute_outputs(

@@ -94,7 +94,7 @@ class ServerRunner:
         sim, model = self._sim, None if self.model is None else self.model.train()
         return Server(
             *(model, number, self._state, [*selected], self._sizes, sim.device, sim.public),
-            *(sim.create_model, sim.clients.counts, self._logs),
+            *(sim.new_model, sim.clients.counts, self._logs),
         )
 
 

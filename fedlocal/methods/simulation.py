@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from fedlocal.data.clients import Clients
 from fedlocal.data.held_out import HeldOut
 from fedlocal.methods.batches import TrainingData
+from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
 from fedlocal.methods.messages import find_constants
 from fedlocal.methods.method import Method
@@ -153,6 +154,13 @@ class MethodSimulation:
     def keeps_models(self) -> bool:
         """Whether each client's model lasts between rounds."""
         return self.model is None or bool(self.method.keeps_models)
+
+    def new_model(self, client_id: Any) -> nn.Module:
+        """Return `create_model` for an id from a hook; raise MethodError if it is no client's."""
+        if client_id not in range(len(self.clients)):
+            last = len(self.clients) - 1
+            raise MethodError(f"new_model got {client_id!r}, and the clients are 0 to {last}")
+        return self.create_model(int(client_id))
 
     @cached_property
     def hooks(self) -> HookRunner:

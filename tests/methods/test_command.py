@@ -52,6 +52,9 @@ def proximal(lr, period, mu=0.0):
 
 def create_model(input_shape, num_outputs, client_id):
     return fedlocal.models.mlp(input_shape, num_outputs, hidden=[2 + client_id])
+
+def create_with_default(input_shape, num_outputs, client_id=0):
+    return create_model(input_shape, num_outputs, client_id)
 """
 
 
@@ -94,6 +97,19 @@ def test_an_unused_default_of_the_class_gets_a_warning(given, unused, summary):
     with pytest.warns(UserWarning, match=f"Slow has the default {unused}, but") as caught:
         summary("strategy=mine.Slow", "dataset=synthetic", "K=2", "rounds=1", given)
     assert len({str(one.message) for one in caught}) == 1
+
+
+def test_epochs_that_override_the_given_steps_get_a_warning(summary):
+    with pytest.warns(UserWarning, match="H=2 does not set the length of a round"):
+        summary("strategy=mine.Mine", "strategy.epochs=0.1", *TINY)
+
+
+def test_a_sweep_says_where_methods_are_not_comparable(cli, caplog):
+    line = "-m strategy=fedavg,mine.Alone model=own model._target_=mine.create_with_default"
+    outcome = cli(*line.split(), *TINY)
+    text = outcome.out + outcome.err + caplog.text
+    assert "all clients get the model of mine.create_with_default's default client_id" in text
+    assert "test_* and validation_* of runs with personal parameters are left out" in text
 
 
 def test_the_dotted_form_takes_a_function_of_slots(summary):

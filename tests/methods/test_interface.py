@@ -159,6 +159,15 @@ def test_clients_with_different_architectures_need_no_global_model():
     assert_close(restored.client_model(2).state_dict(), models[2].state_dict(), atol=0)
 
 
+def test_a_client_creates_the_model_of_another():
+    class Borrowing(Method):
+        def train(self, client, message):
+            client.state["first"] = client.new_model(0).state_dict()
+
+    result = run(Borrowing(), lambda client_id: create_mlp(width=2 + client_id), rounds=1)
+    assert_close(result.client_states[3]["first"], create_mlp(width=2).state_dict(), atol=0)
+
+
 def create_tied():
     model = nn.Sequential(nn.Linear(5, 5), nn.Tanh(), nn.Linear(5, 5), nn.Linear(5, 3)).double()
     model[2].weight = model[0].weight

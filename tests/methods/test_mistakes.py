@@ -12,7 +12,7 @@ import fedlocal
 import strategies
 from fedlocal import Method
 from fedlocal.slots.mixing import WeightedMean
-from tests.methods.problem import create_mlp, run
+from tests.methods.problem import create_mlp, draw_clients, run
 
 
 def define(**members):
@@ -65,6 +65,7 @@ def draw_twice(self, client, message):
         ({"train": lambda s, c, m: c.log(test_accuracy=1)}, "train.*'test_accuracy'"),
         ({"train": lambda s, c, m: c.public[0].zero_()}, "train, client 0.*public data.*clone"),
         ({"train": lambda s, c: None}, r"train must take \(self, client, message\)"),
+        ({"train": lambda s, c, m: c.new_model(4)}, "train.*the clients are 0 to 3"),
         ({"train": draw_twice}, "train, client 0, round 1: these batches are used up"),
         ({"evaluate": lambda s, model, batches: 0.5}, "evaluate, round 1: it returned 0.5"),
         ({"keeps_models": True, "train": grow_model}, "train.*3.weight of client.model was added"),
@@ -139,6 +140,14 @@ def test_a_constructor_must_pass_on_the_settings():
 def test_a_function_for_the_model_must_take_the_clients_id():
     with pytest.raises(ValueError, match="a function of the client's id alone"):
         run(Method(), lambda: create_mlp())
+
+
+def test_a_loss_that_broadcasts_is_refused():
+    clients = [(x, x.sum(1)) for x, _ in draw_clients()]
+    with pytest.raises(ValueError, match=r"evaluate, round 1: .*broadcast to a square.*unsqueeze"):
+        run(
+            define(), nn.Linear(5, 1), clients, test=None, loss=lambda a, b: (a - b).square().mean()
+        )
 
 
 def test_a_subclass_may_be_a_dataclass_with_other_defaults():

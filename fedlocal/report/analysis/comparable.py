@@ -86,7 +86,7 @@ def _has_personal(run: FinishedRun) -> bool:
     model = run.summary.get("config", {}).get("model")
     given = model if isinstance(model, dict) else {}
     # A result that was saved from Python has no such settings.
-    kept = (run.folder / PERSONAL).exists()
+    kept = (run.folder / PERSONAL).exists() or run.summary.get("own_models") == "parts"
     kept = "own_models" in run.summary if is_unfinished(run) else kept
     if "companion" not in run.summary and run.summary.get("own_models") == "beside":
         # The clients keep full models, as in gossip, and their mean is the run's result.
