@@ -166,7 +166,8 @@ def _as_decided(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]
 
 def _resolved(cfg: DictConfig) -> str:
     """Return the settings that a job reads."""
-    keys = [key for key in map(str, cfg) if key not in (*OF_RECORD, *unread(cfg))]
+    ignored = {*OF_RECORD, *unread(cfg)}
+    keys = [key for key in map(str, cfg) if key not in ignored]
     try:
         values: Any = {key: OmegaConf.select(cfg, key) for key in keys}
         return json.dumps(
