@@ -5,6 +5,7 @@ package. Our package can always be imported as `fedlocal.strategies`, which is t
 `strategies` where nothing hides it.
 """
 
+import os
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -102,6 +103,9 @@ def users_own(name: str) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, others)
     # A folder without code has no origin.
     if spec is None or spec.origin is None:
+        return None
+    # The usual case needs no access to the file system.
+    if spec.origin == os.path.join(HOME, name, "__init__.py"):
         return None
     file = Path(spec.origin).resolve()
     home = file.parents[1 if spec.submodule_search_locations else 0]
