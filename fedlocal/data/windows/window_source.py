@@ -87,10 +87,10 @@ class WindowSource:
         Raises:
             FileRefused: A file has changed.
         """
-        windows, spans = self.windows_of(rows), self.spans_of(rows)
+        windows = self.windows_of(rows)
         result = np.empty((len(rows), len(columns)), np.int64)
-        for index in set(spans.tolist()):
-            stream, here = self.spans[index].stream, spans == index
+        for index, here in self._group_by_span(rows):
+            stream = self.spans[index].stream
             # Before the read, since reading a truncated map ends the process; and after it.
             stream.check_unchanged()
             view = self._views[index][:, columns.start : columns.stop]
@@ -99,6 +99,15 @@ class WindowSource:
             if result.size > BLOCK // 2:
                 stream.release_pages()
         return result
+
+    def _group_by_span(self, rows: IntArray) -> Iterator[tuple[int, slice | np.ndarray]]:
+        """Yield the index of each span that has some of these rows, and their places among them."""
+        spans = self.spans_of(rows)
+        if len(rows) and spans.min() == spans.max():
+            # A slice is written much faster than a mask.
+            yield int(spans[0]), slice(None)
+        else:
+            yield from ((index, spans == index) for index in set(spans.tolist()))
 
     def blocks(self, rows: range, columns: range) -> Iterator[tuple[slice, IntArray]]:
         """Yield consecutive parts of these rows, each with its place among them."""
