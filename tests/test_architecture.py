@@ -2,6 +2,7 @@
 
 import ast
 from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 
 import networkx
@@ -73,9 +74,15 @@ HYDRA = (
 )
 
 
+@cache
+def parsed(path: Path) -> ast.Module:
+    return ast.parse(path.read_text())
+
+
+@cache
 def imported(path: Path) -> set[str]:
     """Modules and names that a file imports, but not those for type checkers."""
-    return names_in(_run(ast.parse(path.read_text())))
+    return names_in(_run(parsed(path)))
 
 
 def _run(tree: ast.Module) -> Iterable[ast.AST]:
@@ -122,7 +129,7 @@ def test_heavy_libraries_stay_in_their_rooms():
         assert "flwr" not in found or file.startswith("fedlocal/flower/"), file
         assert not found & SERVICES or file.startswith("fedlocal/tracking/"), file
         # Only in functions: not everybody has them, and nobody waits for what he does not use.
-        assert not roots_of(names_in(ast.parse(path.read_text()).body)) & SERVICES, file
+        assert not roots_of(names_in(parsed(path).body)) & SERVICES, file
         assert "hydra" not in found or file in HYDRA, file
 
 
@@ -177,7 +184,7 @@ def test_no_algorithm_is_named_outside_its_file():
             continue
         compared = {
             node.value
-            for compare in ast.walk(ast.parse(path.read_text()))
+            for compare in ast.walk(parsed(path))
             if isinstance(compare, ast.Compare)
             for node in ast.walk(compare)
             if isinstance(node, ast.Constant)
@@ -206,7 +213,7 @@ def test_one_module_names_the_files_of_a_run():
     names = {name for key, name in vars(run_layout).items() if key.isupper() and "." in name}
     assert not imported(layout) and "summary.json" in names
     for file, path in FILES.items():
-        nodes = ast.walk(ast.parse(path.read_text()))
+        nodes = ast.walk(parsed(path))
         spelled = {node.value for node in nodes if isinstance(node, ast.Constant)} & names
         assert path == layout or not spelled, file
 
