@@ -22,7 +22,8 @@ from hypothesis import settings
 
 from tests.composed_once import compose_once
 from tests.hydra_shortcuts import install_shortcuts
-from tests.tiers import is_left_out, mark_extended, select_first_tier
+from tests.omegaconf_shortcuts import install_node_shortcuts
+from tests.tiers import check_marks, is_left_out, mark_extended, select_first_tier
 from tests.tried_once import try_once
 
 # absl, which dp-accounting brings, keeps the stderr of its import and closes it when logging is
@@ -41,6 +42,7 @@ settings.load_profile("fixed")
 
 compose_once()
 install_shortcuts()
+install_node_shortcuts()
 try_once()
 
 
@@ -55,6 +57,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    check_marks(items)
     mark_extended(items)
 
 

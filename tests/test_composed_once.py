@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from copy import deepcopy
+from functools import partial
 
 import pytest
 from hydra import compose, initialize_config_module, version
@@ -10,8 +11,21 @@ from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra._internal.config_repository import CachingConfigRepository, ConfigRepository
 from hydra.core.override_parser import overrides_parser
 from hydra.errors import HydraException
-from omegaconf import Container, ListConfig, Node, OmegaConf, _utils, base, open_dict
+from omegaconf import (
+    AnyNode,
+    Container,
+    DictConfig,
+    ListConfig,
+    Node,
+    OmegaConf,
+    ValueNode,
+    _utils,
+    base,
+    open_dict,
+)
+from omegaconf.errors import OmegaConfBaseException
 
+from tests.omegaconf_shortcuts import ORIGINAL_CODE
 from tests.strategies_in_conf import with_strategy
 
 LINES = [
@@ -64,8 +78,13 @@ def as_users_do(monkeypatch):
                 (version, "_get_version"),
                 (base, "parse"),
                 (_utils, "parse"),
+                (ValueNode, "__init__"),
+                (AnyNode, "__deepcopy__"),
+                (DictConfig, "_get_impl"),
             ):
                 patch.setattr(owner, name, getattr(owner, name).__wrapped__)
+            for function, code in ORIGINAL_CODE.items():
+                patch.setattr(function, "__code__", code)
             patch.delattr(base.Metadata, "__deepcopy__")
             return composed(line)
 
@@ -89,6 +108,28 @@ def test_a_copy_shares_neither_flags_nor_resolved_values():
     assert (original.b, copied.b) == ("x1", "x2")
     assert not OmegaConf.is_readonly(original) and not OmegaConf.get_cache(original)
     assert deepcopy(copied)._metadata == copied._metadata
+
+
+@pytest.mark.parametrize("is_struct", [False, True])
+def test_values_are_read_as_omegaconf_reads_them(monkeypatch, is_struct):
+    values = [1, None, "text", "???", "${k0}", r"\${k0}", "${absent}", {"a": 1}, [1]]
+    values += [DictConfig(content) for content in (None, "???", "${k7}")]
+    cfg = OmegaConf.create({f"k{place}": value for place, value in enumerate(values)})
+    OmegaConf.set_struct(cfg, is_struct)
+
+    def outcome(read, key):
+        try:
+            return repr(read(key))
+        except OmegaConfBaseException as error:
+            return type(error), str(error)
+
+    def outcomes():
+        ways = cfg.__getitem__, cfg.__getattr__, partial(cfg.get, default_value="default")
+        return [outcome(read, key) for read in ways for key in (*cfg, "absent", 1)]
+
+    with_shortcut = outcomes()
+    monkeypatch.setattr(DictConfig, "_get_impl", DictConfig._get_impl.__wrapped__)
+    assert with_shortcut == outcomes()
 
 
 # With rounds, since some strategies set their number.

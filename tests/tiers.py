@@ -4,6 +4,8 @@ The first tier has the oracles, the laws, the golden runs, the contracts and the
 `smoke`, which run every command.
 """
 
+from functools import cache
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,9 @@ import pytest
 # The marker expression in pyproject.toml.
 DEFAULT = "not slow and not integration"
 ONLY_FIRST_TIER = f"{DEFAULT} and not extended"
+# The other two expressions in .ci/run.
+ONLY_SECOND_TIER = "extended and not integration and not slow"
+ONLY_INTEGRATION = "integration and not slow"
 # Beginnings of paths, relative to the repository.
 FIRST_TIER = (
     # Examples in docstrings and in the manual.
@@ -37,21 +42,33 @@ def select_first_tier(config: pytest.Config) -> None:
 
 
 def is_left_out(path: Path, config: pytest.Config) -> bool:
-    """Return whether only the first tier runs, and a file has none of its tests."""
-    if config.option.markexpr != ONLY_FIRST_TIER or not path.match("test_*.py"):
+    """Return whether only one tier or the integration tests run, and a file has none of them."""
+    if path.suffix != ".py" or not path.is_relative_to(config.rootpath):
         return False
     is_listed = path.relative_to(config.rootpath).as_posix().startswith(FIRST_TIER)
-    return not is_listed and not _has_smoke_marks(path)
+    if config.option.markexpr == ONLY_FIRST_TIER:
+        return path.match("test_*.py") and not is_listed and not _spells_mark(path, "smoke")
+    if config.option.markexpr == ONLY_SECOND_TIER:
+        return is_listed and not _spells_mark(path, "extended")
+    return config.option.markexpr == ONLY_INTEGRATION and not _spells_mark(path, "integration")
 
 
-def _has_smoke_marks(path: Path) -> bool:
-    return b"mark.smoke" in path.read_bytes()
+@cache
+def _spells_mark(path: Path, name: str) -> bool:
+    return f"mark.{name}".encode() in path.read_bytes()
+
+
+def check_marks(items: list[pytest.Item]) -> None:
+    """Refuse a mark that `is_left_out` cannot see, because CI would never run its test."""
+    for item, name in product(items, ("extended", "integration")):
+        if item.get_closest_marker(name) and not _spells_mark(item.path, name):
+            raise pytest.UsageError(f"{item.nodeid}: write pytest.mark.{name} in the test's file")
 
 
 def mark_extended(items: list[pytest.Item]) -> None:
     """Mark the tests that are not in the first tier."""
     for item in items:
         # The second tier takes every test in a file that the first tier leaves out.
-        is_smoke = item.get_closest_marker("smoke") and _has_smoke_marks(item.path)
+        is_smoke = item.get_closest_marker("smoke") and _spells_mark(item.path, "smoke")
         if not item.nodeid.startswith(FIRST_TIER) and not is_smoke:
             item.add_marker(pytest.mark.extended)
