@@ -5,6 +5,7 @@ import time
 import pytest
 
 from fedlocal.flower import transport
+from fedlocal.flower.client import handlers, node_build
 from fedlocal.flower.server import quorum, site_registry
 from fedlocal.jobs import run_files
 from tests.flower.lab import Lab
@@ -32,6 +33,33 @@ def pauses_cost_nothing(monkeypatch):
 def nothing_is_drawn(monkeypatch):
     """A run's curves take half a second, and nobody looks at them here."""
     monkeypatch.setattr(run_files, "draw", lambda groups, path, *_: path.write_bytes(b""))
+
+
+@pytest.fixture(autouse=True)
+def sites_keep_their_nodes(monkeypatch):
+    """Keep a site that starts a run from discarding the nodes that other sites have just built.
+
+    In a deployment each site has a cache of its own. Here they share one, which a site needs to
+    clear only if it may hold a node with that site's data.
+    """
+    forget, node_of = node_build.forget_nodes, handlers.node_of
+    cached, current = set[str](), [""]
+
+    def forget_if_cached() -> None:
+        if current[0] in cached:
+            forget()
+            cached.clear()
+
+    def note_data(request):
+        current[0] = request.data
+        try:
+            return node_of(request)
+        finally:
+            cached.add(request.data)
+
+    forget()
+    monkeypatch.setattr(node_build, "forget_nodes", forget_if_cached)
+    monkeypatch.setattr(handlers, "node_of", note_data)
 
 
 @pytest.fixture
