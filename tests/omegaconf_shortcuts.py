@@ -30,6 +30,7 @@ def install_node_shortcuts() -> None:
         kind.__class__ = _WithoutVirtualSubclasses
     ValueNode.__init__ = _store_plain_values(ValueNode.__init__)
     AnyNode.__deepcopy__ = _skip_constructor(AnyNode.__deepcopy__)
+    DictConfig._get_node = _find_existing_nodes(DictConfig._get_node)
     DictConfig._get_impl = _read_plain_values(DictConfig._get_impl)
 
 
@@ -75,13 +76,28 @@ def _skip_constructor(copy: Callable[..., AnyNode]) -> Callable[..., AnyNode]:
     return copy_node
 
 
+def _child(group: DictConfig, key: Any) -> Node | None:
+    content = vars(group)["_content"]
+    return content.get(key) if type(content) is dict and type(key) is str else None
+
+
+def _find_existing_nodes(find: Callable[..., Any]) -> Callable[..., Any]:
+    """A key that exists passes every check, unless its value is required too."""
+
+    @wraps(find)
+    def get_node(self: DictConfig, key: Any, *flags: bool, **named: bool) -> Node | None:
+        node = None if flags or named.get("throw_on_missing_value") else _child(self, key)
+        return find(self, key, *flags, **named) if node is None else node
+
+    return get_node
+
+
 def _read_plain_values(get: Callable[..., Any]) -> Callable[..., Any]:
     """Return a plain value or a group with keys directly; OmegaConf reads everything else."""
 
     @wraps(get)
     def get_impl(self: DictConfig, key: Any, default_value: Any, validate_key: bool = True) -> Any:
-        content = vars(self)["_content"]
-        node = content.get(key) if type(content) is dict and type(key) is str else None
+        node = _child(self, key)
         if type(node) is AnyNode and _is_plain(node._val):
             return node._val
         if type(node) is DictConfig and type(vars(node)["_content"]) is dict:

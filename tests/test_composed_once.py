@@ -80,6 +80,7 @@ def as_users_do(monkeypatch):
                 (_utils, "parse"),
                 (ValueNode, "__init__"),
                 (AnyNode, "__deepcopy__"),
+                (DictConfig, "_get_node"),
                 (DictConfig, "_get_impl"),
             ):
                 patch.setattr(owner, name, getattr(owner, name).__wrapped__)
@@ -125,10 +126,12 @@ def test_values_are_read_as_omegaconf_reads_them(monkeypatch, is_struct):
 
     def outcomes():
         ways = cfg.__getitem__, cfg.__getattr__, partial(cfg.get, default_value="default")
+        ways += partial(OmegaConf.is_missing, cfg), partial(OmegaConf.is_interpolation, cfg)
         return [outcome(read, key) for read in ways for key in (*cfg, "absent", 1)]
 
     with_shortcut = outcomes()
-    monkeypatch.setattr(DictConfig, "_get_impl", DictConfig._get_impl.__wrapped__)
+    for name in ("_get_node", "_get_impl"):
+        monkeypatch.setattr(DictConfig, name, getattr(DictConfig, name).__wrapped__)
     assert with_shortcut == outcomes()
 
 
