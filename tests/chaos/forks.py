@@ -16,6 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
+import psutil
 import pytest
 
 from fedlocal.cli.main import main as fedlocal
@@ -26,7 +27,8 @@ from fedlocal.report.runs import read_rows
 from tests.runs import MEASURED
 
 __all__ = [
-    "SHORT", "Ended", "at_change", "fedlocal", "killed", "report", "results", "run", "warm",
+    "SHORT", "Ended", "at_change", "fedlocal", "killed", "killed_when", "report", "results", "run",
+    "warm",
 ]  # fmt: skip
 
 Function = Callable[[], Any]
@@ -60,6 +62,15 @@ def killed(seconds: float, command: Function, *arguments: str) -> Ended:
     """Run a command, and kill it unless it ends within so many seconds."""
     pid, streams = _start(command, arguments, lambda: None)
     time.sleep(seconds)
+    os.kill(pid, signal.SIGKILL)
+    return _wait(pid, streams)
+
+
+def killed_when(condition: Function, command: Function, *arguments: str) -> Ended:
+    """Run a command, and kill it as soon as a condition holds, unless it has ended before."""
+    pid, streams = _start(command, arguments, lambda: None)
+    while not condition() and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+        time.sleep(0.01)
     os.kill(pid, signal.SIGKILL)
     return _wait(pid, streams)
 

@@ -1,6 +1,7 @@
 """Runs of a pretrained language model with adapters, and the way back to peft."""
 
 import json
+import signal
 import socket
 import sys
 import time
@@ -11,6 +12,7 @@ import torch
 from torch.nn import functional as F
 
 from fedlocal.utils.run_layout import CHECKSUMS
+from tests.chaos.forks import fedlocal, killed_when
 
 TOKENS = np.random.default_rng(0).integers(0, 50, 400).astype("<u2")
 RUN = (
@@ -174,14 +176,23 @@ def test_a_hub_out_of_reach_is_one_line(shell, here):
 @pytest.mark.parametrize("name", ["fedavg", "ffa_lora", "flex_lora", "flora"])
 def test_a_killed_run_resumes(start, cli, summary, here, name):
     given = *RUN, f"strategy={name}", "model.lora.r=2", "rounds=40", "checkpoint.every=2"
-    process = start(*given, "hydra.run.dir=killed")
-    while not list((here / "killed/checkpoint").glob("[!.]*")):
-        assert process.poll() is None, process.communicate()
-        time.sleep(0.01)
-    process.kill()
-    process.communicate()
+    summary(*given)
+
+    def has_checkpoint():
+        return any((here / "killed/checkpoint").glob("[!.]*"))
+
+    # A new interpreter imports for many seconds; one shows that its other hash seed is harmless.
+    if name == "flora":
+        process = start(*given, "hydra.run.dir=killed")
+        while not has_checkpoint():
+            assert process.poll() is None, process.communicate()
+            time.sleep(0.01)
+        process.kill()
+        process.communicate()
+    else:
+        ended = killed_when(has_checkpoint, fedlocal, *given, "hydra.run.dir=killed")
+        assert ended.code == -signal.SIGKILL, ended
     assert not (here / "killed/summary.json").exists()
     assert "resuming after round" in cli("resume=killed").out
-    summary(*given)
     first, second = (here / f"{run}/adapter/adapter_model.safetensors" for run in ("killed", "run"))
     assert first.read_bytes() == second.read_bytes()
