@@ -36,6 +36,8 @@ def here(tmp_path, monkeypatch) -> Iterator[Path]:
     monkeypatch.chdir(place)
     known = dict(sys.modules)
     yield place
+    if sys.modules == known:
+        return
     for name, module in [*sys.modules.items()]:
         is_new = known.get(name) is not module
         if is_new and str(getattr(module, "__file__", "")).startswith(str(place)):
@@ -53,6 +55,7 @@ def cli(here, monkeypatch, capsys):
     monkeypatch.setattr(run_files, "draw", lambda groups, path, *_: path.touch())
     monkeypatch.setattr(write, "draw", lambda groups, path, *_: path.touch())
     monkeypatch.setattr(write, "draw_heat", lambda maps, name, path, *_: path.touch())
+    monkeypatch.setattr(write, "save_picture", lambda figure, path: path.touch())
 
     def call(*arguments: str) -> Outcome:
         monkeypatch.setattr(sys, "argv", ["fedlocal", *arguments])

@@ -1,5 +1,6 @@
 """Whole runs on token files that are never loaded."""
 
+import gc
 import json
 import tracemalloc
 from importlib.util import find_spec
@@ -163,10 +164,13 @@ def bytes_a_window(cli, here, monkeypatch, more, windows):
     monkeypatch.setattr(
         "fedlocal.config.build.labels_of", lambda data: np.broadcast_to(0, len(data.y_train))
     )
-    monkeypatch.setattr("fedlocal.config.build.LARGE", 0)
     settings = *RUN.split(), "runtime=loop", "dataset.context=2", "dataset.test_fraction=0"
     write(here / "small.bin", 100)
     assert cli(*settings, *more.split(), "hydra.run.dir=imports").code == 0
+    # A large run collects garbage twice, which need not visit what has just been imported.
+    monkeypatch.setattr("fedlocal.config.build.LARGE", 0)
+    gc.collect()
+    gc.freeze()
     write(here / "train.bin", windows, context=2)
     tracemalloc.start()
     ended = cli(*settings, *more.split(), "hydra.run.dir=run")

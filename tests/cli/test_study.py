@@ -11,7 +11,9 @@ import statsmodels.formula.api as smf
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import dataset_of
+from fedlocal.report import write
 from fedlocal.report.command import main as report
+from fedlocal.report.figures.lines import save_picture
 from fedlocal.runs.results.predictions_file import load_predictions
 from tests.report.folders import cells
 
@@ -135,7 +137,8 @@ def test_predictions_are_those_of_the_evaluation(table, summary, here, method):
     assert means.to_numpy() == pytest.approx(clients[["loss", "accuracy"]].to_numpy(), rel=1e-5)
 
 
-def test_a_study_by_two_commands(table, cli, here, capsys):
+def test_a_study_by_two_commands(table, cli, here, capsys, monkeypatch):
+    monkeypatch.setattr(write, "save_picture", save_picture)
     given = "strategy=fedprox", "strategy.mu=0.1", "dataset.folds=2", "dataset.fold=0,1"
     outcome = cli(*TABLE, *QUICK, *given, "baselines=true", "hydra.sweep.dir=study")
     assert outcome.code == 0 and "6 runs -> study" in outcome.out, outcome.err
