@@ -15,6 +15,10 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # Garbage collection takes a sixth of the time otherwise.
 gc.set_threshold(50_000, 20, 20)
+# The same for the processes that tests start.
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).with_name("startup"))])
+)
 
 import pytest
 import torch
