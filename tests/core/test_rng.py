@@ -97,6 +97,8 @@ def test_the_streams_of_a_run_never_change():
         "AVAILABILITY": 17,
         "COIN": 18,
         "EPOCHS": 19,
+        "HOOKS": 20,
+        "TRANSFORMS": 21,
     }
 
 
