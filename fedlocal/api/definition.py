@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from fedlocal.data.clients import Clients
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import Method as OwnMethod  # `Method` forwards to `Algorithm`
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.attacks import Attack
@@ -59,7 +59,7 @@ class Problem:
 class Algorithm:
     """The federated algorithm, with its number of rounds, batch size and participation."""
 
-    strategy: Strategy | Method
+    strategy: Strategy | OwnMethod
     rounds: int = 50
     batch_size: int | None = 32
     participation: float = 1.0
@@ -72,7 +72,7 @@ class Algorithm:
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""
-        if not isinstance(self.strategy, Strategy | Method):
+        if not isinstance(self.strategy, Strategy | OwnMethod):
             raise ValueError(_no_strategy(self.strategy))
         if isinstance(self.companion, Strategy):
             raise ValueError(
@@ -110,7 +110,7 @@ class Algorithm:
             away: Whether the examples are on remote machines, each of which decides whether it can
                 hold out a test example.
         """
-        if isinstance(self.strategy, Method):
+        if isinstance(self.strategy, OwnMethod):
             return False
         return self.complete.suits_clients and (away or any(size > 1 for size in sizes))
 
@@ -120,7 +120,7 @@ class Algorithm:
         Args:
             of_clients: Whether every client is evaluated.
         """
-        if isinstance(self.strategy, Method):
+        if isinstance(self.strategy, OwnMethod):
             return Goal().column
         # Under privacy the clients' examples decide nothing.
         personal = of_clients and self.complete.companion is not None and self.privacy is None
@@ -192,7 +192,7 @@ class Observation:
 
 
 def _no_strategy(value: Any) -> str:
-    if isinstance(value, type) and issubclass(value, Method):
+    if isinstance(value, type) and issubclass(value, OwnMethod):
         return f"strategy is the class {value.__name__}; write {value.__name__}(lr=0.1)"
     if callable(value) and hasattr(value, "__name__"):
         return (

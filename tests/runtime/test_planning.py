@@ -56,7 +56,7 @@ def test_a_large_model_is_traced_once_and_without_vmap(counts, strategy):
 
 def test_a_large_model_is_not_traced_for_a_direct_run(counts):
     about = planned(counts, perceptron(1100), Vmapped(program="direct"), (1024,), clients=2)
-    assert "two clients take more than 32 MiB" in about
+    assert "two clients together would need more than 32 MiB" in about
     assert not counts
 
 

@@ -815,7 +815,8 @@ MISTAKES = {
     ),
     "model: a function": Mistake(
         "model is the function data, but must be a torch.nn.Module; if the function builds a"
-        " model, pass its result, or else put the function into a module's forward",
+        " model, pass its result, or else put the function into a module's forward; a model for"
+        " each client, model(client_id), needs a fedlocal.Method",
         python=python(mine.data),
     ),
     "model: None": Mistake(
