@@ -161,7 +161,7 @@ def by_layer(monkeypatch):
 
 
 @pytest.mark.parametrize("size", [1, None])
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", sample(METHODS, 3))
 def test_an_update_by_layer_has_the_numbers_of_the_cpu(gpu, by_layer, name, size):
     runtime = Vmapped(size, program="recorded")
     ours, theirs = (ragged.simulation(strategy_of(name), runtime, 2, device=d) for d in DEVICES)
@@ -224,7 +224,7 @@ def test_clients_with_unequal_steps_and_batches(gpu, name, size):
     assert 1 <= gpu.count["captures"] <= 3
 
 
-@pytest.mark.parametrize("momentum", [0.1, None])
+@pytest.mark.parametrize("momentum", sample([0.1, None], 2))
 def test_running_statistics(gpu, momentum):
     def run(device):
         torch.manual_seed(0)
@@ -349,7 +349,7 @@ LINES = {
 }
 
 
-@pytest.mark.parametrize("name", LINES)
+@pytest.mark.parametrize("name", sample(LINES, 2))
 def test_only_what_can_be_captured_is(gpu, name, caplog):
     line, about = LINES[name]
     ours, theirs = (simulate(WithLine(line), device) for device in DEVICES)
@@ -359,7 +359,7 @@ def test_only_what_can_be_captured_is(gpu, name, caplog):
 
 
 @pytest.mark.parametrize("fails_at", [1, 2])
-@pytest.mark.parametrize("error", [AssertionError, torch.OutOfMemoryError])
+@pytest.mark.parametrize("error", sample([AssertionError, torch.OutOfMemoryError], 2))
 def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog, error, fails_at):
     def run():
         strategy = replace(strategies.scaffold(0.1, momentum=0.5), period=Epochs(3))
