@@ -74,6 +74,7 @@ nav:
       - coming-from.md
       - reproduce.md
       - data.md
+      - streaming.md
       - models.md
       - your-own.md
       - paper.md

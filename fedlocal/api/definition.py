@@ -53,6 +53,11 @@ class Problem:
     set_aside: Sequence[str] | None = None
     public: Any = None
     stream: bool = False
+    workers: int = 0
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for an invalid number of workers."""
+        check_whole("workers", self.workers, 0, "; 0 reads in the main process")
 
 
 @dataclass(frozen=True, eq=False)

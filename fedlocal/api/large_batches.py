@@ -1,18 +1,21 @@
-"""Split full batches and full gradients of a large token file into micro-batches."""
+"""Keep large batches within memory: by smaller groups of clients, or by micro-batches of tokens."""
 
 import logging
 from dataclasses import replace
+from typing import Any
 
 import torch
 
+from fedlocal.data.clients import Clients
 from fedlocal.data.windows.lazy_windows import LazyWindows
+from fedlocal.objective import Objective
 from fedlocal.objective.checks.accumulation_check import why_not_accumulated
 from fedlocal.objective.steps.accumulation import is_split
 from fedlocal.objective.steps.target_weights import has_known_weights
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
 from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runtime.loop import Loop
+from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.utils.memory import free_memory
 
 log = logging.getLogger(__name__)
@@ -22,6 +25,24 @@ _TOKENS, _LOGITS = 1 << 16, 1 << 26
 # A step holds the logits and their gradient, in float32 or a wider type.
 _BYTES_PER_LOGIT = 8
 _TRIAL_WINDOWS = 4
+# Bytes of a client's images in one step from which even a short run measures its groups.
+_LARGE_INPUTS = 1 << 20
+
+
+def fit_to_batches(
+    runtime: Any, objective: Objective, pool: Clients, batch_size: int | None
+) -> Any:
+    """Return the runtime with groups that fit into memory, if the inputs of a step are large.
+
+    Otherwise a short run of a small model would take many clients' large images at once.
+    """
+    numbers = int(pool.widths(batch_size or None).max()) * objective.x.shape[1:].numel()
+    if objective.x.dim() < 4 or 4 * numbers < _LARGE_INPUTS:
+        return runtime
+    if isinstance(runtime, Distributed):
+        return replace(runtime, inner=fit_to_batches(runtime.inner, objective, pool, batch_size))
+    is_open = type(runtime) is Vmapped and runtime.executor == "auto"
+    return replace(runtime, executor="chunked") if is_open else runtime
 
 
 def with_large_batches_split(sim: Simulation) -> Simulation:

@@ -11,9 +11,12 @@ from torch.utils.data import DataLoader, TensorDataset
 from fedlocal.data.arrays import as_tensor, place_like
 from fedlocal.data.clients import Clients, PreparedClients
 from fedlocal.data.examples import check_alike, check_single, examples, one_each, pair
-from fedlocal.data.held_out import HeldOut
+from fedlocal.data.held_out import HeldOut, list_tested_clients
 from fedlocal.data.hf_columns import is_hugging_face
-from fedlocal.data.lazy_examples import LazyExamples, is_plain_pair, open_set
+from fedlocal.data.lazy.examples import LazyExamples, is_plain_pair, open_set
+from fedlocal.data.lazy.inputs import load_inputs
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.data.memory_check import DataTooLarge, explain_full_device
 from fedlocal.data.pixels import Pixels
 from fedlocal.methods.sources import ExampleSet, LazySource, Source, TensorSource
 from fedlocal.vectors.global_rng import seed_globals
@@ -23,12 +26,14 @@ class SetReader(NamedTuple):
     """Reads sets of examples for one run.
 
     like: A tensor with the run's dtype and device. stream: Whether every `Dataset` stays lazy.
-    seed: Fixes the random transforms of a `Dataset` that is stacked. pixels: See `Clients`.
+    workers: Number of processes that read a lazy source. pixels: See `Clients`.
+    seed: Fixes the random transforms of a `Dataset` that is stacked.
     has_columns: Whether numeric targets [n] become [n, 1], as the default loss needs.
     """
 
     like: Tensor
     stream: bool
+    workers: int
     seed: int
     pixels: Pixels | None
     has_columns: bool
@@ -58,10 +63,7 @@ class SetReader(NamedTuple):
     def read_client_tests(self, given: Sequence[Any], count: int) -> tuple[HeldOut, Source]:
         """Return the test examples of `count` clients; an entry of `given` may be None."""
         listed = [*given]
-        own = [client for client, one in enumerate(listed) if one is not None]
-        if len(listed) != count or not own:
-            # Raises the error for this case.
-            HeldOut.of(listed, count)
+        own = list_tested_clients(listed, count)
         source, found = self._read_sets({f"client_test of client {k}": listed[k] for k in own})
         rows = dict(zip(own, found, strict=True))
         each = tuple(rows.get(client, found[0][:0]) for client in range(count))
@@ -71,12 +73,13 @@ class SetReader(NamedTuple):
         """Return an array of public inputs as a tensor on the device; anything else as it is."""
         if not isinstance(given, Tensor | np.ndarray):
             return given
-        inputs = place_like(as_tensor(given, "public"), self.like, "public")
+        inputs = place_like(as_tensor(load_inputs(given), "public"), self.like, "public")
         return inputs if self.pixels is None else self.pixels.scale(self.like).numbers(inputs)
 
     def place(self, x: Tensor, y: Tensor, name: str) -> TensorSource:
         """Return inputs and targets on the run's device."""
-        x, y = place_like(x, self.like, f"{name}: x"), place_like(y, self.like, f"{name}: y")
+        with explain_full_device(x.nbytes + y.nbytes):
+            x, y = place_like(x, self.like, f"{name}: x"), place_like(y, self.like, f"{name}: y")
         y = y[:, None] if self.has_columns and y.dim() == 1 and y.is_floating_point() else y
         return TensorSource(x, y, self.pixels and self.pixels.scale(self.like))
 
@@ -93,7 +96,8 @@ class SetReader(NamedTuple):
 
     def _open(self, named: dict[str, Any]) -> LazySource:
         sets = [open_set(given, name) for name, given in named.items()]
-        return LazySource(LazyExamples(sets), self.like)
+        workers = max(self.workers, *(one.workers for one in sets))
+        return LazySource(Prefetcher(LazyExamples(sets), workers), self.like)
 
     def _stack(self, named: dict[str, Any]) -> list[tuple[Tensor, Tensor]] | None:
         """Return each set as checked tensors; None if the sets are to be read lazily."""
@@ -102,6 +106,8 @@ class SetReader(NamedTuple):
                 return None
             try:
                 found = {name: pair(given, name) for name, given in named.items()}
+            except DataTooLarge:
+                raise
             except ValueError:
                 # The examples of a set differ in shape, or are no numbers.
                 return None

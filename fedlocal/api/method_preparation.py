@@ -17,6 +17,7 @@ from fedlocal.api.method_data import SetReader
 from fedlocal.api.run_checks import check_clock
 from fedlocal.data.clients import Clients, held_mask
 from fedlocal.data.held_out import HeldOut, hold_out
+from fedlocal.data.lazy.examples import Request
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
@@ -64,11 +65,11 @@ def prepare_method(
     first = create_model(as_dtype(environment.dtype), 0)
     like = _find_like(first, pick_device(environment.device))
     pixels = problem.clients.pixels if isinstance(problem.clients, Clients) else None
-    reader = SetReader(like, problem.stream, seed, pixels, has_columns=problem.loss is None)
+    reader = SetReader(like, problem.stream, problem.workers, seed, pixels, problem.loss is None)
     clients, source = reader.read_clients(problem.clients)
     compare_classes(problem)
     evaluate = observation.evaluate or Evaluate()
-    sample = source.read(clients.examples(0)[:2], np.arange(len(clients.examples(0)[:2])))
+    sample = next(source.iterate([Request(clients.examples(0)[:2])]))
     loss = _choose_loss(problem.loss, source, sample, first, like)
     clients, client_test, test_source = _split_client_tests(
         problem, reader, clients, source, evaluate

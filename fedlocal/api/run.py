@@ -88,6 +88,7 @@ def simulate(
     deterministic: bool | None = None,
     stream: bool = False,
     public: Any = None,
+    workers: int = 0,
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -173,10 +174,12 @@ def simulate(
         deterministic: True asks cuDNN for deterministic kernels, for reproducibility. False turns
             on `torch.backends.cudnn.benchmark`. Both flags are restored after the run. None leaves
             the flags unchanged.
-        stream: For a `Method`: read each batch of a Dataset when it is needed, with its transforms
-            drawn anew. `DataLoader`s and examples that cannot be stacked are always read this way.
+        stream: Read each batch of a Dataset when it is needed, with its transforms drawn anew. A
+            `Method` always reads `DataLoader`s and examples that cannot be stacked in this way.
         public: For a `Method`: unlabeled inputs that all may use, as `server.public` and
             `client.public`.
+        workers: Number of processes that read streamed batches ahead; it changes no result. A
+            `DataLoader` with a larger `num_workers` raises the number.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -201,6 +204,7 @@ def simulate(
                 *(model, clients, loss, test, options, validation, client_test),
                 public=public,
                 stream=stream,
+                workers=workers,
             ),
             Algorithm(
                 *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),

@@ -11,7 +11,7 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.users_names import namespace_user_keys, users_groups
 from fedlocal.jobs.kept_settings import LENGTH
-from fedlocal.jobs.provenance import FREE, load_origin
+from fedlocal.jobs.provenance import FREE, is_free, load_origin
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
@@ -55,7 +55,7 @@ def resume_arguments(arguments: list[str]) -> list[str]:
 
 def _check(argument: str, folder: Path) -> None:
     key = override_key(argument)
-    if key.split(".")[0] in FREE and not argument.startswith("-"):
+    if is_free(key) and not argument.startswith("-"):
         return
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
     before = OmegaConf.select(OmegaConf.create(config), key)

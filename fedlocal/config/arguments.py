@@ -22,8 +22,14 @@ TEXTS = re.compile(
     r"|hydra\.job\.name|hydra\.run\.dir|hydra\.sweep\.(sub)?dir)"
 )
 MULTIRUN = {"-m", "--multirun", "hydra.mode=MULTIRUN"}
-# Keys of the group dataset that choose among the examples of any loader.
-OF_EVERY_DATASET = ("limit", "train_limit", "folds", "fold", "held_out", "public_examples")
+# Keys of the group dataset that any loader may be given, with their types.
+OF_EVERY_DATASET = {
+    **dict.fromkeys(("limit", "train_limit", "folds", "fold"), int | None),
+    "held_out": str | int | None,
+    "public_examples": int | None,
+    "stream": bool,
+    "workers": int,
+}
 # Groups that may have several options in a run.
 OF_SEVERAL = ("metrics", "experiment")
 # Quotes and brackets, whose commas separate no values of a sweep.

@@ -26,6 +26,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset, owners_of
 from fedlocal.data.folds import Fold, Site, tested_on
 from fedlocal.data.held_out import hold_out
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
@@ -135,7 +136,9 @@ def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
         if stored is not None:
             group.stored = str(stored).replace("${", "\\${")
     part, limit, train_limit = part_to_test(cfg), chosen.get("limit"), chosen.get("train_limit")
-    dataset = _made(group) if part is None else _tested_on(part, group)
+    load = partial(_load, chosen.get("stream", False), chosen.get("workers", 0))
+    dataset = load(group) if part is None else _tested_on(part, group, load)
+    _warn_unless_streamed(cfg.dataset, dataset, chosen)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # Its inputs follow when the training examples are known: `prepared`.
         dataset = dataset.unprepared
@@ -162,19 +165,37 @@ def _warn_of_overlap(dataset: Dataset, key: str) -> None:
         )
 
 
-def _made(group: DictConfig) -> Dataset:
-    return as_dataset(instantiate_group("dataset", group), group._target_)
+def _load(stream: bool, workers: int, group: DictConfig) -> Dataset:
+    return as_dataset(instantiate_group("dataset", group), group._target_, stream, workers)
+
+
+def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:
+    """Warn of `stream` and `workers` where they have no effect, unless a user's loader has them."""
+    if isinstance(dataset.x_train, StreamedInputs) or dataset.here == ():
+        return
+    is_ours = str(group._target_).startswith("fedlocal.")
+    given = [key for key in ("stream", "workers") if group.get(key) and (is_ours or key in chosen)]
+    if "stream" in given:
+        log.warning(
+            "dataset.stream has no effect on %s, whose examples are loaded; it applies to folders"
+            " of images, and to a function that returns torch Datasets",
+            dataset.name,
+        )
+    elif given:
+        log.warning("dataset.workers has no effect without dataset.stream=true")
 
 
 def _is_public(dataset: Dataset) -> bool:
     return isinstance(dataset, Unprepared) and dataset.draft.public
 
 
-def _tested_on(part: Fold | Site, group: DictConfig) -> Dataset:
+def _tested_on(
+    part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
+) -> Dataset:
     """Return the dataset with a part of all its examples as the test set."""
     if FRACTION in group:
         group[FRACTION] = 0.0
-    whole = _made(group)
+    whole = load(group)
     if whole.here is not None:
         raise ValueError("folds and held_out cannot be taken from examples on other machines")
     if isinstance(whole.unprepared, Unprepared):
@@ -183,7 +204,7 @@ def _tested_on(part: Fold | Site, group: DictConfig) -> Dataset:
     if str(group._target_).startswith("fedlocal.") and takes("dataset", group, ROWS):
         with open_dict(group):
             group[ROWS] = rows.tolist()
-        dataset = _made(group)
+        dataset = load(group)
         return dataset if by_clients else replace(dataset, test_client_ids=None)
     if whole.learnt and not isinstance(whole, Unprepared):
         log.warning(

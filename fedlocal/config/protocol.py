@@ -23,6 +23,7 @@ RECORD = "_published_"
 # Keys and groups that are no part of a protocol.
 _FREE = (
     "seed", "partition.seed", "name", "dataset.root", "dataset.path", "dataset.download", "spill",
+    "dataset.stream", "dataset.workers",
     "device", "deterministic", "accumulate", "runtime", "clock", "tracking", "checkpoint",
     "metrics", "diagnostics", "evaluate.batch_size", "evaluate.train_examples", "baselines",
     "experiment", "hydra", PUBLISHED, OPEN,

@@ -107,9 +107,7 @@ def _settings(name: str, group: DictConfig) -> dict[str, Any]:
     if name == "dataset":
         hints |= {"validation_fraction": float}
         hints |= {
-            key: str | int | None if key == "held_out" else int | None
-            for key in OF_EVERY_DATASET
-            if not takes(name, group, key)
+            key: kind for key, kind in OF_EVERY_DATASET.items() if not takes(name, group, key)
         }
     return hints
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import OURS
+from fedlocal.config.type_checks import takes
 from fedlocal.utils.flat_config import flatten
 
 if TYPE_CHECKING:
@@ -144,11 +145,21 @@ def used(cfg: DictConfig) -> dict[str, Any]:
 
     The numbers of local steps follow from the method, see `with_lengths`.
     """
-    return {
+    found = {
         key: OmegaConf.select(cfg, other) if key == "lr" and other else None
         for key, other in unread(cfg).items()
         if key in TOP
     }
+    # The number of processes that read streamed data changes no result.
+    is_streamed = OmegaConf.select(cfg, "dataset.stream") is True
+    return found | {"dataset.workers": None} if is_streamed and _has_our_workers(cfg) else found
+
+
+def _has_our_workers(cfg: DictConfig) -> bool:
+    """Return False if `dataset.workers` is an argument of a user's loader."""
+    return str(cfg.dataset._target_).startswith(OURS) or not takes(
+        "dataset", cfg.dataset, "workers"
+    )
 
 
 def with_lengths(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:

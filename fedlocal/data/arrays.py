@@ -9,6 +9,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedlocal.utils.torch_private import TensorWithoutMemory
+
 log = logging.getLogger(__name__)
 
 _NARROW = (torch.float16, torch.bfloat16)
@@ -109,6 +111,9 @@ def check_unmasked(values: Any, label: str) -> None:
 
 def check_finite(values: Tensor, label: str) -> None:
     """Raise ValueError for NaN or inf; the message names the first such row."""
+    if isinstance(values, TensorWithoutMemory):
+        # Streamed examples are checked whenever they are read.
+        return
     # A finite sum is quick to compute and has finite terms only; a large sum may overflow.
     if not values.is_floating_point() or bool(values.sum().isfinite()):
         return
@@ -129,7 +134,8 @@ def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
     # Class indices and tokens keep their integer type.
     both = values.is_floating_point() and like.is_floating_point()
     moved = values.to(like.device, like.dtype if both else values.dtype)
-    if moved.dtype != values.dtype and not torch.isfinite(moved).all():
+    is_cast = moved.dtype != values.dtype and not isinstance(moved, TensorWithoutMemory)
+    if is_cast and not torch.isfinite(moved).all():
         raise ValueError(
             f"{label} has numbers too large for {short(like.dtype)}, up to"
             f" {float(values.abs().max()):g}; scale them, or run with dtype=float64"

@@ -28,6 +28,7 @@ from fedlocal.data.hf_columns import (
     transformed_items,
 )
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,7 @@ def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tenso
     """Convert one set of examples to tensors and check them.
 
     A Dataset and a list are read once, item by item, and stacked: a random transform is drawn once
-    for the whole run (`augment` draws anew in every step).
+    for the whole run, unless the run streams its data.
 
     Args:
         given: A pair (x [n, ...], y [n, ...]) of tensors or numpy arrays, a TensorDataset of two
@@ -188,14 +189,21 @@ def _is_splits(given: Any) -> bool:
 def _stacked(given: Any, name: str) -> tuple[Tensor, Tensor]:
     if not hasattr(given, "__len__") or len(given) == 0:
         raise ValueError(f"{name} has no examples, or has no length; at least 1 is needed")
-    inputs, targets = [], []
-    for row in range(len(given)):
-        item = given[row]
-        if not isinstance(item, tuple | list) or len(item) != 2:
-            raise ValueError(f"{name}: example {row} is a {_kind(item)}; it must be a pair (x, y)")
-        inputs.append(_value(item[0], f"{name}: x of example {row}"))
-        targets.append(_value(item[1], f"{name}: y of example {row}"))
+    first = read_example(given[0], name, 0)
+    if not isinstance(given, list):
+        # The examples and their stack exist at the same time.
+        check_data_fit(name, len(given), 2 * sum(part.nbytes for part in first))
+    others = (read_example(given[row], name, row) for row in range(1, len(given)))
+    inputs, targets = map(list, zip(first, *others, strict=True))
     return _stack(inputs, f"{name}: x"), _stack(targets, f"{name}: y")
+
+
+def read_example(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
+    """Return the input and the target of a Dataset's item; raise ValueError unless it is a pair."""
+    if not isinstance(item, tuple | list) or len(item) != 2:
+        raise ValueError(f"{name}: example {row} is a {_kind(item)}; it must be a pair (x, y)")
+    x, y = item
+    return _value(x, f"{name}: x of example {row}"), _value(y, f"{name}: y of example {row}")
 
 
 def _value(value: Any, label: str) -> Tensor:

@@ -40,14 +40,7 @@ class HeldOut(NamedTuple):
             ValueError: A wrong number of clients, or examples that cannot be used.
         """
         listed = [*given]
-        if len(listed) != num_clients:
-            raise ValueError(
-                f"client_test has {len(listed)} entries for {num_clients} clients; give one per"
-                " client, None for a client without test examples"
-            )
-        own = [k for k, one in enumerate(listed) if one is not None]
-        if not own:
-            raise ValueError("client_test has no examples of any client; leave it out")
+        own = list_tested_clients(listed, num_clients)
         names = [f"client_test of client {k}" for k in own]
         pairs = [examples(listed[k], name, pixels) for k, name in zip(own, names, strict=True)]
         check_alike(pairs, names)
@@ -61,6 +54,23 @@ class HeldOut(NamedTuple):
         sizes = [len(rows) for rows in self.rows]
         clients = np.repeat(np.arange(len(sizes)), sizes)
         np.savez_compressed(path, client=clients, example=np.concatenate(self.rows))
+
+
+def list_tested_clients(given: Sequence[Any], num_clients: int) -> list[int]:
+    """Return the clients whose entry in `client_test` is not None.
+
+    Raises:
+        ValueError: A wrong number of entries, or none with examples.
+    """
+    if len(given) != num_clients:
+        raise ValueError(
+            f"client_test has {len(given)} entries for {num_clients} clients; give one per"
+            " client, None for a client without test examples"
+        )
+    own = [k for k, one in enumerate(given) if one is not None]
+    if not own:
+        raise ValueError("client_test has no examples of any client; leave it out")
+    return own
 
 
 def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, HeldOut]:

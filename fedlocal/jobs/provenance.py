@@ -32,10 +32,11 @@ from fedlocal.utils.version import __version__
 
 # Key of the checksum of all other keys in the file.
 CHECKSUM = "sha256"
-# Keys that may differ at resume: name and length of the run, tracking, places of files.
+# Keys that may differ at resume: name and length of the run, tracking, places of files, and the
+# processes that read the data.
 FREE = (
     "rounds", "steps", "evaluate", "goal", "tracking", "checkpoint", "spill", "callbacks", "name",
-    "baselines",
+    "baselines", "dataset.workers",
 )  # fmt: skip
 # Exceptions to `FREE`, which change the training examples or the columns of metrics.
 BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_steps")
@@ -204,7 +205,12 @@ def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
 
 def is_bound(key: str) -> bool:
     """Return whether a resumed run must keep a setting."""
-    return key in BOUND or not (key.partition(".")[0] in FREE or key in WAITING)
+    return key in BOUND or not (is_free(key) or key in WAITING)
+
+
+def is_free(key: str) -> bool:
+    """Return whether a key or its group is in `FREE`."""
+    return key in FREE or key.partition(".")[0] in FREE
 
 
 def select_bound_overrides(origin: Origin) -> list[str]:

@@ -17,6 +17,7 @@ from fedlocal.config.compose import name_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.run_banner import print_first_lines, print_sweep_lines
 from fedlocal.config.unused_settings import with_lengths
+from fedlocal.data.lazy.prefetch import stop_workers_after
 from fedlocal.jobs.job_names import line_name
 from fedlocal.jobs.provenance import Origin, origin_of, save_origin
 from fedlocal.jobs.resume import resume_job
@@ -82,7 +83,7 @@ def run_job(
         ConfigError: The folder holds another run.
         Interrupted: A signal arrived; the run has a checkpoint, or is a finished job of a sweep.
     """
-    with _lock_run(folder), cudnn_mode(job.deterministic):
+    with _lock_run(folder), cudnn_mode(job.deterministic), stop_workers_after():
         return _run(job, folder, about, sweep, held)
 
 

@@ -12,8 +12,9 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batches import draw_batches
 from fedlocal.data.dataset import are_token_targets
+from fedlocal.data.lazy.examples import Request, draw_transform_seeds
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.sources import ExampleSet, OrderedBatches, Source, TensorSource, as_seeds
+from fedlocal.methods.sources import ExampleSet, OrderedBatches, Source, TensorSource
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.steps.batch_reader import augment_batch
 from fedlocal.rounds.ledger import RoundRecord
@@ -93,14 +94,13 @@ class BatchDrawer:
         """Return batches that hold each of the client's examples once."""
         data, client = self._data, self._client
         examples = ExampleSet(data.source, np.sort(data.clients.examples(client)))
-        batches = OrderedBatches(examples, int(data.widths[client]), self._seed)
+        batches = OrderedBatches(examples, int(data.widths[client]))
         return RoundBatches(self, iter(batches), len(batches))
 
     def _read(self, rows: IntArray, skip: int) -> Iterator[Any]:
         data, draws = self._data, None
-        transforms = self._create_rng(Purpose.TRANSFORMS, skip).bit_generator
-        for step, batch_rows in enumerate(rows):
-            batch = data.source.read(batch_rows, as_seeds(transforms.random_raw(len(batch_rows))))
+        seeds = draw_transform_seeds(self._seed, self._client, self._round_index, rows, skip)
+        for step, batch in enumerate(data.source.iterate([*map(Request, rows, seeds)])):
             if data.augment != NoAugment():
                 images, targets = batch
                 draws = self._draw_augmentation(rows, images, skip) if draws is None else draws

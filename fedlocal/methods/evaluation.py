@@ -81,7 +81,7 @@ def _score_set(
 ) -> ClientScore:
     metrics = NO_METRICS if name == "train" else sim.metrics
     scoring = Scoring(sim.loss, metrics, f"round {call.round}, {name} set")
-    batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.seed)
+    batches = OrderedBatches(examples, sim.evaluate.batch_size)
     token = SCORING.set(scoring)
     try:
         # Train mode first: some models clear there what they cache in eval mode.

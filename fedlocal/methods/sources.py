@@ -1,6 +1,6 @@
 """The examples of a `fedlocal.Method`'s run: tensors on the device, or lazily read sets."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -8,10 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy_examples import LazyExamples, map_arrays
+from fedlocal.data.lazy.examples import LazyExamples, Request, map_arrays
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.pixels import Scale
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.rng import Purpose, client_keys
 
 
 @dataclass(frozen=True, eq=False)
@@ -22,10 +23,15 @@ class TensorSource:
     y: Tensor
     scale: Scale | None = None
 
-    def read(self, rows: IntArray, seeds: IntArray) -> Any:
-        """Return the batch (x, y) of these examples; tensors need no seeds."""
-        ids = torch.tensor(rows, device=self.x.device)
-        return self.x[ids] if self.scale is None else self.scale.numbers(self.x[ids]), self.y[ids]
+    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+        """Yield the batch (x, y) of each request."""
+        streamed = self.x.iterate(requests) if isinstance(self.x, StreamedInputs) else None
+        for request in requests:
+            ids = torch.tensor(request.rows, device=self.x.device)
+            x, read = (self.x[ids], None) if streamed is None else next(streamed)
+            y = self.y[ids]
+            y = y if read is None else read.to(y).view(y.shape)
+            yield x if self.scale is None else self.scale.numbers(x), y
 
     def split(self, rows: IntArray, size: int) -> list[IntArray]:
         """Cut examples into consecutive batches."""
@@ -36,12 +42,17 @@ class TensorSource:
 class LazySource:
     """Lazy examples, whose batches move to the device and dtype of `like`."""
 
-    examples: LazyExamples
+    prefetcher: Prefetcher
     like: Tensor
 
-    def read(self, rows: IntArray, seeds: IntArray) -> Any:
-        """Return the batch of these examples [b]; `seeds` [b] fix their random transforms."""
-        return map_arrays(self._place, self.examples.read(rows, seeds))
+    @property
+    def examples(self) -> LazyExamples:
+        """The sets."""
+        return self.prefetcher.examples
+
+    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+        """Yield the batch of each request."""
+        return (map_arrays(self._place, batch) for batch in self.prefetcher.iterate(requests))
 
     def split(self, rows: IntArray, size: int) -> list[IntArray]:
         """Cut sorted examples into batches, each from one set; a loader keeps its batch size."""
@@ -73,22 +84,15 @@ class ExampleSet:
 class OrderedBatches:
     """The batches of a set in order, with the same random transforms in every pass."""
 
-    def __init__(self, examples: ExampleSet, size: int, seed: int) -> None:
-        self._source, self._seed = examples.source, seed
+    def __init__(self, examples: ExampleSet, size: int) -> None:
+        self._source = examples.source
         self._batches = examples.source.split(examples.rows, size)
 
     def __len__(self) -> int:
         return len(self._batches)
 
     def __iter__(self) -> Iterator[Any]:
-        for rows in self._batches:
-            keys = client_keys(self._seed, Purpose.EVALUATION, rows, 0)
-            yield self._source.read(rows, as_seeds(keys))
-
-
-def as_seeds(keys: Any) -> IntArray:
-    """Convert 64-bit keys to seeds for the global generators."""
-    return (keys.view(np.uint64) >> np.uint64(32)).astype(np.int64)
+        return self._source.iterate([*map(Request, self._batches)])
 
 
 def _cut(rows: IntArray, size: int) -> list[IntArray]:

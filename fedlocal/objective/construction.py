@@ -13,6 +13,8 @@ from torch import Tensor, nn
 
 from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.memory_check import explain_full_device
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.checks.accumulation_check import check_accumulation
 from fedlocal.objective.checks.default_loss import default_loss, loss_of_masks
@@ -117,10 +119,12 @@ def objective_of(
     check_parameter_dtype(like.dtype)
     if like.is_cpu:
         check_model_fits((shared.size + personal.size) * like.element_size(), FEWEST_COPIES)
-    x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
+    with explain_full_device(clients.x.nbytes + clients.y.nbytes):
+        x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
     placed: Any = None if loss is None else on_device(loss, like)
     is_plain = exchanged is None and steps.augment == NoAugment()
+    is_plain = is_plain and not isinstance(x, StreamedInputs)
     trimming = trimming_of(model, placed, x, y) if is_plain else None
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:

@@ -32,7 +32,8 @@ class Batch(NamedTuple):
         mask: Whether each example is real and not padding, [B]; () if the batch is not padded.
         active: Whether the step is real and not padding, []; () if all steps are real.
         draws: Random augmentation parameters of each example, [B, n]; () without augmentation. If
-            padded sequences are trimmed, it may hold the positions to keep (`trimming.py`).
+            padded sequences are trimmed, it may hold the positions to keep (`trimming.py`). For
+            streamed inputs, a last column seeds the transforms (`StreamedInputs.gather`).
         key: Key of the model's random numbers, []; () if the model draws none.
         shared: True if the step trains only the shared parameters, False if it trains only the
             personal parameters, []; () if it trains both.

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from fedlocal.data.lazy.prefetch import stop_workers_after
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
@@ -59,7 +60,12 @@ def run_to_result(
     schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
     folder = None if resume is None else Path(resume)
     lock = nullcontext(False) if folder is None else _lock_run(folder, sim)
-    with lock as existed, _keep_thread_count(), defer_signals([signal.SIGINT]) as held:
+    with (
+        lock as existed,
+        stop_workers_after(),
+        _keep_thread_count(),
+        defer_signals([signal.SIGINT]) as held,
+    ):
         if folder is not None and existed:
             check_python_folder(folder)
             run = resume_run(create_trainer(sim), _CallRules(folder, sim, schedule.every))

@@ -167,9 +167,5 @@ def test_refusals(tiny, tmp_path, monkeypatch):
     with pytest.raises(FileNotFoundError, match=r"has the subfolders \['images'\]. Sort"):
         imagenet(root)
 
-    def full(*args, **kwargs):
-        raise MemoryError
-
-    monkeypatch.setattr(np, "empty", full)
-    with pytest.raises(ValueError, match=r"1000000 images of 224 x 224 pixels take 151 GB"):
-        read_images("imagenet", [root] * 1_000_000, 224, crop)
+    with pytest.raises(ValueError, match=r"size=2240: loading 1,000,000 .* 1.51e\+04 GB .*stream="):
+        read_images("imagenet", [root] * 1_000_000, 2240, crop)

@@ -159,8 +159,6 @@ def test_a_subclass_may_be_a_dataclass_with_other_defaults():
 
 
 def test_built_in_methods_say_what_they_do_not_read():
-    with pytest.raises(ValueError, match=r"needs a fedlocal\.Method"):
-        run(strategies.fedavg(), stream=True)
     with pytest.warns(UserWarning, match="public data are ignored"):
         run(strategies.fedavg(period=1), rounds=1, public=torch.zeros(2, 5))
     with pytest.raises(ValueError, match=r"fedlocal\.Method"):

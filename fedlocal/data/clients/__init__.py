@@ -19,6 +19,7 @@ from fedlocal.data.clients.batches import batch_quotas, draw_batches, draw_pairs
 from fedlocal.data.clients.chunks import check_chunks, iterate_indices
 from fedlocal.data.clients.poisson import draw_poisson
 from fedlocal.data.examples import check_alike, examples, one_each
+from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
@@ -97,6 +98,7 @@ class Clients:
         pairs = [examples(each, name) for each, name in zip(given, names, strict=True)]
         check_alike(pairs, names)
         sizes = np.array([len(x) for x, _ in pairs])
+        check_data_fit("clients", int(sizes.sum()), sum(part[0].nbytes for part in pairs[0]))
         parts = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
         return cls(
             x=torch.cat([x for x, _ in pairs]),

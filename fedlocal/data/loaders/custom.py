@@ -13,6 +13,7 @@ from fedlocal.data.arrays import as_tensor, short
 from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets, of_fields
 from fedlocal.data.examples import pair
 from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.lazy.datasets import can_stream, stream_sets
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.target_check import count_classes
 
@@ -22,7 +23,7 @@ log = logging.getLogger(__name__)
 PARTS = ("x_train", "y_train", "x_test", "y_test")
 
 
-def as_dataset(made: Any, name: str) -> Dataset:
+def as_dataset(made: Any, name: str, stream: bool = False, workers: int = 0) -> Dataset:
     """Convert what a loader returns to a `Dataset`.
 
     Args:
@@ -33,6 +34,8 @@ def as_dataset(made: Any, name: str) -> Dataset:
             regression targets. Whole numbers [n, length] as both inputs and targets are tokens of
             one vocabulary, and targets [n, H, W] of images are segmentation masks.
         name: The loader's dotted path; its last part names the dataset.
+        stream: Whether the examples of a Dataset are read whenever a batch needs them.
+        workers: Number of processes that read them.
 
     Raises:
         ValueError: Another kind of value, or data that `Dataset` rejects.
@@ -41,7 +44,7 @@ def as_dataset(made: Any, name: str) -> Dataset:
     Dataset('make_data', 4 train, 0 test, input [3], 3 outputs)
     """
     short_name = name.rpartition(".")[2]
-    made = _flat(made, f"dataset {short_name}")
+    made = _flat(made, f"dataset {short_name}", stream, workers)
     dataset = (
         _of_parts(made, short_name) if isinstance(made, tuple | list) else of_fields(made, name)
     )
@@ -96,7 +99,7 @@ def _of_parts(made: Sequence[Any], name: str) -> Dataset:
     return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes)
 
 
-def _flat(made: Any, name: str) -> Any:
+def _flat(made: Any, name: str, stream: bool, workers: int) -> Any:
     """Return the arrays of a training set and an optional test set; other values as they are."""
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
     if len(sets) > 2 or not all(map(_is_set, sets)):
@@ -104,7 +107,11 @@ def _flat(made: Any, name: str) -> Any:
     keys = (f"{name}: the {key} set" for key in ("train", "test"))
     named = dict(zip(keys, sets, strict=False))
     compare_dataset_classes(named)
-    return [part for key, each in named.items() for part in pair(each, key)]
+    pairs = (
+        stream_sets({key: each}, workers)[:2] if stream and can_stream(each) else pair(each, key)
+        for key, each in named.items()
+    )
+    return [part for both in pairs for part in both]
 
 
 def _is_set(given: Any) -> bool:

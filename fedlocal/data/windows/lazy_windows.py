@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.fx.node import map_aggregate
 
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.window_copies import WithCopies
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.data.windows.window_table import WindowTable
@@ -201,6 +202,8 @@ def lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
 
 def subset_of(values: Tensor, rows: Rows) -> Tensor:
     """Return `values[rows]` for rows in 0..n-1; it is lazy if `values` is lazy."""
+    if isinstance(values, StreamedInputs):
+        return values.select_rows(rows)
     if not isinstance(values, LazyWindows) or not len(rows) or not (columns := values._columns()):
         return values[rows]
     return LazyWindows._of(WindowTable(values._table.source.subset(rows), columns, values.device))

@@ -8,9 +8,10 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
 from fedlocal.data.pixels import Scale
 from fedlocal.data.windows.lazy_windows import LazyWindows
-from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets
+from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.steps.accumulation import (
     Divisible,
@@ -47,11 +48,12 @@ class BatchReader:
 
     def normalize(self, inputs: Tensor) -> Tensor:
         """Convert inputs in the format of `x`, such as byte images, to model inputs."""
+        inputs = load_inputs(inputs)
         return inputs if self.scale is None else self.scale.numbers(inputs)
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the model's inputs and the targets of a batch; padded sequences are trimmed."""
-        inputs, targets = self.normalize(self.x[batch.indices]), self.y[batch.indices]
+        inputs, targets = self.normalize(self._read_inputs(batch)), self._read_targets(batch)
         if self.trimming is None:
             return inputs, targets
         parts = min(self.accumulate, len(inputs))
@@ -62,9 +64,20 @@ class BatchReader:
     def read_augmented(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the inputs and targets of a local step's batch after augmentation."""
         inputs, targets = self.read(batch)
-        if batch.draws == () or self.trimming is not None:
+        if batch.draws == () or self.augment == NoAugment():
             return inputs, targets
-        return augment_batch(self.augment, self.dense, inputs, targets, batch.draws)
+        draws = batch.draws[:, :-1] if isinstance(self.x, StreamedInputs) else batch.draws
+        return augment_batch(self.augment, self.dense, inputs, targets, draws)
+
+    def _read_inputs(self, batch: Batch) -> Tensor:
+        if not isinstance(self.x, StreamedInputs):
+            return self.x[batch.indices]
+        return self.x.gather(batch.indices, None if batch.draws == () else batch.draws[:, -1])
+
+    def _read_targets(self, batch: Batch) -> Tensor:
+        if batch.draws == () or not isinstance(self.x, StreamedInputs) or self.x.stream.has_labels:
+            return self.y[batch.indices]
+        return self.x.gather(batch.indices, batch.draws[:, -1], targets=self.y)
 
     def reads_in_parts(self, batch: Batch) -> bool:
         """Return whether a batch has so many token windows that it is read in micro-batches."""
@@ -95,7 +108,7 @@ class BatchReader:
             return self._count_per_example(self.read_augmented(batch)[1], batch.mask).sum()
         if self.reads_in_parts(batch):
             return self._count_in_blocks(batch, slice(None))
-        return self._count_per_example(self.y[batch.indices], batch.mask).sum()
+        return self._count_per_example(self._read_targets(batch), batch.mask).sum()
 
     def _count_in_blocks(self, batch: Batch, rows: slice) -> Tensor:
         """Return `count_targets` of some rows of a batch, whose targets are read in blocks."""

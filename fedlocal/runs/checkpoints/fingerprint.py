@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
 from fedlocal.data.windows.scan_cache import cached
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
@@ -78,7 +79,7 @@ def has_same_settings(saved: Identity, sim: Simulation) -> bool:
 
 
 def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
-    """Return the identity of a run. It reads all examples, except for windows of token files.
+    """Return the identity of a run. It reads all examples, except token files and streamed inputs.
 
     Args:
         sim: The run.
@@ -166,6 +167,9 @@ def _bytes_of(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
 
     Windows of a text share their memory or stay in their file, and a copy would not fit.
     """
+    if isinstance(array, StreamedInputs):
+        yield array.fingerprint.encode()
+        return
 
     def rows(start: int, stop: int) -> NDArray[Any]:
         part = array[start:stop]

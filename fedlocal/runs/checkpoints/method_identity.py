@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy_examples import map_arrays
+from fedlocal.data.lazy.examples import Request, map_arrays
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.methods.sources import Source, TensorSource
 from fedlocal.runs.checkpoints.fingerprint import (
@@ -81,8 +81,7 @@ def _digest_source(source: Source) -> str:
     if isinstance(source, TensorSource):
         return examples_digest(source.x, source.y)
     starts, parts = source.examples.starts, list[Any]()
-    for start in starts[:-1]:
-        batch = source.examples.read(np.array([start]), np.zeros(1, np.int64))
+    for batch in source.prefetcher.iterate([Request(np.array([start])) for start in starts[:-1]]):
         map_arrays(lambda one: parts.append(_describe_value(one)), batch)
     return _sha256((starts.tolist(), parts))
 

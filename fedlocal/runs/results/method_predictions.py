@@ -45,6 +45,6 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
 def _run_on_set(
     sim: MethodSimulation, model: nn.Module, examples: ExampleSet
 ) -> list[tuple[Tensor, Tensor]]:
-    batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.seed)
+    batches = OrderedBatches(examples, sim.evaluate.batch_size)
     with seed_globals(sim.seed % (1 << 32)):
         return [run_model(model, batch) for batch in batches]

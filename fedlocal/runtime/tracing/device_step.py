@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.data.windows.window_table import READ_WINDOWS
 from fedlocal.runtime.tracing.constant_folding import fold
 from fedlocal.runtime.tracing.fast_functions import bind
 from fedlocal.runtime.tracing.graph_passes import (
@@ -23,6 +22,7 @@ from fedlocal.runtime.tracing.large_updates import WITH_OUT
 from fedlocal.runtime.tracing.layer_updates import update_by_layer
 from fedlocal.runtime.tracing.split_parts import merge_parts
 from fedlocal.runtime.tracing.trace import Flat
+from fedlocal.runtime.tracing.window_reads import HOST_READS
 from fedlocal.utils.torch_private import TO_COPY
 
 aten = torch.ops.aten
@@ -135,7 +135,7 @@ def _state_of(graph: GraphModule) -> list[tuple[Node, Node]]:
 def _obstacle(graph: GraphModule) -> str:
     """Return why a CUDA graph could not repeat a step; "" if nothing is known against it."""
     for node in graph.graph.nodes:
-        if node.target is READ_WINDOWS:
+        if node.target in HOST_READS:
             return "batches are read on the host"
         if _uses_host(node):
             return "the step uses a tensor on the CPU"

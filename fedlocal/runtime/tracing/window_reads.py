@@ -1,13 +1,18 @@
-"""Reads of token windows in a graph that is to be compiled."""
+"""Reads of token windows and of streamed examples in a graph that is to be compiled."""
 
 from copy import deepcopy
+from typing import cast
 
 import torch
 from torch.fx import GraphModule, Node
 
+from fedlocal.data.lazy.inputs import READ_EXAMPLES
 from fedlocal.data.windows.window_table import READ_WINDOWS
 
 aten = torch.ops.aten
+
+# Operations that read the rows of their second argument from files.
+HOST_READS = (READ_WINDOWS, READ_EXAMPLES)
 
 
 def with_indexed_windows(graph: GraphModule) -> GraphModule:
@@ -22,11 +27,12 @@ def with_indexed_windows(graph: GraphModule) -> GraphModule:
     nodes = copy.graph
     for read in _reads(copy):
         batch, name = read.meta["val"], f"_places_{read.name}"
-        places = torch.arange(batch.shape[:-1].numel(), device=batch.device)
-        copy.register_buffer(name, places.view(batch.shape[:-1]))
+        lead = cast(Node, read.args[1]).meta["val"].shape
+        copy.register_buffer(name, torch.arange(lead.numel(), device=batch.device).view(lead))
+        flat = [-1, *batch.shape[len(lead) :]]
         with nodes.inserting_before(read):
             windows = nodes.node_copy(read)
-            rows = nodes.call_function(aten.reshape.default, (windows, [-1, batch.shape[-1]]))
+            rows = nodes.call_function(aten.reshape.default, (windows, flat))
             indexed = nodes.call_function(aten.index.Tensor, (rows, [nodes.get_attr(name)]))
         indexed.meta["val"] = batch
         read.replace_all_uses_with(indexed)
@@ -36,4 +42,4 @@ def with_indexed_windows(graph: GraphModule) -> GraphModule:
 
 
 def _reads(graph: GraphModule) -> list[Node]:
-    return [*graph.graph.find_nodes(op="call_function", target=READ_WINDOWS)]
+    return [node for node in graph.graph.nodes if node.target in HOST_READS]

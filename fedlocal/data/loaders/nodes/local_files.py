@@ -18,13 +18,15 @@ from fedlocal.data.loaders.download import check_unpacked
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.nodes.local_tables import prepared, read_numbers, shared_columns
 from fedlocal.data.loaders.numpy_files import read_archive
-from fedlocal.data.loaders.vision.image_cache import read_rgb, say_cmyk
+from fedlocal.data.loaders.vision.image_cache import read_rgb, say_cmyk, stretch
+from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import (
     check_case,
     class_names,
     images_of,
     shared_inside,
 )
+from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public
@@ -57,6 +59,8 @@ def read_local(
     num_classes: int | None = None,
     columns: str | Path | Preparation | Public | None = None,
     regression: bool = False,
+    stream: bool = False,
+    workers: int = 0,
 ) -> Dataset:
     """Read a machine's local data, so that inputs and classes are the same on every machine.
 
@@ -78,6 +82,8 @@ def read_local(
             Without such a file a table needs numbers in all cells, which stay as they are, and the
             target is the column `y`, or `label`, or else the last one.
         regression: Whether whole numbers in a table are regression targets rather than classes.
+        stream: Whether the images of a folder are decoded whenever a batch needs them.
+        workers: Number of processes that decode them.
 
     Returns:
         Training examples only: float32 inputs [n, ...] (images [n, 3, H, W], standardized like
@@ -97,7 +103,7 @@ def read_local(
     names = _class_names(path, classes)
     made = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
-        x, y = _read_images(path, names)
+        x, y = _read_images(path, names, stream, workers)
     elif path.suffix.lower() == ".npz":
         x, y = _read_npz(path)
     elif is_table:
@@ -196,7 +202,9 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
     return as_numbers(channels_first(x, f"{path}: x"), f"{path}: x").float(), single(y)
 
 
-def _read_images(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArray[np.str_]]:
+def _read_images(
+    folder: Path, names: list[str] | None, stream: bool, workers: int
+) -> tuple[Tensor, NDArray[np.str_]]:
     found, listed = class_names(folder), images_of(folder)
     if not listed:
         raise FileNotFoundError(
@@ -209,7 +217,13 @@ def _read_images(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArray
             " subfolders are the classes, give the folder of this machine",
             *(folder, ", ".join(found), ", ".join(inside)),
         )
-    files = [file for file, _ in listed]
+    files, labels = [file for file, _ in listed], np.array([name for _, name in listed])
+    if stream:
+        # The stream compares these numbers only with one another.
+        numbers = np.unique(labels, return_inverse=True)[1]
+        on_disk = ImageFiles([*map(str, files)], numbers, None, stretch, scaling=IMAGENET)
+        return on_disk.stream("on_nodes", workers), labels
+    check_data_fit(str(folder), len(files), 6 * np.asarray(read_rgb(files[0])[0]).size)
     read = [read_rgb(file) for file in files]
     say_cmyk(str(folder), files, [mode for _, mode in read])
     images = [np.asarray(image) for image, _ in read]
@@ -221,7 +235,7 @@ def _read_images(folder: Path, names: list[str] | None) -> tuple[Tensor, NDArray
         )
     pixels = np.stack(images).transpose(0, 3, 1, 2)
     # Convert as the dataset imagefolder does, so that an image gives the same numbers.
-    return standardise(pixels, IMAGENET.mean, IMAGENET.std), np.array([name for _, name in listed])
+    return standardise(pixels, IMAGENET.mean, IMAGENET.std), labels
 
 
 def _size(image: NDArray[np.uint8]) -> str:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.loaders.nodes.local_tables import shared_columns
 from fedlocal.data.split_constraints import Ties
@@ -52,6 +53,8 @@ def on_nodes(
     positive: Any = None,
     indicators: bool = False,
     tested: Sequence[int] | None = None,
+    stream: bool = False,
+    workers: int = 0,
 ) -> Dataset:
     """Load the data of a deployment on the machine that holds it, and placeholders elsewhere.
 
@@ -81,6 +84,8 @@ def on_nodes(
         indicators: Whether to add a missing-value indicator for each numeric column.
         tested: On the server, the number of test examples of each machine, if its groups determine
             that number.
+        stream: Whether the images of a folder stay on disk; see `fedlocal.data.imagefolder`.
+        workers: Number of processes that decode streamed images on each machine.
 
     Raises:
         FileNotFoundError: Nothing at `own`, `test` or `columns`.
@@ -110,14 +115,14 @@ def on_nodes(
         input_shape = [len(shared.feature_names)]
         num_classes = None if shared.target.classes is None else len(shared.target.classes)
     shape = tuple(input_shape)
-    numbers = num_classes is None
+    options = num_classes, common, num_classes is None, stream, workers
     try:
-        mine = None if own is None else read_local(own, own_classes, num_classes, common, numbers)
+        mine = None if own is None else read_local(own, own_classes, *options)
     except ValueError as error:
         if str(own).lower().endswith(SUFFIXES):
             raise OwnTableError(str(error)) from error
         raise
-    held_out = None if test is None else read_local(test, None, num_classes, common, numbers)
+    held_out = None if test is None else read_local(test, None, *options)
     counts = list(sizes) if sizes is not None else [1] * num_clients
     if own is not None and mine is not None:
         _check(own, mine, shape, num_classes)
@@ -126,7 +131,12 @@ def on_nodes(
     x_train, y_train = _placeholders(len(owners), shape, num_classes)
     if mine is not None:
         rows = torch.from_numpy(np.flatnonzero(owners == own_client))
-        x_train = x_train.index_copy(0, rows, mine.x_train)
+        if isinstance(mine.x_train, StreamedInputs):
+            # The nearest example of this machine is the placeholder.
+            places = np.arange(len(owners)) - int(rows[0])
+            x_train = mine.x_train.select_rows(places.clip(0, len(rows) - 1))
+        else:
+            x_train = x_train.index_copy(0, rows, mine.x_train)
         y_train = y_train.index_copy(0, rows, mine.y_train)
         shared = mine.preparation
     elif shared is None and held_out is not None:

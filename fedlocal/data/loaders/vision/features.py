@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.inputs import load_inputs
 from fedlocal.data.pixels import Pixels
 
 
@@ -66,7 +67,7 @@ def _features(
     training = backbone.training
     backbone.eval()
     try:
-        batches = (part.to(like.device) for part in x.split(batch_size))
+        batches = (load_inputs(part).to(like.device) for part in x.split(batch_size))
         shown = batches if scale is None else map(scale.numbers, batches)
         parts = [backbone(batch).cpu() for batch in shown]
     finally:

@@ -13,6 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedlocal.data.memory_check import check_data_fit
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused, parsing, regular_file
 
@@ -129,13 +130,8 @@ def read_images(
     """
     shape = (len(files), 3, size, size)
     if cache is None:
-        try:
-            images = np.empty(shape, dtype=np.uint8)
-        except MemoryError as error:
-            raise ValueError(
-                f"dataset {name}: {len(files)} images of {size} x {size} pixels take"
-                f" {3e-9 * len(files) * size**2:.0f} GB of memory; use a smaller dataset.size"
-            ) from error
+        check_data_fit(f"dataset {name} at size={size}", len(files), 3 * size**2)
+        images = np.empty(shape, dtype=np.uint8)
         _decode(name, files, size, fit, images, background)
         return torch.from_numpy(images)
     folder = Path(cache).expanduser()

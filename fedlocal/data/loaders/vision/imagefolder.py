@@ -17,8 +17,10 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import Colour, read_images, stretch
-from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, normalized
-from fedlocal.data.pixels import standardise
+from fedlocal.data.loaders.vision.image_stream import ImageFiles
+from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, normalize_streamed, normalized
+from fedlocal.data.memory_check import check_data_fit
+from fedlocal.data.pixels import Pixels, standardise
 from fedlocal.data.stratified_split import stratified_split
 
 log = logging.getLogger(__name__)
@@ -36,6 +38,8 @@ def imagefolder(
     clients: bool | None = None,
     reading: int = 3,
     normalize: Normalize = None,
+    stream: bool = False,
+    workers: int = 0,
 ) -> Dataset:
     """Read images as RGB, resized to size x size, by default standardized like ImageNet.
 
@@ -57,6 +61,8 @@ def imagefolder(
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
             "imagenet".
+        stream: Whether the images stay on disk, and are decoded whenever a batch needs them.
+        workers: Number of processes that decode streamed images.
 
     Returns:
         A `Dataset` with float32 inputs [n, 3, size, size].
@@ -75,7 +81,7 @@ def imagefolder(
             " class, or such folders inside train/ and test/"
         )
     if parts := _parts(path, reading):
-        train, test = (_read(part, size, colour, clients, reading) for part in parts)
+        train, test = (_list_images(part, clients, reading) for part in parts)
         for kind in ("classes", "clients"):
             names = [getattr(part, kind) for part in (train, test)]
             if names[0] != names[1]:
@@ -84,37 +90,51 @@ def imagefolder(
                     f" {parts[1]}"
                 )
     else:
-        whole = _read(path, size, colour, clients, reading)
+        whole = _list_images(path, clients, reading)
         train, test = map(whole.rows, stratified_split(whole.y, test_fraction, seed))
-    data = DatasetWithVocabulary(
-        "imagefolder",
-        *train.examples(),
-        *test.examples(),
-        num_classes=len(train.classes),
-        client_ids=train.client_ids if clients else None,
-        test_client_ids=test.client_ids if clients else None,
-        client_names=train.clients if clients else None,
-        learnt=(),
-        set_aside=() if parts else ("test",),
-        vocabulary=Vocabulary(classes=train.classes),
-    )
-    return normalized(data, "imagenet" if normalize is None else normalize)
+
+    def assemble(x_train: Tensor, x_test: Tensor) -> Dataset:
+        return DatasetWithVocabulary(
+            "imagefolder",
+            *(x_train, torch.from_numpy(train.y), x_test, torch.from_numpy(test.y)),
+            num_classes=len(train.classes),
+            client_ids=train.client_ids if clients else None,
+            test_client_ids=test.client_ids if clients else None,
+            client_names=train.clients if clients else None,
+            learnt=(),
+            set_aside=() if parts else ("test",),
+            vocabulary=Vocabulary(classes=train.classes),
+        )
+
+    def open_scaled(scaling: Pixels) -> Dataset:
+        each = (
+            ImageFiles(one.files, one.y, size, stretch, colour, scaling) for one in (train, test)
+        )
+        return assemble(*(files.stream("imagefolder", workers) for files in each))
+
+    normalize = "imagenet" if normalize is None else normalize
+    if stream:
+        return normalize_streamed(open_scaled, normalize)
+    # A value takes a byte when it is decoded, and four more as a float.
+    check_data_fit(f"dataset imagefolder at size={size}", len(train.y) + len(test.y), 15 * size**2)
+    files = [*map(Path, train.files + test.files)]
+    images = read_images("imagefolder", files, size, stretch, background=colour).numpy()
+    scaled = (standardise(part, UNIT.mean, UNIT.std) for part in np.split(images, [len(train.y)]))
+    return normalized(assemble(*scaled), normalize)
 
 
 class _Pictures(NamedTuple):
-    """Bytes, class and client of each image, and the names of all classes and clients."""
+    """Path, class and client of each image, and the names of all classes and clients."""
 
-    x: NDArray[np.uint8]
+    files: list[str]
     y: NDArray[np.int64]
     client_ids: NDArray[np.int64]
     classes: list[str]
     clients: list[str]
 
     def rows(self, rows: NDArray[np.int64]) -> "_Pictures":
-        return self._replace(x=self.x[rows], y=self.y[rows], client_ids=self.client_ids[rows])
-
-    def examples(self) -> tuple[Tensor, Tensor]:
-        return standardise(self.x, UNIT.mean, UNIT.std), torch.from_numpy(self.y)
+        files = [self.files[row] for row in rows]
+        return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])
 
 
 def _parts(path: Path, reading: int) -> tuple[Path, Path] | None:
@@ -132,9 +152,7 @@ def _parts(path: Path, reading: int) -> tuple[Path, Path] | None:
     return None
 
 
-def _read(
-    folder: Path, size: int, background: Colour | None, clients: bool | None, reading: int
-) -> _Pictures:
+def _list_images(folder: Path, clients: bool | None, reading: int) -> _Pictures:
     places = subfolders(folder) if clients else [("", folder)]
     found = {name for _, place in places for name in class_names(place, reading)}
     check_case(sorted(found), str(folder))
@@ -165,10 +183,9 @@ def _read(
             " dataset.clients=true, otherwise false",
             *(", ".join(classes), ", ".join(inside)),
         )
-    files = [file for file, _ in labeled]
-    images = read_images("imagefolder", files, size, stretch, background=background).numpy()
+    files = [str(file) for file, _ in labeled]
     client_ids = _places([owner for owner, _ in listed], owners)
-    return _Pictures(images, _places(labels, classes), client_ids, classes, owners)
+    return _Pictures(files, _places(labels, classes), client_ids, classes, owners)
 
 
 def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:

@@ -14,6 +14,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
+from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import hidden
 from fedlocal.data.loaders.vision.scaling import Normalize, constants_of
 from fedlocal.data.pixels import IMAGENET
@@ -24,7 +25,12 @@ _ANNOTATIONS = "val_annotations.txt"
 
 
 def tiny_imagenet(
-    root: str | Path, size: int = 64, cache: str | None = None, normalize: Normalize = None
+    root: str | Path,
+    size: int = 64,
+    cache: str | None = None,
+    normalize: Normalize = None,
+    stream: bool = False,
+    workers: int = 0,
 ) -> Dataset:
     """Load Tiny ImageNet: 100,000 + 10,000 photographs, [3, 64, 64], 200 classes, 1.4 GB.
 
@@ -34,6 +40,8 @@ def tiny_imagenet(
         size: Height and width in pixels; the images have 64.
         cache: See `imagenet`.
         normalize: See `imagenet`.
+        stream: See `imagenet`.
+        workers: See `imagenet`.
 
     Returns:
         uint8 images, with the validation set as the test set. The published test set has no labels.
@@ -42,16 +50,21 @@ def tiny_imagenet(
         FileNotFoundError: A folder or file is missing.
         ValueError: An image that cannot be read, or a class that is not in train.
     """
-    return _load("tiny_imagenet", root, size, cache, normalize)
+    return _load("tiny_imagenet", root, size, cache, normalize, stream, workers)
 
 
 def imagenet(
-    root: str | Path, size: int = 64, cache: str | None = None, normalize: Normalize = None
+    root: str | Path,
+    size: int = 64,
+    cache: str | None = None,
+    normalize: Normalize = None,
+    stream: bool = False,
+    workers: int = 0,
 ) -> Dataset:
     """ImageNet (ILSVRC 2012): 1,281,167 + 50,000 photographs, 1000 classes, or a part of it.
 
-    Classes are numbered in the order of their WordNet ids. All images are held in memory, on the
-    device: 16 GB at 64 x 64 pixels, 193 GB at 224 x 224.
+    Classes are numbered in the order of their WordNet ids. Unless they are streamed, all images are
+    held in memory, on the device: 16 GB at 64 x 64 pixels, 193 GB at 224 x 224.
 
     Args:
         root: Folder with `train/WNID/*.JPEG` and `val/WNID/*.JPEG`. The published validation
@@ -63,6 +76,9 @@ def imagenet(
             run.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (the same
             as "imagenet"), "imagenet", or `{"mean": [...], "std": [...]}`. None is "imagenet".
+        stream: Whether the images stay on disk, and are decoded whenever a batch needs them. No
+            cache is used then.
+        workers: Number of processes that decode streamed images.
 
     Returns:
         uint8 images, with the validation set as the test set.
@@ -71,11 +87,17 @@ def imagenet(
         FileNotFoundError: A folder is missing or empty.
         ValueError: An image that cannot be read, or a class that is not in train.
     """
-    return _load("imagenet", root, size, cache, normalize)
+    return _load("imagenet", root, size, cache, normalize, stream, workers)
 
 
 def _load(
-    name: str, root: str | Path, size: int, cache: str | None, normalize: Normalize
+    name: str,
+    root: str | Path,
+    size: int,
+    cache: str | None,
+    normalize: Normalize,
+    stream: bool,
+    workers: int,
 ) -> Dataset:
     root = Path(root).expanduser()
     if size < 1:
@@ -87,8 +109,12 @@ def _load(
     val = _annotated(name, root / "val") if annotated else _by_folder(name, root / "val")
     parts: list[Tensor] = []
     for listed in (train, val):
-        parts.append(read_images(name, [file for file, _ in listed], size, crop, cache))
-        parts.append(_indices(name, classes, listed))
+        files, y = [file for file, _ in listed], _indices(name, classes, listed)
+        if stream:
+            x = ImageFiles([*map(str, files)], y.numpy(), size, crop).stream(name, workers)
+        else:
+            x = read_images(name, files, size, crop, cache)
+        parts += [x, y]
     return DatasetWithVocabulary(
         name,
         *parts,

@@ -1,7 +1,7 @@
 """Scale the images of a dataset as `dataset.normalize` asks, and remember how."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import isfinite
 from numbers import Real
@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.inputs import load_inputs
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
 from fedlocal.data.pixels import IMAGENET, Pixels, standardise_in_place
 from fedlocal.utils.checks import did_you_mean
@@ -71,6 +72,20 @@ def normalized(data: Dataset, normalize: Normalize) -> Dataset:
         return replace(data, pixels=pixels)
     for x in parts:
         standardise_in_place(x, pixels.mean, pixels.std)
+    return ScaledImages(**vars(data), scaling=pixels)
+
+
+def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Normalize) -> Dataset:
+    """Return a dataset of streamed RGB images that is scaled as `normalized` scales loaded ones.
+
+    Args:
+        open_scaled: Returns the dataset whose images are scaled by these constants.
+        normalize: See `constants_of`; "standard" reads the training images twice.
+    """
+    stated = constants_of(normalize, channels=3)
+    pixels = stated or _measured(open_scaled(UNIT).x_train)
+    data = open_scaled(pixels)
+    data = data if stated else replace(data, learnt=(*data.learnt, LEARNT))
     return ScaledImages(**vars(data), scaling=pixels)
 
 
@@ -167,9 +182,14 @@ def _measured(images: Tensor) -> Pixels:
     """Return the mean and std of each channel; a constant channel gets the std 1."""
     top = 1 if images.is_floating_point() else 255
     # A float64 copy of all images may not fit into memory.
-    blocks = images.split(max(1, 2**20 // images[0].numel()))
-    count, axes = images[:, 0].numel(), (0, 2, 3)
-    mean = torch.stack([x.double().sum(axes, keepdim=True) for x in blocks]).sum(0) / count
+    blocks = images.split(max(1, 2**20 // images.shape[1:].numel()))
+    count, axes = images.numel() // images.shape[1], (0, 2, 3)
+    each = [
+        (x.double().sum(axes, keepdim=True), x.amin(axes), x.amax(axes))
+        for x in map(load_inputs, blocks)
+    ]
+    sums, lows, highs = map(torch.stack, zip(*each, strict=True))
+    mean = sums.sum(0) / count
     squares = torch.stack([(x.double() - mean).square().sum(axes) for x in blocks]).sum(0)
-    std = torch.where(images.amin(axes) == images.amax(axes), top, (squares / count).sqrt())
+    std = torch.where(lows.amin(0) == highs.amax(0), top, (squares / count).sqrt())
     return Pixels(*(tuple((each.flatten() / top).tolist()) for each in (mean, std)))

@@ -1,9 +1,9 @@
 """Read batches from `Dataset`s and `DataLoader`s when they are needed, in any structure."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,8 +18,33 @@ from torch.utils.data import (
     default_collate,
 )
 
+from fedlocal.data.lazy.own_generators import find_generators, seed_generators
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
+from fedlocal.vectors.rng import Purpose, client_keys, generator
+
+
+class Request(NamedTuple):
+    """The examples of a batch [b], and the seeds of their random transforms [b].
+
+    Without seeds, each example gets its fixed transforms, which are the same in every run.
+    """
+
+    rows: IntArray
+    seeds: IntArray | None = None
+
+
+def draw_transform_seeds(
+    seed: int, client: int, round_index: int, batches: IntArray, skip: int = 0
+) -> IntArray:
+    """Return a seed for each position in the batches [steps, b] of a client's round."""
+    rng = generator(seed, Purpose.TRANSFORMS, client, round_index, skip)
+    return _as_seeds(rng.bit_generator.random_raw(batches.shape))
+
+
+def _as_seeds(keys: Any) -> IntArray:
+    """Convert 64-bit keys to seeds for the global generators."""
+    return (keys >> np.uint64(32)).astype(np.int64)
 
 
 @dataclass(frozen=True, eq=False)
@@ -31,12 +56,21 @@ class LazySet:
         items: The examples, by index.
         collate: Joins a list of examples into a batch.
         batch_size: The batch size of the set's `DataLoader`; None if it has none.
+        workers: The number of workers of that `DataLoader`.
+        generators: The random generators that the set holds.
     """
 
     name: str
     items: Any
     collate: Callable[[list[Any]], Any] = default_collate
     batch_size: int | None = None
+    workers: int = 0
+    generators: Sequence[Any] = ()
+
+    def read_item(self, index: int) -> Any:
+        """Return an example; the set's generators follow the seed of torch's global one."""
+        seed_generators(self.generators, torch.initial_seed())
+        return self.items[index]
 
 
 @dataclass(frozen=True, eq=False)
@@ -54,14 +88,17 @@ class LazyExamples:
         """Return the index of each example's set."""
         return np.searchsorted(self.starts, rows, side="right") - 1
 
-    def read(self, rows: IntArray, seeds: IntArray) -> Any:
-        """Return a batch of examples [b] from one set; `seeds` [b] fix their random transforms."""
+    def read(self, request: Request) -> Any:
+        """Return a batch of examples from one set."""
+        rows, seeds = request
+        if seeds is None:
+            seeds = _as_seeds(client_keys(0, Purpose.EVALUATION, rows, 0))
         index = int(self.find_sets(rows[:1])[0])
         source, items = self.sets[index], []
         with seed_globals(0):
             for row, seed in zip((rows - self.starts[index]).tolist(), seeds.tolist(), strict=True):
                 set_global_seeds(seed)
-                items.append(source.items[row])
+                items.append(source.read_item(row))
             try:
                 return source.collate(items)
             except (RuntimeError, TypeError) as error:
@@ -87,7 +124,7 @@ def open_set(given: Any, name: str) -> LazySet:
     _check_indexed(found.items, name)
     if len(found.items) == 0:
         raise ValueError(f"{name} has no examples; at least 1 is needed")
-    return found
+    return replace(found, generators=find_generators(found.items))
 
 
 def is_plain_pair(value: Any) -> bool:
@@ -146,7 +183,7 @@ def _open_loader(loader: DataLoader[Any], name: str) -> LazySet:
             f"{name} is a DataLoader with {which}, but a run draws uniform batches itself; give the"
             " loader a batch_size and no sampler, and choose its examples with a Subset"
         )
-    return LazySet(name, items, loader.collate_fn, loader.batch_size)
+    return LazySet(name, items, loader.collate_fn, loader.batch_size, loader.num_workers)
 
 
 class _Rows:

@@ -1,0 +1,1 @@
+"""Examples that stay on disk, and are read when a batch needs them."""

@@ -1,0 +1,247 @@
+"""A tensor of inputs that holds no values, and reads the examples that an operation needs.
+
+`StreamedInputs` stands where loaded data have their inputs, so partitions, splits and evaluations
+need no second code path. As a tensor it shows each example under one fixed draw of its transforms:
+
+- `select_rows`, `split`, `torch.cat` and `to` return streamed inputs again;
+- an index or a slice reads these examples into an ordinary tensor;
+- any other operation reads all examples, if they fit into memory.
+
+Local steps call `gather`, which draws the transforms anew, also under vmap and in a trace.
+"""
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import count
+from math import prod
+from typing import Any
+from weakref import WeakValueDictionary
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.fx.node import map_aggregate
+
+from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.stream import ExampleStream
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.memory import free_memory
+from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.torch_private import (
+    TO_COPY,
+    TensorWithoutMemory,
+    in_simpler_operations,
+    writes,
+)
+
+aten = torch.ops.aten
+# Bytes from which a read is compared with the free memory.
+_LARGE_READ = 1 << 28
+
+
+class StreamedInputs(TensorWithoutMemory):
+    """The inputs of some examples of a stream, [n, ...].
+
+    Attributes:
+        stream: The examples.
+        rows: The stream's example in each row, [n].
+    """
+
+    stream: ExampleStream
+    rows: IntArray
+
+    @staticmethod
+    def of(stream: ExampleStream) -> "StreamedInputs":
+        """Return the inputs of all examples, on the CPU."""
+        return _view(stream, np.arange(len(stream.targets)), stream.first.x.dtype, "cpu")
+
+    def select_rows(self, rows: Any) -> "StreamedInputs":
+        """Return some rows without reading them."""
+        return _view(self.stream, self.rows[rows], self.dtype, self.device)
+
+    def iterate(self, requests: Sequence[Request]) -> Iterator[tuple[Tensor, Tensor | None]]:
+        """Yield the inputs of each request, with the targets unless the stream `has_labels`."""
+        for batch in self.stream.iterate([*map(self._translate, requests)]):
+            yield batch.x.to(self.device, self.dtype), None if self.stream.has_labels else batch.y
+
+    def expect(self, clients: Sequence[Sequence[Request]]) -> None:
+        """See `ExampleStream.expect`."""
+        self.stream.expect([[*map(self._translate, requests)] for requests in clients])
+
+    def gather(self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None) -> Tensor:
+        """Read the inputs of a batch, [B, ...].
+
+        Args:
+            rows: The examples, [B].
+            draws: One more than the seed of each example's transforms, [B]; zeros at the end mark
+                padding. None takes the fixed transforms.
+            targets: If given, the batch's targets are returned, in the shape and dtype of these.
+                Transforms may change them too, as a flip changes a mask.
+        """
+        like = self if targets is None else targets
+        form = targets is not None, [*like.shape[1:]], like.dtype
+        return READ_EXAMPLES(self._handle, rows, draws, *form)
+
+    @property
+    def fingerprint(self) -> str:
+        """A digest that stands for the values, and takes no pass over them."""
+        rows = hashlib.sha256(self.rows.astype("<i8").data).hexdigest()
+        return f"{self.dtype}{tuple(self.shape)} {self.stream.digest} {rows}"
+
+    def read(self, rows: Any = slice(None), device: torch.device | None = None) -> Tensor:
+        """Return the rows at a NumPy index, under their fixed transforms.
+
+        Raises:
+            FileRefused: They do not fit into memory.
+        """
+        chosen = np.asarray(self.rows[rows])
+        values = self._allocate(chosen.size, self.shape[1:], self.dtype, device or self.device)
+        for place, batch in self.stream.iterate_blocks(chosen.reshape(-1)):
+            values[place] = batch.x
+        return values.view(*chosen.shape, *self.shape[1:])
+
+    @cached_property
+    def _handle(self) -> int:
+        """The number that stands for this tensor in a trace."""
+        _INPUTS[number := next(_NUMBERS)] = self
+        return number
+
+    def _translate(self, request: Request) -> Request:
+        return request._replace(rows=self.rows[request.rows])
+
+    def _read_step(self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor) -> None:
+        """Read the batches [G, B] of a group's step into `values` [G, B, ...]; see `gather`."""
+        counts = np.count_nonzero(draws, axis=1)
+        real = np.flatnonzero(counts)
+        requests = [
+            Request(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1) for g in real
+        ]
+        batches = dict(zip(real, self.stream.read_step(requests), strict=True))
+        for client, (line, size) in enumerate(zip(values, counts, strict=True)):
+            for part, batch in (
+                (line[:size], batches.get(client)),
+                (line[size:], self.stream.first),
+            ):
+                if batch is not None and len(part):
+                    part.copy_((batch.y if targets else batch.x).reshape(-1, *part.shape[1:]))
+
+    def _allocate(
+        self, count: int, shape: Sequence[int], dtype: torch.dtype, device: torch.device
+    ) -> Tensor:
+        needed = count * prod(shape) * dtype.itemsize
+        if device.type == "cpu" and needed > _LARGE_READ and needed > (free := free_memory()) / 2:
+            raise FileRefused(
+                f"{self.stream.name}: {count:,} streamed examples are needed at once and take"
+                f" {needed / 1e9:.3g} GB, more than half of the {free / 1e9:.3g} GB that are free;"
+                " lower batch_size or evaluate.batch_size, or see the limits in docs/data.md"
+            )
+        return torch.empty(count, *shape, dtype=dtype, device=device)
+
+    def __getitem__(self, index: Any) -> Tensor:
+        if isinstance(index, tuple) or index is None:
+            return self.read()[index]
+        return self.read(index.numpy(force=True) if isinstance(index, Tensor) else index)
+
+    @classmethod
+    def __torch_dispatch__(  # pyright: ignore[reportIncompatibleMethodOverride]
+        cls, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if (result := in_simpler_operations(func, args, kwargs)) is not NotImplemented:
+            return result
+        if (result := _without_reading(func, args, kwargs)) is not NotImplemented:
+            return result
+        if writes(func) and isinstance(args[0], cls):
+            raise ValueError("streamed inputs cannot be changed in place; change a .clone()")
+        args, kwargs = map_aggregate((args, kwargs), load_inputs)
+        return func(*args, **kwargs)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
+        return self
+
+    def __reduce_ex__(self, protocol: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self.read().__reduce_ex__(protocol)
+
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
+        return f"StreamedInputs(size={tuple(self.shape)}, device='{self.device}')"
+
+
+def load_inputs(value: Any) -> Any:
+    """Return streamed inputs as an ordinary tensor, and any other value as it is."""
+    return value.read() if isinstance(value, StreamedInputs) else value
+
+
+def _view(stream: ExampleStream, rows: IntArray, dtype: torch.dtype, device: Any) -> StreamedInputs:
+    layout = torch.empty(len(rows), *stream.first.x.shape[1:], dtype=dtype, device="meta")
+    view = StreamedInputs.laid_out_like(layout, torch.empty(0, device=device).device)
+    view.stream, view.rows = stream, rows
+    return view
+
+
+def _without_reading(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Return the result of an operation that needs no values; NotImplemented for any other."""
+    first, *others = args
+    if func is aten.cat.default and not any(others):
+        kinds = {(id(getattr(one, "stream", None)), one.dtype, one.device) for one in first}
+        if len(kinds) == 1:
+            rows = np.concatenate([one.rows for one in first])
+            return _view(first[0].stream, rows, first[0].dtype, first[0].device)
+    if not isinstance(first, StreamedInputs):
+        return NotImplemented
+    if func in (aten.detach.default, aten.alias.default, TO_COPY):
+        dtype, device = kwargs.get("dtype") or first.dtype, kwargs.get("device") or first.device
+        if dtype == first.dtype or (dtype.is_floating_point and first.is_floating_point()):
+            return _view(first.stream, first.rows, dtype, device)
+    if func is aten.split.Tensor and not any(others[1:]):
+        starts = range(0, len(first), others[0])
+        return [first.select_rows(slice(start, start + others[0])) for start in starts]
+    if func is aten.equal.default and isinstance(others[0], StreamedInputs):
+        return first.fingerprint == others[0].fingerprint
+    return NotImplemented
+
+
+_NUMBERS = count()
+_INPUTS: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionary()
+
+
+def _read_examples(
+    handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
+) -> Tensor:
+    inputs, ids = _INPUTS[handle], rows.numpy(force=True)
+    if draws is None:
+        return inputs.read(ids, rows.device)
+    ids, seeds = (one.reshape(-1, ids.shape[-1]) for one in (ids, draws.numpy(force=True)))
+    values = inputs._allocate(ids.size, shape, dtype, rows.device)
+    inputs._read_step(ids, seeds, targets, values.view(*ids.shape, *shape))
+    return values.view(*rows.shape, *shape)
+
+
+def _shape_examples(
+    handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
+) -> Tensor:
+    return rows.new_empty((*rows.shape, *shape), dtype=dtype)
+
+
+def _read_for_many(
+    info: Any, dims: Sequence[Any], handle: int, rows: Tensor, draws: Tensor | None, *form: Any
+) -> tuple[Tensor, int]:
+    def lead(values: Tensor, dim: int | None) -> Tensor:
+        return (
+            values.expand(info.batch_size, *values.shape) if dim is None else values.movedim(dim, 0)
+        )
+
+    many = lead(rows, dims[1]), None if draws is None else lead(draws, dims[2])
+    return READ_EXAMPLES(handle, *many, *form), 0
+
+
+# The read is an operation of its own, which torch's compiler calls and does not look into.
+_LIBRARY = torch.library.Library("fedlocal", "FRAGMENT")
+_LIBRARY.define(
+    "read_examples(int handle, Tensor rows, Tensor? draws, bool targets, int[] shape,"
+    " ScalarType dtype) -> Tensor"
+)
+_LIBRARY.impl("read_examples", _read_examples, "CompositeExplicitAutograd")
+READ_EXAMPLES = torch.ops.fedlocal.read_examples.default
+torch.library.register_fake(READ_EXAMPLES, _shape_examples, lib=_LIBRARY)
+torch.library.register_vmap(READ_EXAMPLES, _read_for_many, lib=_LIBRARY)

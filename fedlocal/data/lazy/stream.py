@@ -1,0 +1,170 @@
+"""Pairs (x, y) of one shape, whose inputs are read on demand and whose targets are in memory."""
+
+import hashlib
+import logging
+import threading
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.arrays import short
+from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
+from fedlocal.data.lazy.prefetch import BatchQueue, Prefetcher
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.reading import FileRefused
+
+log = logging.getLogger(__name__)
+
+# Number of evenly spaced examples that are checked and hashed when a stream is opened.
+_SAMPLE = 16
+# Most examples of a request that is part of a larger read.
+_BLOCK = 32
+# Number of examples from which a pass that only collects targets is reported.
+_LONG_PASS = 10_000
+
+
+class Pairs(NamedTuple):
+    """Inputs [b, ...] and targets [b, ...]; `name` names the first example in messages."""
+
+    x: Tensor
+    y: Tensor
+    name: str
+
+
+class ExampleStream:
+    """A set whose collation returns `Pairs`.
+
+    Attributes:
+        name: Name of the set in messages.
+        first: The first example, as a batch of one.
+        targets: The target of each example under its fixed transforms, [n, ...].
+        has_labels: Whether the set lists these targets, which no transform may then change.
+        digest: Changes with the targets, the sampled inputs and the `identity` of the set.
+    """
+
+    def __init__(
+        self, source: LazySet, workers: int, labels: Tensor | None, identity: bytes = b""
+    ) -> None:
+        """Open a set; read all of it once, unless a sample confirms the `labels` [n].
+
+        Raises:
+            ValueError: An example that is read is invalid, or its transforms ignore the seed.
+        """
+        self.name, self._prefetcher = source.name, Prefetcher(LazyExamples([source]), workers)
+        self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
+        self._recent = threading.local()
+        rows = np.unique(np.linspace(0, len(source.items) - 1, _SAMPLE).astype(np.int64))
+        sample = next(self._prefetcher.iterate([Request(np.tile(rows, 2))]))
+        inputs, targets = (_check_repeated(self.name, part) for part in sample[:2])
+        self.first = Pairs(sample.x[:1].clone(), sample.y[:1].clone(), sample.name)
+        self.has_labels = labels is not None and _are_equal(labels[rows], targets)
+        self.targets = (
+            self._scan(len(source.items)) if labels is None or not self.has_labels else labels
+        )
+        digest = hashlib.sha256(identity)
+        for part in (inputs, self.targets):
+            digest.update(part.contiguous().numpy().data)
+        self.digest = digest.hexdigest()
+
+    def iterate(self, requests: Sequence[Request]) -> Iterator[Pairs]:
+        """Yield the checked batch of each request."""
+        return map(self._check, requests, self._prefetcher.iterate(requests))
+
+    def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
+        """Yield examples under their fixed transforms in blocks, each with its place in `rows`."""
+        places = self._cut(len(rows))
+        return zip(places, self.iterate([Request(rows[at]) for at in places]), strict=True)
+
+    def expect(self, clients: Sequence[Sequence[Request]]) -> None:
+        """Let the workers read the batches of each client, in place of those expected before."""
+        queues = map(self._prefetcher.open_queue, clients if self._prefetcher.workers else ())
+        self._expected = {
+            _identify(request): (queue, index)
+            for queue in queues
+            for index, request in enumerate(queue.requests)
+        }
+
+    def read_step(self, requests: Sequence[Request]) -> list[Pairs]:
+        """Return the batches of several clients' step, for reading only.
+
+        They are kept until this thread's next step, since a step may compute several gradients.
+        """
+        keys = [*map(_identify, requests)]
+        recent: dict[bytes, Pairs] = getattr(self._recent, "batches", {})
+        self._recent.batches = recent = {key: recent[key] for key in keys if key in recent}
+        due = {
+            key: self._expected.get(key) or (self._prefetcher.open_queue([request]), 0)
+            for key, request in zip(keys, requests, strict=True)
+            if key not in recent
+        }
+        for queue, _ in due.values():
+            queue.is_started = True
+        for key, (queue, index) in due.items():
+            recent[key] = self._check(queue.requests[index], self._prefetcher.take(queue, index))
+        return [recent[key] for key in keys]
+
+    def _cut(self, count: int) -> list[slice]:
+        size = min(_BLOCK, max(1, -(-count // max(1, self._prefetcher.workers))))
+        return [slice(start, start + size) for start in range(0, count, size)]
+
+    def _scan(self, count: int) -> Tensor:
+        """Read all examples for their targets."""
+        if count >= _LONG_PASS:
+            log.warning(
+                "%s: reading all %d examples once for their targets; a Dataset that lists its class"
+                " labels in an attribute `targets` starts at once",
+                *(self.name, count),
+            )
+        targets, rows = self.first.y.new_empty(count, *self.first.y.shape[1:]), np.arange(count)
+        places = self._cut(count)
+        batches = self._prefetcher.iterate([Request(rows[at]) for at in places])
+        for at, batch in zip(places, batches, strict=True):
+            check_same_form(self.first, batch)
+            targets[at] = batch.y
+        return targets
+
+    def _check(self, request: Request, batch: Pairs) -> Pairs:
+        """Return a batch; refuse it if its targets should be those in memory and are not."""
+        check_same_form(self.first, batch)
+        is_fixed = request.seeds is None or self.has_labels
+        if is_fixed and not batch.y.equal(self.targets[torch.tensor(request.rows)]):
+            known = "the dataset's list of labels" if self.has_labels else "when it was first read"
+            raise FileRefused(
+                f"a target in the batch that begins with {batch.name} differs from {known}; make"
+                " both agree, and let transforms draw from the global random generators"
+            )
+        return batch
+
+
+def check_same_form(one: Pairs, other: Pairs) -> None:
+    """Raise FileRefused if the examples of two batches differ in shape or dtype."""
+    for part, a, b in (("x", one.x, other.x), ("y", one.y, other.y)):
+        if (a.dtype, a.shape[1:]) != (b.dtype, b.shape[1:]):
+            raise FileRefused(
+                f"{part} of {other.name} is {short(b.dtype)} {list(b.shape[1:])}, and of {one.name}"
+                f" {short(a.dtype)} {list(a.shape[1:])}; all examples must have one shape and dtype"
+            )
+
+
+def _check_repeated(name: str, twice: Tensor) -> Tensor:
+    """Return the first of two reads of the same examples; raise ValueError if they differ."""
+    first, second = twice.chunk(2)
+    if not first.equal(second):
+        raise ValueError(
+            f"{name}: an example differs between two reads with the same seed, so the run could not"
+            " be repeated; let the transforms draw from the global generator of Python, NumPy or"
+            " PyTorch, or from a generator that is an attribute of the Dataset"
+        )
+    return first
+
+
+def _are_equal(one: Tensor, other: Tensor) -> bool:
+    return one.dtype == other.dtype and one.equal(other)
+
+
+def _identify(request: Request) -> bytes:
+    assert request.seeds is not None
+    return np.stack([request.rows, request.seeds], dtype=np.int64).tobytes()

@@ -1,0 +1,74 @@
+"""Stream image files, which are decoded whenever a batch needs them."""
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.lazy.datasets import stack_pairs
+from fedlocal.data.lazy.examples import LazySet
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.stream import ExampleStream, Pairs
+from fedlocal.data.loaders.vision.image_cache import Colour, read_rgb
+from fedlocal.data.pixels import Pixels, standardise
+from fedlocal.utils.arrays import IntArray
+
+if TYPE_CHECKING:
+    from fedlocal.data.loaders.vision.image_cache import Fit
+
+
+@dataclass(frozen=True, eq=False)
+class ImageFiles:
+    """Images with their classes, which give the same numbers as `read_images`.
+
+    Attributes:
+        files: Paths of the images, as strings, which take a quarter of the memory of `Path`s.
+        labels: Their classes, [n].
+        size: Height and width in pixels; None keeps the size of the files.
+        fit: `stretch` or `crop`.
+        background: See `read_rgb`.
+        scaling: Converts the images to floats; None keeps their bytes.
+    """
+
+    files: Sequence[str]
+    labels: IntArray
+    size: int | None
+    fit: "Fit"
+    background: Colour | None = None
+    scaling: Pixels | None = None
+
+    def __len__(self) -> int:
+        return len(self.files)
+
+    def __getitem__(self, row: int) -> Pairs:
+        image, _ = read_rgb(Path(self.files[row]), self.background)
+        fitted = np.array(image if self.size is None else self.fit(image, self.size))
+        x = torch.from_numpy(fitted).permute(2, 0, 1)[None].contiguous()
+        return Pairs(x, torch.tensor(self.labels[row : row + 1]), self.files[row])
+
+    def stream(self, name: str, workers: int) -> Tensor:
+        """Return the images as streamed inputs, [n, 3, height, width].
+
+        Raises:
+            ValueError: One of the images that are sampled at the start is refused.
+        """
+        if not len(self):
+            return torch.empty(0, 3, self.size or 0, self.size or 0)
+        # Times and folders change when the files are copied.
+        identity = hashlib.sha256()
+        for file in map(Path, self.files):
+            identity.update(f"{file.name!a} {file.stat().st_size}\n".encode())
+        source = LazySet(f"dataset {name}", self, self._collate)
+        labels = torch.tensor(self.labels)
+        return StreamedInputs.of(ExampleStream(source, workers, labels, identity.digest()))
+
+    def _collate(self, examples: list[Pairs]) -> Pairs:
+        batch, scaling = stack_pairs(examples), self.scaling
+        if scaling is None:
+            return batch
+        return batch._replace(x=standardise(batch.x.numpy(), scaling.mean, scaling.std))

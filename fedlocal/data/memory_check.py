@@ -1,0 +1,41 @@
+"""Refuse examples that cannot fit into memory before they are read, and name the remedy."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import psutil
+
+from fedlocal.utils.memory import free_memory, is_out_of_memory
+
+_REMEDY = "read them batch by batch with dataset.stream=true, or in Python with stream=True"
+# Bytes below which the free memory is not looked up.
+_SMALL = 1 << 26
+
+
+class DataTooLarge(ValueError):
+    """The examples of a run do not fit into memory."""
+
+
+def check_data_fit(name: str, count: int, bytes_each: int) -> None:
+    """Raise DataTooLarge unless `count` examples fit, at the bytes that loading takes for each."""
+    if (needed := count * bytes_each) <= _SMALL:
+        return
+    if needed > (available := free_memory() + psutil.swap_memory().free):
+        raise DataTooLarge(
+            f"{name}: loading {count:,} examples takes {needed / 1e9:.3g} GB of memory, and"
+            f" {available / 1e9:.3g} GB are available; {_REMEDY}"
+        )
+
+
+@contextmanager
+def explain_full_device(nbytes: int) -> Iterator[None]:
+    """Add the remedy to an error for lack of memory while examples are joined or moved."""
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if is_out_of_memory(error):
+            error.add_note(
+                f"the examples take {nbytes / 1e9:.3g} GB; if they come from a folder of images or"
+                f" a Dataset, {_REMEDY}"
+            )
+        raise

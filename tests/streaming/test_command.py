@@ -1,0 +1,162 @@
+"""`dataset.stream` and `dataset.workers` on the command line and on Flower."""
+
+import json
+import os
+import signal
+import time
+
+import psutil
+import pytest
+from safetensors.torch import load_file
+
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.server_app import app as server_app
+from fedlocal.report.runs import read_rows
+from tests.cli.conftest import start  # noqa: F401 - a fixture
+from tests.runs import MEASURED
+from tests.streaming.sets import write_images
+
+RUN = "K=3 H=2 rounds=2 batch_size=4 model=mlp model.hidden=[4] lr=0.01".split()
+FOLDER = ["dataset=imagefolder", "dataset.path=images", "dataset.size=6", *RUN]
+OWN = ["dataset=own", *RUN]
+STREAM = ["dataset.stream=true", "dataset.workers=1"]
+MINE = """
+from torchvision import datasets, transforms as T
+import fedlocal
+
+def load():
+    crop = T.Compose([T.RandomResizedCrop(6), T.RandomHorizontalFlip(), T.ToTensor()])
+    return datasets.ImageFolder("images", crop)
+
+def with_keys(stream="no", workers=4):
+    print("got", stream, workers)
+    data = load()
+    return data, data
+
+class Mine(fedlocal.Method):
+    pass
+"""
+
+
+@pytest.fixture(autouse=True)
+def files(here):
+    write_images(here / "images")
+    (here / "mine.py").write_text(MINE)
+
+
+def read_metrics(folder):
+    return [{key: row[key] for key in row.keys() - {*MEASURED}} for row in read_rows(folder)]
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        "dataset.normalize=standard dtype=float64 dataset.limit=20 partition=iid",
+        "dataset.folds=3 dataset.fold=1 dataset.validation_fraction=0.2 evaluate.clients=true",
+        "strategy=mine.Mine dataset.validation_fraction=0.3 dataset.public_examples=2",
+    ],
+)
+def test_a_streamed_folder_gives_the_loaded_run(summary, here, more):
+    loaded = summary(*FOLDER, *more.split(), name="loaded")
+    assert summary(*FOLDER, *more.split(), *STREAM)["params_sha256"] == loaded["params_sha256"]
+    assert read_metrics(here / "run") == read_metrics(here / "loaded")
+
+
+def test_wordnet_folders(summary, here):
+    for part in ("train", "val"):
+        write_images(here / "net" / part, count=4)
+    run = "dataset=imagenet", "dataset.root=net", "dataset.size=6", "partition=iid", *RUN
+    assert summary(*run, *STREAM)["params_sha256"] == summary(*run)["params_sha256"]
+
+
+def test_a_users_dataset_resumes_with_other_workers(cli, summary, here):
+    run = *OWN, "dataset._target_=mine.load", "dataset.stream=true"
+    whole = summary(*run, "rounds=4", name="whole")
+    summary(*run, "dataset.workers=2")
+    assert cli("resume=run", "rounds=4", "dataset.workers=0").code == 0
+    resumed = json.loads((here / "run/summary.json").read_text())
+    assert resumed["params_sha256"] == whole["params_sha256"]
+    assert "would change the resumed run" in cli("resume=run", "dataset.stream=false").refused
+
+
+def test_a_resume_notices_a_replaced_file(cli, summary, here):
+    summary(*FOLDER, "dataset.stream=true")
+    write_images(here / "larger", size=(40, 40))
+    (here / "larger/dog/3.jpg").replace(here / "images/dog/3.jpg")
+    assert "the data" in cli("resume=run", "rounds=4").err
+
+
+def test_a_report_averages_runs_with_different_workers(cli, here):
+    jobs = "dataset.stream=true", "seed=0,1", "dataset.workers=${seed}", "hydra.sweep.dir=sweep"
+    assert cli("-m", *FOLDER, *jobs).code == 0
+    assert "±" in (here / "sweep/groups.md").read_text()
+
+
+def test_a_loader_that_declares_the_keys_keeps_them(cli, here):
+    run = *OWN, "dataset._target_=mine.with_keys", "hydra.run.dir=run"
+    outcome = cli(*run, "+dataset.stream=true", "+dataset.workers=7")
+    assert "got True 7" in outcome.out and "no effect" not in outcome.out + outcome.err
+    assert "dataset.workers" not in json.loads((here / "run/summary.json").read_text())["used"]
+
+
+def test_settings_without_effect_and_invalid_ones(cli):
+    outcome = cli(*RUN, "dataset.stream=true")
+    assert "dataset.stream has no effect on digits" in outcome.out + outcome.err
+    outcome = cli(*FOLDER, "dataset.workers=2")
+    assert "dataset.workers has no effect without dataset.stream=true" in outcome.out + outcome.err
+    assert "dataset.stream must be true or false" in cli(*RUN, "dataset.stream=3").refused
+    assert (
+        "workers must be a whole number >= 0" in cli(*FOLDER, STREAM[0], "dataset.workers=-1").err
+    )
+
+
+def test_a_damaged_file_is_named_when_it_is_read(cli, here):
+    write_images(here / "many", count=40)
+    (here / "many/cat/1.jpg").write_bytes(b"no image")
+    outcome = cli(*FOLDER, *STREAM, "dataset.path=many", "dataset.test_fraction=0")
+    assert outcome.code == 2 and "cat/1.jpg" in outcome.err and "Traceback" not in outcome.err
+
+
+def test_images_that_will_not_fit_name_the_key(cli):
+    assert "dataset.stream=true" in cli(*FOLDER, "dataset.size=100000").refused
+
+
+def run_flower(folder, overrides, configs):
+    config = {"overrides": " ".join(overrides), "folder": str(folder), "sweep": ""}
+    run_in_process(server_app, client_app, len(configs), config, configs)
+    return load_file(folder / "model.safetensors")
+
+
+def are_equal(one, other):
+    return all(one[name].equal(other[name]) for name in one)
+
+
+def test_flower_gives_the_simulation(summary, here, monkeypatch):
+    monkeypatch.syspath_prepend(here)
+    run = *OWN, "dataset._target_=mine.load", "runtime=loop", *STREAM
+    summary(*run)
+    assert are_equal(run_flower(here / "flower", run, [{}] * 2), load_file("run/model.safetensors"))
+
+
+def test_sites_stream_their_own_folders(here):
+    sites = [{"data": str(write_images(here / f"site{k}", 2 + k, seed=k))} for k in range(3)]
+    run = "dataset=on_nodes dataset.input_shape=[3,12,10] dataset.num_classes=3".split()
+    run += [*RUN, "dataset.test=images", "evaluate.clients=true"]
+    streamed = run_flower(here / "streamed", [*run, *STREAM], sites)
+    assert are_equal(streamed, run_flower(here / "loaded", run, sites))
+    assert read_metrics(here / "streamed") == read_metrics(here / "loaded")
+
+
+@pytest.mark.integration
+def test_a_signal_to_all_processes_ends_the_run_after_its_round(start, here):  # noqa: F811
+    run = start(*FOLDER, *STREAM, "rounds=100000", "hydra.run.dir=run")
+    while not (here / "run/metrics.csv").exists():
+        assert run.poll() is None
+        time.sleep(0.1)
+    workers = psutil.Process(run.pid).children()
+    for pid in (*(one.pid for one in workers), run.pid):
+        os.kill(pid, signal.SIGTERM)
+    run.communicate(timeout=60)
+    assert workers and run.returncode == 128 + signal.SIGTERM
+    assert any((here / "run/checkpoint").iterdir()) and not psutil.wait_procs(workers, 10)[1]
