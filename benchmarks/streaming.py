@@ -3,7 +3,7 @@
     uv run python benchmarks/streaming.py [--files 2000,20000] [--workers 0,2] [--loaded 500,2000]
 
 Memory is the peak of a command-line run in a fresh process, by the number of files; `--loaded`
-gives the numbers for the same run without streaming. Time is that of a round of `simulate` on a
+gives the numbers for the same run without streaming. Time is that of a round of FedAvg on a
 torchvision `ImageFolder` with random crops and flips, as a ratio to a plain loop with one
 persistent `DataLoader`. The two take turns. CPU time includes the workers.
 """
@@ -27,9 +27,14 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset
 from torchvision import datasets, models, transforms
 
-import fedlocal
 import strategies
 from benchmarks.timing import about, heading, line, ratios
+from fedlocal import Evaluate
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.api.preparation import prepare
+from fedlocal.data.lazy.prefetch import stop_workers_after
+from fedlocal.runs.loop import run_rounds
+from fedlocal.runs.slot_trainer import SlotTrainer
 
 CLASSES, CLIENTS, STEPS, BATCH, RATE = 10, 4, 4, 16, 0.01
 RUN = (
@@ -134,21 +139,21 @@ def compare_rounds(model: nn.Module, images: Dataset, workers: int, rounds: int)
     """Run a round of the plain loop after each round of fedlocal; return the cells of a row."""
     plain, marks = iterate_plain_rounds(deepcopy(model), images, workers), list[np.ndarray]()
 
-    def take_turn(row: object) -> None:
+    def take_turn(progress: object) -> None:
         marks.append(read_clocks())
         next(plain)
         marks.append(read_clocks())
 
     clients = [Subset(images, range(k, len(images), CLIENTS)) for k in range(CLIENTS)]
-    fedlocal.simulate(
-        *(model, clients, strategies.fedavg(lr=RATE, period=STEPS), rounds + 3, BATCH),
-        evaluate=fedlocal.Evaluate(every=10**6, train_examples=BATCH),
-        on_round=take_turn,
-        progress=False,
-        device="cpu",
-        stream=True,
-        workers=workers,
+    # As `simulate` does, whose callbacks would add a check of the gradient to every round.
+    sim = prepare(
+        Problem(model, clients, stream=True, workers=workers),
+        Algorithm(strategies.fedavg(lr=RATE, period=STEPS), rounds + 3, BATCH),
+        Environment(device="cpu"),
+        Observation(Evaluate(every=10**6, train_examples=BATCH)),
     )
+    with stop_workers_after():
+        run_rounds(SlotTrainer(sim).begin(), take_turn, release=True)
     # The first two rounds start workers and trace the step, and the last one evaluates.
     seconds = np.diff(marks, axis=0)[2:-1]
     theirs, ours = seconds[0::2][:rounds], seconds[1::2][:rounds]

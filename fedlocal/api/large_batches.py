@@ -25,24 +25,26 @@ _TOKENS, _LOGITS = 1 << 16, 1 << 26
 # A step holds the logits and their gradient, in float32 or a wider type.
 _BYTES_PER_LOGIT = 8
 _TRIAL_WINDOWS = 4
-# Bytes of a client's images in one step from which even a short run measures its groups.
+# Bytes of the images in a step from which they decide the groups of clients.
 _LARGE_INPUTS = 1 << 20
 
 
 def fit_to_batches(
     runtime: Any, objective: Objective, pool: Clients, batch_size: int | None
 ) -> Any:
-    """Return the runtime with groups that fit into memory, if the inputs of a step are large.
+    """Return the runtime with groups that fit into memory, if the images of a step are large.
 
-    Otherwise a short run of a small model would take many clients' large images at once.
+    Otherwise a short run of a small model would take many clients' images at once. On a CPU, such
+    clients are faster one at a time.
     """
     numbers = int(pool.widths(batch_size or None).max()) * objective.x.shape[1:].numel()
     if objective.x.dim() < 4 or 4 * numbers < _LARGE_INPUTS:
         return runtime
     if isinstance(runtime, Distributed):
         return replace(runtime, inner=fit_to_batches(runtime.inner, objective, pool, batch_size))
-    is_open = type(runtime) is Vmapped and runtime.executor == "auto"
-    return replace(runtime, executor="chunked") if is_open else runtime
+    if type(runtime) is not Vmapped or runtime.executor != "auto":
+        return runtime
+    return replace(runtime, executor="sequential" if objective.x.is_cpu else "chunked")
 
 
 def with_large_batches_split(sim: Simulation) -> Simulation:

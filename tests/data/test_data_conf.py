@@ -52,6 +52,8 @@ def test_dataset_keys_are_the_arguments(composed, name):
     # A run that goes on hands it in.
     arguments.pop("stored", None)
     arguments.pop("test_rows", None)
+    # These are optional keys of every dataset.
+    arguments = {key: one for key, one in arguments.items() if key not in ("stream", "workers")}
     assert set(node) - {"_target_"} == set(arguments)
     for key, parameter in arguments.items():
         if OmegaConf.is_missing(node, key):

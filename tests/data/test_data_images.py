@@ -308,4 +308,4 @@ def test_imagefolder_refusals(tmp_path):
         imagefolder(tmp_path)
     (tmp_path / "train/red/0.png").write_bytes(b"not a picture")
     with pytest.raises(ValueError, match=r"cannot read .*red/0\.png"):
-        imagefolder(tmp_path)
+        imagefolder(tmp_path / "train")

@@ -78,14 +78,14 @@ def test_images_are_augmented_and_trained_in_threads(monkeypatch):
         torch.set_num_threads(1)
 
 
-def test_a_short_run_takes_only_as_many_large_images_at_once_as_fit():
+def test_clients_with_large_images_run_one_at_a_time():
     model = nn.Sequential(nn.Conv2d(3, 8, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten())
     pairs, strategy = (
         [(torch.rand(6, 3, 224, 224), torch.arange(6))] * 3,
         strategies.fedavg(period=1),
     )
     result = assert_same_runs(strategy, pairs, pairs[0], True, model=model, rounds=1)
-    assert "two clients together would need more than" in result.executor
+    assert result.executor.startswith("sequential")
 
 
 def test_numeric_targets():

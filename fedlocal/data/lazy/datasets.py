@@ -1,7 +1,8 @@
 """Stream users' map-style `Dataset`s of pairs (x, y)."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -13,7 +14,7 @@ from fedlocal.data.examples import pair, read_example
 from fedlocal.data.hf_columns import column_of, columns_of, is_hugging_face
 from fedlocal.data.lazy.examples import LazySet, open_set
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.stream import ExampleStream, Pairs, check_same_form
+from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
 from fedlocal.utils.reading import FileRefused
 
 
@@ -33,43 +34,57 @@ def stream_sets(sets: Mapping[str, Any], workers: int) -> tuple[StreamedInputs, 
     Raises:
         ValueError: A set cannot be read by index, or an example that is read is invalid.
     """
-    opened = [_CheckedExamples(name, given) for name, given in sets.items()]
+    opened = [_Items(name, given) for name, given in sets.items()]
     name = opened[0].name if len(opened) == 1 else f"{opened[0].name} to {opened[-1].name}"
-    source = LazySet(name, ConcatDataset(opened), stack_pairs)
+    source = LazySet(name, ConcatDataset(opened), _collate)
     stream = ExampleStream(source, workers, _join_labels([*sets.values()], {}))
     return StreamedInputs.of(stream), stream.targets, [*map(len, opened)]
 
 
-def stack_pairs(examples: Sequence[Pairs]) -> Pairs:
-    """Join batches of one example each."""
-    for example in examples:
-        check_same_form(examples[0], example)
-    x, y, names = zip(*examples, strict=True)
-    return Pairs(torch.cat(x), torch.cat(y), names[0])
+class _Item(NamedTuple):
+    """What a user's set has returned for an index."""
+
+    value: Any
+    owner: str
+    row: int
+
+    @property
+    def name(self) -> str:
+        return f"example {self.row} of {self.owner}"
 
 
-class _CheckedExamples(Dataset[Pairs]):
-    """A user's set, whose examples pass the checks of loaded ones whenever they are read."""
+class _Items(Dataset[_Item]):
+    """A user's set, whose items know their origin."""
 
     def __init__(self, name: str, given: Any) -> None:
-        self.name = name
+        self.name, self._is_table = name, is_hugging_face(given)
         self._set = open_set(given if can_stream(given) else pair(given, name), name)
 
     def __len__(self) -> int:
         return len(self._set.items)
 
-    def __getitem__(self, index: int) -> Pairs:
-        name = f"example {index} of {self.name}"
-        if is_hugging_face(self._set.items):
-            x, y = pair(self._set.items.select([index]), name)
-            item = x[0], y[0]
-        else:
-            item = self._set.read_item(index)
-        try:
-            x, y = read_example(item, self.name, index)
-            return Pairs(as_inputs(x[None], f"{name}: x"), as_targets(y[None], f"{name}: y"), name)
-        except ValueError as error:
-            raise FileRefused(str(error)) from None
+    def __getitem__(self, index: int) -> _Item:
+        if not self._is_table:
+            return _Item(self._set.read_item(index), self.name, index)
+        x, y = pair(self._set.items.select([index]), f"example {index} of {self.name}")
+        return _Item((x[0], y[0]), self.name, index)
+
+
+def _collate(items: Sequence[_Item]) -> Pairs:
+    """Stack items that pass the checks of loaded examples; the error names the first other one."""
+    try:
+        examples = [read_example(*item) for item in items]
+        if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
+            with suppress(ValueError):
+                return _convert(*map(torch.stack, zip(*examples, strict=True)), items[0].name)
+        each = zip(examples, items, strict=True)
+        return stack_pairs([_convert(x[None], y[None], item.name) for (x, y), item in each])
+    except ValueError as error:
+        raise FileRefused(str(error)) from None
+
+
+def _convert(x: Tensor, y: Tensor, name: str) -> Pairs:
+    return Pairs(as_inputs(x, f"{name}: x"), as_targets(y, f"{name}: y"), name)
 
 
 def _join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor | None:

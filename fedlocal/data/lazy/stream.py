@@ -122,13 +122,13 @@ class ExampleStream:
         places = self._cut(count)
         batches = self._prefetcher.iterate([Request(rows[at]) for at in places])
         for at, batch in zip(places, batches, strict=True):
-            check_same_form(self.first, batch)
+            _check_same_form(self.first, batch)
             targets[at] = batch.y
         return targets
 
     def _check(self, request: Request, batch: Pairs) -> Pairs:
         """Return a batch; refuse it if its targets should be those in memory and are not."""
-        check_same_form(self.first, batch)
+        _check_same_form(self.first, batch)
         is_fixed = request.seeds is None or self.has_labels
         if is_fixed and not batch.y.equal(self.targets[torch.tensor(request.rows)]):
             known = "the dataset's list of labels" if self.has_labels else "when it was first read"
@@ -139,7 +139,15 @@ class ExampleStream:
         return batch
 
 
-def check_same_form(one: Pairs, other: Pairs) -> None:
+def stack_pairs(examples: Sequence[Pairs]) -> Pairs:
+    """Join batches; raise FileRefused unless their examples have one shape and dtype."""
+    for example in examples:
+        _check_same_form(examples[0], example)
+    x, y, names = zip(*examples, strict=True)
+    return Pairs(torch.cat(x), torch.cat(y), names[0])
+
+
+def _check_same_form(one: Pairs, other: Pairs) -> None:
     """Raise FileRefused if the examples of two batches differ in shape or dtype."""
     for part, a, b in (("x", one.x, other.x), ("y", one.y, other.y)):
         if (a.dtype, a.shape[1:]) != (b.dtype, b.shape[1:]):

@@ -10,10 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.datasets import stack_pairs
 from fedlocal.data.lazy.examples import LazySet
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.stream import ExampleStream, Pairs
+from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
 from fedlocal.data.loaders.vision.image_cache import Colour, read_rgb
 from fedlocal.data.pixels import Pixels, standardise
 from fedlocal.utils.arrays import IntArray

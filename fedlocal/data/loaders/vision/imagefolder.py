@@ -123,7 +123,7 @@ def imagefolder(
     return normalized(assemble(*scaled), normalize)
 
 
-class _Pictures(NamedTuple):
+class _Listing(NamedTuple):
     """Path, class and client of each image, and the names of all classes and clients."""
 
     files: list[str]
@@ -132,7 +132,7 @@ class _Pictures(NamedTuple):
     classes: list[str]
     clients: list[str]
 
-    def rows(self, rows: NDArray[np.int64]) -> "_Pictures":
+    def rows(self, rows: NDArray[np.int64]) -> "_Listing":
         files = [self.files[row] for row in rows]
         return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])
 
@@ -152,7 +152,7 @@ def _parts(path: Path, reading: int) -> tuple[Path, Path] | None:
     return None
 
 
-def _list_images(folder: Path, clients: bool | None, reading: int) -> _Pictures:
+def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
     places = subfolders(folder) if clients else [("", folder)]
     found = {name for _, place in places for name in class_names(place, reading)}
     check_case(sorted(found), str(folder))
@@ -185,7 +185,7 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _Pictures:
         )
     files = [str(file) for file, _ in labeled]
     client_ids = _places([owner for owner, _ in listed], owners)
-    return _Pictures(files, _places(labels, classes), client_ids, classes, owners)
+    return _Listing(files, _places(labels, classes), client_ids, classes, owners)
 
 
 def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:

@@ -72,7 +72,7 @@ def normalized(data: Dataset, normalize: Normalize) -> Dataset:
         return replace(data, pixels=pixels)
     for x in parts:
         standardise_in_place(x, pixels.mean, pixels.std)
-    return ScaledImages(**vars(data), scaling=pixels)
+    return _record_scaling(data, pixels)
 
 
 def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Normalize) -> Dataset:
@@ -85,7 +85,10 @@ def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Norm
     stated = constants_of(normalize, channels=3)
     pixels = stated or _measured(open_scaled(UNIT).x_train)
     data = open_scaled(pixels)
-    data = data if stated else replace(data, learnt=(*data.learnt, LEARNT))
+    return _record_scaling(data if stated else replace(data, learnt=(*data.learnt, LEARNT)), pixels)
+
+
+def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
     return ScaledImages(**vars(data), scaling=pixels)
 
 
