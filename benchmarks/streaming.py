@@ -24,7 +24,7 @@ import psutil
 import torch
 from PIL import Image
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, Subset
+from torch.utils.data import DataLoader, Subset
 from torchvision import datasets, models, transforms
 
 import strategies
@@ -107,7 +107,9 @@ def print_memory(folder: Path, streamed: list[int], loaded: list[int]) -> None:
             before = peak, count
 
 
-def iterate_plain_rounds(model: nn.Module, images: Dataset, workers: int) -> Iterator[None]:
+def iterate_plain_rounds(
+    model: nn.Module, images: datasets.ImageFolder, workers: int
+) -> Iterator[None]:
     """Train one round of FedAvg for each item."""
     rng, batches, local = np.random.default_rng(0), list[list[int]](), deepcopy(model)
     loader = DataLoader(
@@ -135,7 +137,9 @@ def read_clocks() -> np.ndarray:
     return np.array([time.perf_counter(), time.process_time() + sum(workers)])
 
 
-def compare_rounds(model: nn.Module, images: Dataset, workers: int, rounds: int) -> list[str]:
+def compare_rounds(
+    model: nn.Module, images: datasets.ImageFolder, workers: int, rounds: int
+) -> list[str]:
     """Run a round of the plain loop after each round of fedlocal; return the cells of a row."""
     plain, marks = iterate_plain_rounds(deepcopy(model), images, workers), list[np.ndarray]()
 

@@ -33,7 +33,7 @@ class Batch(NamedTuple):
         active: Whether the step is real and not padding, []; () if all steps are real.
         draws: Random augmentation parameters of each example, [B, n]; () without augmentation. If
             padded sequences are trimmed, it may hold the positions to keep (`trimming.py`). For
-            streamed inputs, a last column seeds the transforms (`StreamedInputs.gather`).
+            streamed inputs, a last column seeds the transforms (`data/lazy/inputs.py`).
         key: Key of the model's random numbers, []; () if the model draws none.
         shared: True if the step trains only the shared parameters, False if it trains only the
             personal parameters, []; () if it trains both.

@@ -76,7 +76,8 @@ def _collate(items: Sequence[_Item]) -> Pairs:
         examples = [read_example(*item) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
             with suppress(ValueError):
-                return _convert(*map(torch.stack, zip(*examples, strict=True)), items[0].name)
+                inputs, targets = map(torch.stack, zip(*examples, strict=True))
+                return _convert(inputs, targets, items[0].name)
         each = zip(examples, items, strict=True)
         return stack_pairs([_convert(x[None], y[None], item.name) for (x, y), item in each])
     except ValueError as error:

@@ -7,7 +7,7 @@ need no second code path. As a tensor it shows each example under one fixed draw
 - an index or a slice reads these examples into an ordinary tensor;
 - any other operation reads all examples, if they fit into memory.
 
-Local steps call `gather`, which draws the transforms anew, also under vmap and in a trace.
+Local steps call `read_batch`, which draws the transforms anew, also under vmap and in a trace.
 """
 
 import hashlib
@@ -69,7 +69,9 @@ class StreamedInputs(TensorWithoutMemory):
         """See `ExampleStream.expect`."""
         self.stream.expect([[*map(self._translate, requests)] for requests in clients])
 
-    def gather(self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None) -> Tensor:
+    def read_batch(
+        self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None
+    ) -> Tensor:
         """Read the inputs of a batch, [B, ...].
 
         Args:
@@ -111,9 +113,9 @@ class StreamedInputs(TensorWithoutMemory):
         return request._replace(rows=self.rows[request.rows])
 
     def _read_step(self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor) -> None:
-        """Read the batches [G, B] of a group's step into `values` [G, B, ...]; see `gather`."""
+        """Read the batches [G, B] of a group's step into `values` [G, B, ...]; see `read_batch`."""
         counts = np.count_nonzero(draws, axis=1)
-        real = np.flatnonzero(counts)
+        real = np.flatnonzero(counts).tolist()
         requests = [
             Request(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1) for g in real
         ]

@@ -72,12 +72,12 @@ class BatchReader:
     def _read_inputs(self, batch: Batch) -> Tensor:
         if not isinstance(self.x, StreamedInputs):
             return self.x[batch.indices]
-        return self.x.gather(batch.indices, None if batch.draws == () else batch.draws[:, -1])
+        return self.x.read_batch(batch.indices, None if batch.draws == () else batch.draws[:, -1])
 
     def _read_targets(self, batch: Batch) -> Tensor:
         if batch.draws == () or not isinstance(self.x, StreamedInputs) or self.x.stream.has_labels:
             return self.y[batch.indices]
-        return self.x.gather(batch.indices, batch.draws[:, -1], targets=self.y)
+        return self.x.read_batch(batch.indices, batch.draws[:, -1], targets=self.y)
 
     def reads_in_parts(self, batch: Batch) -> bool:
         """Return whether a batch has so many token windows that it is read in micro-batches."""
