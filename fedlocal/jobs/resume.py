@@ -7,6 +7,7 @@ from pathlib import Path
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.partitions_used import digest, load_npz
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.jobs.private_runs import as_finished, find_lost_attempt, list_round_bounds
 from fedlocal.jobs.provenance import Origin, check_same, load_origin
@@ -68,6 +69,15 @@ class _JobRules(ResumeRules):
     origin: Origin
     unread: Collection[str]
 
+    @property
+    def accepts_other_data(self) -> bool:
+        # A streamed run may meet a damaged file late, which then has to be replaced.
+        return self._is_streamed and not self.job.checkpoint.strict
+
+    @property
+    def _is_streamed(self) -> bool:
+        return isinstance(self.job.simulation.clients.x, StreamedInputs)
+
     def build_error(self, reason: str) -> ConfigError:
         return ConfigError(f"{self.folder}: {reason}")
 
@@ -80,7 +90,7 @@ class _JobRules(ResumeRules):
         return ConfigError(
             f"{self.folder} holds another run: settings and code are the same, and {difference}"
             f" differ; an input file has changed{reader}. Restore that file, or run in another"
-            " folder"
+            " folder" + "; after a repair, set checkpoint.strict=false" * self._is_streamed
         )
 
     def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:

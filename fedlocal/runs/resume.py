@@ -33,6 +33,11 @@ class ResumeRules(ABC):
 
     folder: Path
 
+    @property
+    def accepts_other_data(self) -> bool:
+        """Whether changed data only warn."""
+        return False
+
     @abstractmethod
     def build_error(self, reason: str) -> Exception:
         """Return the error that refuses the folder for this reason."""
@@ -106,6 +111,9 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
 def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> str:
     """Refuse the checkpoint of another run; return the notice of an upgrade, or ""."""
     now = trainer.identify(saved.identity)
+    if rules.accepts_other_data and now.data != saved.identity.data:
+        log.warning("%s is resumed with changed data", rules.folder)
+        now = now._replace(data=saved.identity.data)
     if difference := saved.identity.difference(now):
         raise rules.explain_difference(difference, saved.identity)
     is_upgrade = saved.identity.version != now.version

@@ -84,7 +84,9 @@ def test_a_resume_notices_a_replaced_file(cli, summary, here):
     summary(*FOLDER, "dataset.stream=true")
     write_images(here / "larger", size=(40, 40))
     (here / "larger/dog/3.jpg").replace(here / "images/dog/3.jpg")
-    assert "the data" in cli("resume=run", "rounds=4").err
+    assert "after a repair, set checkpoint.strict=false" in cli("resume=run", "rounds=4").refused
+    outcome = cli("resume=run", "rounds=4", "checkpoint.strict=false")
+    assert outcome.code == 0 and "is resumed with changed data" in outcome.out + outcome.err
 
 
 def test_a_report_averages_runs_with_different_workers(cli, here):
