@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, cast
 
 from fedlocal.config.build import Job
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
@@ -41,7 +42,8 @@ def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
     sim = job.simulation
     if job.engine is not None or not isinstance(sim, Simulation):
         return job
-    if not isinstance(runtime := sim.runtime, Vmapped):
+    # Workers read ahead for one streamed run at a time.
+    if not isinstance(runtime := sim.runtime, Vmapped) or isinstance(sim.clients.x, StreamedInputs):
         return job
     key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in SAME}
     # The noise may follow from the number of rounds, so equal settings do not suffice.

@@ -91,7 +91,8 @@ def test_a_resume_notices_a_replaced_file(cli, summary, here):
 
 def test_a_report_averages_runs_with_different_workers(cli, here):
     jobs = "dataset.stream=true", "seed=0,1", "dataset.workers=${seed}", "hydra.sweep.dir=sweep"
-    assert cli("-m", *FOLDER, *jobs).code == 0
+    assert cli("-m", "hydra/launcher=stacked", *FOLDER, *jobs).code == 0
+    assert "stacked" not in json.loads((here / "sweep/0/summary.json").read_text())["executor"]
     assert "±" in (here / "sweep/groups.md").read_text()
 
 
