@@ -85,7 +85,7 @@ def _collate(items: Sequence[_Item]) -> Pairs:
 
 
 def _convert(x: Tensor, y: Tensor, name: str) -> Pairs:
-    return Pairs(as_inputs(x, f"{name}: x"), as_targets(y, f"{name}: y"), name)
+    return Pairs(as_inputs(x, f"{name}: x").cpu(), as_targets(y, f"{name}: y").cpu(), name)
 
 
 def _join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor | None:
