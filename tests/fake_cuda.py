@@ -13,9 +13,11 @@ It has another name because autograd asks the driver about tensors on `cuda`. It
 - The memory that a capture allocates belongs to a pool, which stays while one of its graphs lives.
 - With `tf32=True`, convolutions round their factors to 10 bits where torch's flags allow it.
 - With `reordered=True`, matrix products add in reverse, and top-k breaks ties the other way.
+- With `atomic=True`, `index_add` and `NLLLoss` on masks add in a new order at every call.
 - With `float64=False` it refuses float64, as Apple's GPUs (MPS) do.
+- Autocast lowers the precision of linear layers only.
 
-It knows nothing of time, cuDNN (workspaces, LSTM), autocast, fused attention, Triton and NCCL.
+It knows nothing of time, cuDNN (workspaces, its LSTM), fused attention, Triton and NCCL.
 """
 
 import sys
@@ -59,18 +61,24 @@ class Gpu:
         places: Waits and copies, by kind and line of the program.
         used, peak: Bytes in use, and their maximum since `reset`.
         graphs: The graphs that are alive.
+        free: For each device, the fraction of its memory that other programs leave free.
+        touched: Indices of the devices on which tensors were made since `reset`.
     """
 
-    name, used = "Fake GPU", 0
+    name, used, free = "Fake GPU", 0, (1.0,)
 
-    def configure(self, float64=True, tf32=False, jitter=0.0, reordered=False):
+    def configure(
+        self, float64=True, tf32=False, jitter=0.0, reordered=False, atomic=False, devices=1
+    ):
         """`jitter` is a relative error of convolutions, as from another order of their sums."""
+        self.atomic, self.free = atomic, [1.0] * devices
         self.float64, self.tf32, self.jitter = float64, tf32, jitter
         self.reordered, self.total_memory, self.graphs = reordered, 24 << 30, weakref.WeakSet()
         self.reset()
 
     def reset(self):
         self.count, self.places, self.peak = Counter(), Counter(), self.used
+        self.touched = set()
 
     def note(self, kind, nbytes=0):
         if _thread.capture is not None:
@@ -131,6 +139,7 @@ class GpuTensor(Tensor):
             cls, held.shape, **layout, dtype=held.dtype, device=torch.device(NAME, index)
         )
         made.held = held
+        gpu.touched.add(index)
         _track(held)
         return made
 
@@ -146,6 +155,10 @@ class GpuTensor(Tensor):
         if not force:
             raise TypeError(f"can't convert {self.device} device type tensor to numpy")
         return self.detach().cpu().numpy()
+
+    def new_tensor(self, data, **given):
+        # torch takes the index from a device guard, which a Python backend lacks.
+        return torch.tensor(data, **{"dtype": self.dtype, "device": self.device} | given)
 
     def data_ptr(self):
         return self.held.data_ptr()
@@ -243,6 +256,10 @@ def _on_host(operation, name, index, is_tf32, given, named):
         return operation(*given)[0], given[0].new_empty(0)
     if name == "log_sigmoid_backward":
         return given[0] * torch.sigmoid(-given[1])
+    if name == "_thnn_fused_lstm_cell":
+        return _lstm_cell(*given)
+    if name == "_thnn_fused_lstm_cell_backward_impl":
+        return _lstm_cell_backward(*given)
     if name in ("convolution", "convolution_backward"):
         factors = (2 if name == "convolution" else 3) if is_tf32 else 0
         result = operation(*map(to_tf32, given[:factors]), *given[factors:], **named)
@@ -253,9 +270,32 @@ def _on_host(operation, name, index, is_tf32, given, named):
         dim = given[2] if len(given) > 2 else -1
         values, places = operation(given[0].flip(dim), *given[1:], **named)
         return values, given[0].shape[dim] - 1 - places
+    if gpu.atomic and name == "index_add":
+        order = torch.randperm(len(given[2]), generator=JITTER)
+        given = [*given[:2], given[2][order], given[3].index_select(given[1], order)]
+    if gpu.atomic and name == "nll_loss2d_forward" and given[3] == 1:
+        # The mean: each image adds its sum.
+        sums = operation(*given[:3], 0, given[4])[0].flatten(1).sum(1)
+        weight = operation(*given)[1]
+        return sum(sums[torch.randperm(len(sums), generator=JITTER)]) / weight, weight
     draws = torch.Tag.nondeterministic_seeded in operation.tags
     with _generator(index) if draws else nullcontext():
         return operation(*given, **named)
+
+
+def _lstm_cell(input_gates, hidden_gates, cell, *biases):
+    """The cell of `nn.LSTM` on a GPU without cuDNN; its workspace holds the gates."""
+    gates = sum((one for one in biases if one is not None), input_gates + hidden_gates)
+    enter, forget, new, leave = gates.chunk(4, 1)
+    cell = forget.sigmoid() * cell + enter.sigmoid() * new.tanh()
+    return leave.sigmoid() * cell.tanh(), cell, gates
+
+
+def _lstm_cell_backward(of_hidden, of_cell, before, cell, gates, has_bias):
+    # This formula takes the gates in two terms.
+    terms = gates, torch.zeros_like(gates), None, None
+    found = aten._thnn_differentiable_lstm_cell_backward(of_hidden, of_cell, *terms, before, cell)
+    return found[0], found[2], found[0].sum(0)
 
 
 JITTER = torch.Generator().manual_seed(0)
@@ -489,8 +529,12 @@ def kernel(x):
 # Functions and classes that `torch.cuda` has under the same names.
 AS_IN_CUDA = {
     "current_device": current_device,
-    # With more, torch warns where a test forks the generators.
-    "device_count": lambda: 1,
+    # With more than one, torch warns where a test forks the generators.
+    "device_count": lambda: len(gpu.free),
+    "mem_get_info": lambda device=None: (
+        int(gpu.free[_index(device)] * gpu.total_memory),
+        gpu.total_memory,
+    ),
     "get_device_name": lambda device=None: gpu.name,
     "get_device_properties": lambda device=None: gpu,
     "max_memory_allocated": lambda device=None: gpu.peak,
@@ -537,6 +581,7 @@ def present(**settings):
             yield gpu
         finally:
             _exchange(before)
+            gpu.free = Gpu.free
 
 
 @cache
@@ -560,4 +605,13 @@ def _register():
         kernels.impl(name, partial(_made, operation), "PrivateUse1")
     # `torch.tensor(..., device=...)` copies past `__torch_dispatch__`.
     kernels.impl("_copy_from", _copied, "PrivateUse1")
-    return kernels
+    kernels.impl("linear", _linear_in_autocast, "AutocastPrivateUse1")
+    others = torch.library.Library("_", "IMPL")
+    others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
+    return kernels, others
+
+
+def _linear_in_autocast(*tensors):
+    lowered = _each(lambda t: t.to(torch.get_autocast_dtype(NAME)), tensors)
+    with torch.autocast(NAME, enabled=False):
+        return nn.functional.linear(*lowered)
