@@ -23,6 +23,8 @@ from fedlocal.objective.checks.dry_run import (
     deep_copy,
     explain_failure,
 )
+from fedlocal.objective.checks.varying_sums import varies_by_rounding
+from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.random_ops import is_keyed
 from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
 from fedlocal.utils.determinism import cudnn_mode
@@ -127,27 +129,34 @@ def _detect_traits(
     return Traits(changed, random, next(iter(others), ""))
 
 
+# TF32 would turn the last bit of a varying sum into an error in the tenth bit.
+@comparable()
 @cudnn_mode(deterministic=True)
 def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     """Raise ValueError unless equal calls have equal outcomes, whatever is called in between.
 
     The runtime chooses the order of the clients and the number of calls. The comparison is
-    exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail.
+    exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail. On a
+    GPU, outcomes that are not identical may differ by the rounding of atomic additions.
     """
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
     count = max(2, len(dry_run.inputs) - 1)
     other = replace(dry_run, inputs=dry_run.inputs[:count], targets=dry_run.targets[:count])
     batches = (dry_run, dry_run, other, dry_run)
     first, second, _, third = (_repeat_trial(each, before) for each in batches)
-    for again in (second, third):
-        if not (
-            are_identical(first.output, again.output) and are_identical(first.loss, again.loss)
-        ):
-            raise ValueError(
-                "two calls of the model and the loss on the same batch give different outcomes with"
-                " the same parameters and buffers: the model or the loss keeps state; a model may"
-                " keep state in a buffer, and a loss must keep none"
-            )
+    if all(all(map(are_identical, first[:2], again[:2])) for again in (second, third)):
+        return
+    if dry_run.inputs.is_cpu or not varies_by_rounding(
+        (first.output.detach(), first.loss.detach()),
+        lambda: tuple(one.detach() for one in _repeat_trial(dry_run, before)[:2]),
+        lambda: _repeat_trial(other, before),
+        [one.dtype for one in dry_run.model.parameters()],
+    ):
+        raise ValueError(
+            "two calls of the model and the loss on the same batch give different outcomes with"
+            " the same parameters and buffers: the model or the loss keeps state; a model may"
+            " keep state in a buffer, and a loss must keep none"
+        )
 
 
 @torch.no_grad()

@@ -1,0 +1,71 @@
+"""Tell the rounding of GPU kernels that add in varying order from state in a model or a loss.
+
+On CUDA, kernels such as `index_add`, `cumsum` and `NLLLoss` on masks use atomic additions, so equal
+calls differ in their last bits. Such differences are small and independent of each other. State has
+a large effect, or a small one that accumulates or that depends on the previous call.
+"""
+
+from collections.abc import Callable, Iterable
+from math import inf
+
+import torch
+from torch import Tensor
+
+# Pairs of calls that are compared. Independent errors fall into a pattern once in 2^30 checks.
+_PAIRS = 16
+# A difference is systematic if it exceeds this multiple of that between neighboring calls.
+_MARGIN = 4
+
+_Outcome = tuple[Tensor, ...]
+
+
+def varies_by_rounding(
+    initial: _Outcome,
+    call: Callable[[], _Outcome],
+    call_other: Callable[[], object],
+    dtypes: Iterable[torch.dtype],
+) -> bool:
+    """Return whether the outcomes of equal calls differ by small, independent errors only.
+
+    Args:
+        initial: The outcome of the first call.
+        call: Computes tensors from a fixed batch.
+        call_other: Makes the same call on another batch.
+        dtypes: Those of the model's parameters; the coarsest one sets the tolerance.
+    """
+
+    def call_pair() -> tuple[_Outcome, _Outcome]:
+        call_other()
+        return call(), call()
+
+    first = last = call_pair()
+    noise, gaps = torch.zeros(len(first[0])), [_measure_distances(*first)]
+    for _ in range(_PAIRS - 1):
+        before, last = last, call_pair()
+        for distances in map(_measure_distances, before, last):
+            noise = noise.maximum(distances)
+        gaps.append(_measure_distances(*last))
+    drift, all_gaps = _measure_distances(first[0], last[0]), torch.stack(gaps)
+    largest = torch.stack([noise, drift, *gaps, _measure_distances(initial, last[0])]).max()
+    is_small = largest <= _find_tolerance([*dtypes, *(one.dtype for one in initial)])
+    return bool(is_small and (drift.maximum(all_gaps.amin(0)) <= _MARGIN * noise).all())
+
+
+def _find_tolerance(dtypes: Iterable[torch.dtype]) -> float:
+    """Return the relative difference that leaves half of the coarsest dtype's digits equal."""
+    return max(torch.finfo(one).eps for one in dtypes if one.is_floating_point) ** 0.5
+
+
+def _measure_distances(a: _Outcome, b: _Outcome) -> Tensor:
+    """Return the largest difference of each tensor, relative to its largest entry."""
+    return torch.tensor([*map(_measure_distance, a, b)])
+
+
+def _measure_distance(a: Tensor, b: Tensor) -> float:
+    if a.shape != b.shape:
+        return inf
+    is_equal = (a == b) | (a.isnan() & b.isnan())
+    apart = torch.where(is_equal, 0, a - b).abs().nan_to_num(inf, inf).max()
+    # The terms of a loss may cancel.
+    least = 1e-30 if a.dim() else 1.0
+    return float(apart) / max(float(a.abs().nan_to_num(0, 0).max()), least)
