@@ -28,7 +28,7 @@ def read_pickled(path: Path) -> Any:
         (_numpy(name) if name.startswith(NUMPY) else _stand_in(name), name) for name in names
     ]
     with torch.serialization.safe_globals([*allowed, *map(type, _dtypes())]):
-        saved = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+        saved = torch.load(path, map_location="cpu", weights_only=True)
     return _plain(saved)
 
 

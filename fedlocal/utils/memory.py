@@ -43,15 +43,15 @@ def keep_large_blocks() -> None:
     A round of a ResNet-18 otherwise spends a quarter of its time on fresh pages. Other C libraries
     are left alone.
     """
-    if libc_ver()[0] == "glibc":
+    if (glibc := _load_glibc()) is not None:
         for setting, value in _KEEPING.items():
-            ctypes.CDLL(None).mallopt(setting, value)
+            glibc.mallopt(setting, value)
 
 
 def use_one_heap() -> None:
     """Make glibc create no more heaps for threads; `return_freed` shrinks only the main heap."""
-    if libc_ver()[0] == "glibc":
-        ctypes.CDLL(None).mallopt(_ARENA_MAX, 1)
+    if (glibc := _load_glibc()) is not None:
+        glibc.mallopt(_ARENA_MAX, 1)
 
 
 def is_out_of_memory(error: BaseException) -> bool:
@@ -70,9 +70,13 @@ def return_freed() -> None:
 
     Takes a few milliseconds. Other C libraries have no such function.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim(0)
+    if (glibc := _load_glibc()) is not None:
+        glibc.malloc_trim(0)
+
+
+def _load_glibc() -> ctypes.CDLL | None:
+    """Return the process's C library if it is glibc. On Windows, `CDLL(None)` raises an error."""
+    return ctypes.CDLL(None) if libc_ver()[0] == "glibc" else None
 
 
 def free_memory() -> int:

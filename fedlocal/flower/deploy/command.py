@@ -25,6 +25,7 @@ from fedlocal.flower.deploy.processes import Program, supervise
 from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.isolation import free_port
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.systems import is_windows
 
 # A SuperLink that ends within so many seconds has failed to start, and is not started again.
 _STARTING_SECONDS = 30.0
@@ -53,6 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "doctor": _doctor,
     }
     try:
+        if is_windows() and options.command in ("superlink", "supernode", "run"):
+            raise ValueError(f"{options.command} needs Linux; on Windows run it in WSL 2")
         sys.exit(commands.get(options.command, _operate)(options))
     except (ValueError, OSError) as error:
         print(f"fedlocal-deploy: {visible(str(error))}", file=sys.stderr)

@@ -28,6 +28,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
 from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import STATE
+from fedlocal.utils.systems import is_windows
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map
 
@@ -141,7 +142,8 @@ def copy_progress(progress: Progress, device: torch.device) -> Progress:
 
 
 def _read(path: Path) -> Checkpoint:
-    plain = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+    # On Windows, a tensor that is mapped would keep the next checkpoint from replacing the file.
+    plain = torch.load(path, map_location="cpu", mmap=not is_windows(), weights_only=True)
     check_format(path, plain.get("format", 0))
     identity, progress = from_plain(plain["checkpoint"])
     identity = identity._replace(version=writing_version(identity.version, plain.get("format", 2)))
