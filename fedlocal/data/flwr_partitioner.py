@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from fedlocal.data.loaders.huggingface_folders import check_datasets_version
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.row_indices import all_rows
 
@@ -51,6 +52,7 @@ def flwr_partition(
         raise ValueError(
             "partition=flwr needs flwr-datasets: uv pip install 'fedlocal[flwr-datasets]'"
         ) from error
+    check_datasets_version("partition=flwr")
     if name not in partitioner.__all__:
         hint = did_you_mean(name, partitioner.__all__)
         raise ValueError(f"partition.name={name} is not a partitioner of flwr-datasets{hint}")

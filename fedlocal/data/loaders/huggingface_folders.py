@@ -1,6 +1,7 @@
 """Load the splits of a local Hugging Face dataset: from `save_to_disk`, Parquet, JSON or CSV."""
 
 import logging
+import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from itertools import chain
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 _SAVED = ("state.json", "dataset_dict.json")
 # Files that describe a dataset or its images, by their names up to the first dot.
 _METADATA = ("state", "dataset_dict", "dataset_info", "dataset_infos", "config", "metadata")
+_INSTALL = "uv pip install 'datasets>=4.4'"
 _FORMATS = "give Parquet, JSON Lines or CSV files, or write it with .save_to_disk(...) of datasets"
 
 
@@ -32,7 +34,15 @@ def require_datasets(name: str) -> None:
     try:
         import_module("datasets")
     except ImportError as error:
-        raise ValueError(f"dataset={name} needs the package: uv pip install datasets") from error
+        raise ValueError(f"dataset={name} needs the package: {_INSTALL}") from error
+    check_datasets_version(f"dataset={name}")
+
+
+def check_datasets_version(setting: str) -> None:
+    """Raise ValueError if the installed `datasets` cannot create a dataset on this Python."""
+    found = import_module("datasets").__version__
+    if sys.version_info >= (3, 14) and [*map(int, found.split(".")[:2])] < [4, 4]:
+        raise ValueError(f"{setting}: datasets {found} does not work on Python 3.14; {_INSTALL}")
 
 
 def folder_splits(
