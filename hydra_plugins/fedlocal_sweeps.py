@@ -199,8 +199,8 @@ class LocalLauncher(BasicLauncher):
     """Runs the jobs of a sweep one after another, or several at once.
 
     Attributes:
-        n_jobs: Jobs at once, each in a process of its own with its share of the cores; -1 for as
-            many as there are cores.
+        n_jobs: Jobs at once, each in a process of its own with its share of the cores and of the
+            least busy GPU; -1 for as many as there are cores.
         jobs_at_once: Setting of the stacked launcher, which this one replaces in an experiment.
     """
 
@@ -232,8 +232,16 @@ class LocalLauncher(BasicLauncher):
                 from fedlocal.cli.processes import run_in_processes
 
                 tasks = [partial(self._run, part) for part in parts]
-                done = run_in_processes(tasks, self.n_jobs, partial(self._lost, parts))
+                lost = partial(self._lost, parts)
+                done = run_in_processes(tasks, self.n_jobs, lost, self._assigns_gpus())
         return [job for part in done for job in part]
+
+    def _assigns_gpus(self) -> bool:
+        """Return whether the sweep leaves the choice of a GPU open; otherwise none is queried."""
+        assert self.config is not None
+        # A reference may have a value only in a job.
+        device = str(OmegaConf.select(self.config, "device", throw_on_resolution_failure=False))
+        return device != "cpu" and ":" not in device
 
     def _size(self, jobs: int) -> int:
         """Return how many of the jobs run together."""

@@ -75,6 +75,7 @@ def prepare_job(
         held: Deferred signals of jobs that run together; None if the job defers them itself.
         stacked: Whether the job is one of a stack.
     """
+    from fedlocal.cli.joblib_gpus import assign_joblib_gpu
     from fedlocal.cli.stacked_sweep import join_stack
     from fedlocal.config.build import build
     from fedlocal.jobs.kept_settings import keep_settings, stored_reading
@@ -88,6 +89,8 @@ def prepare_job(
     keep_settings(cfg, _fill_overrides(cfg), folder)
     if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None and not get_rank():
         tell(f"preparing {cfg.K:,} clients")
+    if _get_sweep_name() is not None:
+        assign_joblib_gpu(HydraConfig.get().launcher, cfg.device)
     job = build(cfg, stored_reading(cfg, _fill_overrides(cfg), folder))
     if job.simulation.train is None:
         raise ConfigError(

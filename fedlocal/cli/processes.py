@@ -3,12 +3,14 @@
 import os
 import signal
 import sys
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from multiprocessing import get_context, parent_process
 from multiprocessing.connection import Connection, wait
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 # What jobs need takes four CPU seconds to import. Forked processes have it. Torch itself imports
 # `distributed.tensor` for the first trace.
@@ -20,6 +22,7 @@ import fedlocal.jobs.run
 import fedlocal.report.show  # noqa: F401
 from fedlocal.runtime.thread_count import share_cores
 from fedlocal.utils.device import MEMORY_SHARE
+from fedlocal.utils.gpu_assignment import GpuPool, GpuShare, measure_free_memory
 from fedlocal.utils.interrupt import SIGNALS, Interrupted, defer_signals
 
 T = TypeVar("T")
@@ -30,8 +33,16 @@ Job = Callable[[list[int]], T]
 SECONDS = 0.5
 
 
+class _Running(NamedTuple):
+    """A job's number, its process and its GPU."""
+
+    number: int
+    process: Any
+    gpu: GpuShare | None
+
+
 def run_in_processes(
-    jobs: Sequence[Job[T]], at_once: int, lost: Callable[[int, int], T]
+    jobs: Sequence[Job[T]], at_once: int, lost: Callable[[int, int], T], assigns_gpus: bool = True
 ) -> list[T]:
     """Return the results of the jobs, each of which runs in a process of its own.
 
@@ -39,22 +50,25 @@ def run_in_processes(
         jobs: The jobs, which begin in this order.
         at_once: Number of parallel jobs, each with its share of the cores and of a GPU's memory.
         lost: Returns the result of a job whose process was killed, given its index and exit code.
+        assigns_gpus: Whether each job gets the least busy GPU, for a `device` without an index.
 
     Raises:
         Interrupted: A signal arrived, and the jobs that ran have ended because of it.
     """
     waiting, results = deque(range(len(jobs))), dict[int, T]()
-    running = dict[Connection, tuple[int, Any]]()
+    running = dict[Connection, _Running]()
     with defer_signals() as held:
+        gpus = _find_gpus(min(at_once, len(jobs))) if assigns_gpus else None
         try:
             while running or waiting:
                 while waiting and len(running) < at_once:
                     index = waiting.popleft()
-                    pipe, process = _start(jobs[index], at_once)
-                    running[pipe] = index, process
+                    gpu = gpus and gpus.choose(one.gpu for one in running.values() if one.gpu)
+                    pipe, process = _start(partial(_run_with_share, jobs[index], at_once, gpu))
+                    running[pipe] = _Running(index, process, gpu)
                 ready = wait([*running], SECONDS)
                 for pipe in [one for one in running if one in ready]:
-                    index, process = running.pop(pipe)
+                    index, process, _ = running.pop(pipe)
                     try:
                         results[index] = pipe.recv()
                     except EOFError:
@@ -63,30 +77,56 @@ def run_in_processes(
                             results[index] = lost(index, process.exitcode)
                 if held:
                     waiting.clear()
-                    for _, process in running.values():
-                        process.terminate()
+                    for one in running.values():
+                        one.process.terminate()
         finally:
             # After a second signal.
-            for _, process in running.values():
-                process.kill()
+            for one in running.values():
+                one.process.kill()
     if held:
         done = f"with {len(results)} of {len(jobs)} processes finished"
         raise Interrupted(done, None, held[0])
     return [results[index] for index in range(len(jobs))]
 
 
-def _start(job: Job[Any], at_once: int) -> tuple[Connection, Any]:
+def _find_gpus(at_once: int) -> GpuPool | None:
+    """Return the machine's GPUs; None if it has none. This process must not start their driver."""
+    pipe, process = _start(_measure_gpus)
+    try:
+        free = pipe.recv()
+    except EOFError:
+        # The jobs will report what is wrong with the GPUs.
+        free = []
+    # Its memory on the GPUs is free once it has ended.
+    process.join()
+    return GpuPool(free, at_once) if free else None
+
+
+def _measure_gpus(held: list[int]) -> list[float]:
+    with warnings.catch_warnings(action="ignore"):
+        return measure_free_memory()
+
+
+def _run_with_share(job: Job[T], at_once: int, gpu: GpuShare | None, held: list[int]) -> T:
+    share_cores(at_once)
+    # If `device` has an index, all jobs may be on that GPU.
+    os.environ[MEMORY_SHARE] = str(1 / at_once)
+    os.environ.update(gpu.to_environment() if gpu else {})
+    return job(held)
+
+
+def _start(job: Job[Any]) -> tuple[Connection, Any]:
     """Start a job; return the pipe that gets its result, and its process."""
     context = get_context("fork")
     here, there = context.Pipe(duplex=False)
-    process = context.Process(target=_work, args=(job, at_once, there))
+    process = context.Process(target=_work, args=(job, there))
     process.start()
     # Else there would be no end of file when the process dies.
     there.close()
     return here, process
 
 
-def _work(job: Job[Any], at_once: int, pipe: Connection) -> None:
+def _work(job: Job[Any], pipe: Connection) -> None:
     """Run a job and send its result, unless a signal ends it."""
     Thread(target=_end_with_parent, daemon=True).start()
     held: list[int] = []
@@ -95,8 +135,6 @@ def _work(job: Job[Any], at_once: int, pipe: Connection) -> None:
         signal.signal(number, lambda number, frame: held.append(number))
     # Several progress bars would overwrite one another.
     os.environ["TTY_COMPATIBLE"] = "0"
-    share_cores(at_once)
-    os.environ[MEMORY_SHARE] = str(1 / at_once)
     try:
         pipe.send(job(held))
     except Interrupted as stop:

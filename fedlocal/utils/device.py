@@ -1,49 +1,88 @@
 """Select and describe a run's device, query its memory, and wait for its work."""
 
+import logging
 import os
+import re
+import warnings
 from functools import cache
 from time import perf_counter
 
 import torch
 from torch import Tensor
 
+from fedlocal.utils.gpu_assignment import read_assigned_gpu
+
+log = logging.getLogger(__name__)
+
 # Environment variable with the fraction of a GPU's memory that a process may plan with.
 MEMORY_SHARE = "FEDLOCAL_MEMORY_SHARE"
+# torch's errors for a driver that is older than its CUDA, with the driver's CUDA version as in
+# 12040, and for a GPU that its build has no kernels for.
+_OLD_DRIVER = re.compile(r"driver on your system is too old(?: \(found version (\d+)(\d{3})\))?")
+_NO_KERNELS = "no kernel image is available"
+_INSTALL = "install fedlocal in a new environment with uv pip install --torch-backend"
 
 
 def pick_device(device: str) -> torch.device:
     """Return the device of this name; "auto" is CUDA if available, else MPS, else the CPU.
 
-    The processes of `torchrun` take a machine's GPUs in turn, unless the name has an index. The
-    device becomes the thread's current one, which kernels of users' models work on.
+    Unless the name has an index, the processes of `torchrun` take a machine's GPUs in turn, and a
+    parallel job of a sweep takes the GPU that is assigned to it. The device becomes the thread's
+    current one, which kernels of users' models work on. "auto" warns of an unusable GPU.
 
     Raises:
         ValueError: No tensor can be created on the device and read back.
     """
     if not isinstance(device, str | torch.device):
         raise ValueError(f"device must be a name such as 'cpu' or 'cuda:0', got {device!r}")
+    name = _automatic() if device == "auto" else str(device)
     try:
-        chosen = _of_local_rank(torch.device(_automatic() if device == "auto" else device))
-        if device != "auto":
+        chosen = _take_own_gpu(torch.device(name))
+        if name != "cpu":
             torch.zeros(1, device=chosen).item()
     except (RuntimeError, AssertionError) as error:
-        raise ValueError(_no_device(str(device))) from error
+        raise ValueError(_no_device(name, error)) from error
     if chosen.type != "cpu" and chosen.index is not None:
         torch.accelerator.set_device_index(chosen)
     return chosen
 
 
 def _automatic() -> str:
-    if torch.cuda.is_available():
-        return "cuda"
+    # torch's own warning about the driver names no way to install another build.
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "CUDA initialization|.*NVML")
+        if torch.cuda.is_available():
+            return "cuda"
+        if torch.version.cuda and (reason := _why_gpu_is_unused()):
+            _warn_of_unused_gpu(reason)
     return "mps" if torch.backends.mps.is_available() else "cpu"
 
 
-def _of_local_rank(device: torch.device) -> torch.device:
-    rank = os.environ.get("LOCAL_RANK")
-    if rank is None or device.index is not None or not (count := gpu_count(device)):
+def _why_gpu_is_unused() -> str:
+    """Return why CUDA does not start on a machine with an NVIDIA GPU; "" on other machines."""
+    try:
+        torch.zeros(1, device="cuda")
+    except (RuntimeError, AssertionError) as error:
+        # torch counts the GPUs through NVML, which works with any driver, but only on Linux.
+        if _OLD_DRIVER.search(str(error)) or torch.cuda.device_count():
+            return _explain_cuda_error(error)
+    return ""
+
+
+@cache
+def _warn_of_unused_gpu(reason: str) -> None:
+    log.warning("device=auto uses the CPU although this machine has a GPU: %s", reason)
+
+
+def _take_own_gpu(device: torch.device) -> torch.device:
+    """Give a device without an index that of this process's GPU, and take the share of its job."""
+    rank, assigned = os.environ.get("LOCAL_RANK"), read_assigned_gpu()
+    if (rank, assigned) == (None, None) or device.index is not None or not gpu_count(device):
         return device
-    return torch.device(device.type, int(rank) % count)
+    if assigned is None:
+        return torch.device(device.type, int(rank or 0) % gpu_count(device))
+    os.environ[MEMORY_SHARE] = str(assigned.memory)
+    return torch.device(device.type, assigned.gpu)
 
 
 def gpu_count(device: torch.device) -> int:
@@ -102,10 +141,28 @@ def seconds_when_done(device: torch.device) -> float:
     return perf_counter()
 
 
-def _no_device(device: str) -> str:
-    kind = device.partition(":")[0]
+def _explain_cuda_error(error: Exception) -> str:
+    """Return why torch cannot use a GPU, with the remedy if it is known."""
+    built = f"this torch is built for CUDA {torch.version.cuda}"
+    if old := _OLD_DRIVER.search(str(error)):
+        supported = f"supports only CUDA {old[1]}.{int(old[2]) // 10}" if old[1] else "is too old"
+        return f"the NVIDIA driver {supported}, and {built}; update the driver, or {_INSTALL}=auto"
+    if _NO_KERNELS in str(error):
+        return (
+            f"{built} and has no kernels for this GPU; {_INSTALL}=cu126 for an older GPU such as a"
+            " V100, or with --torch-backend=auto for a newer one"
+        )
+    return str(error).partition("\n")[0].removesuffix(".")
+
+
+def _no_device(device: str, error: Exception) -> str:
+    kind, _, index = device.partition(":")
     if kind == "cuda":
         count = torch.cuda.device_count()
+        is_counted = (index or "0") in map(str, range(count))
+        if is_counted or _OLD_DRIVER.search(str(error)):
+            reason = _explain_cuda_error(error)
+            return f"torch cannot use {device!r}: {reason}; device=cpu runs without the GPU"
         has = f"CUDA devices 0 to {count - 1}" if count else "no CUDA device"
         built = "" if torch.version.cuda else "; this torch is built without CUDA"
         return f"torch finds {has} on this machine, got {device!r}{built}; use device=cpu or auto"

@@ -1,0 +1,28 @@
+"""Divide the GPUs among the worker processes of `hydra/launcher=joblib`."""
+
+import os
+import re
+from multiprocessing import current_process
+
+from omegaconf import DictConfig
+
+from fedlocal.utils.device import MEMORY_SHARE
+from fedlocal.utils.gpu_assignment import GpuPool, count_visible_gpus
+
+# joblib numbers its workers from 1. Each worker runs one job at a time.
+_WORKER = re.compile(r"LokyProcess-(\d+)")
+
+
+def assign_joblib_gpu(launcher: DictConfig, device: str) -> None:
+    """Give a job in a worker of joblib that worker's GPU; do nothing in other processes."""
+    worker = _WORKER.fullmatch(current_process().name)
+    if worker is None or device == "cpu" or "n_jobs" not in launcher:
+        return
+    from joblib import cpu_count
+
+    given = launcher.n_jobs
+    at_once = given if given > 0 else max(1, cpu_count() + 1 + given)
+    os.environ[MEMORY_SHARE] = str(1 / at_once)
+    if count := count_visible_gpus():
+        share = GpuPool([1.0] * count, at_once).shares[(int(worker[1]) - 1) % at_once]
+        os.environ.update(share.to_environment())
