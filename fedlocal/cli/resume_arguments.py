@@ -12,6 +12,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.users_names import namespace_user_keys, users_groups
 from fedlocal.jobs.kept_settings import LENGTH
 from fedlocal.jobs.provenance import FREE, is_free, load_origin
+from fedlocal.utils.flat_config import chooses_gpu
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
@@ -50,12 +51,30 @@ def resume_arguments(arguments: list[str]) -> list[str]:
     # A new length of the run replaces the former one.
     if any(override_key(argument) in LENGTH for argument in added):
         began = [argument for argument in began if override_key(argument) not in LENGTH]
+    if moved := [argument for argument in added if _chooses_gpu(argument)]:
+        began = _without_gpu(began, moved[-1])
     return began + added
+
+
+def _chooses_gpu(argument: str) -> bool:
+    """Return whether an argument gives one value of `device` that is not the CPU."""
+    return chooses_gpu(override_key(argument), argument.partition("=")[2]) and "," not in argument
+
+
+def _without_gpu(began: list[str], given: str) -> list[str]:
+    """Return the arguments without `device`; refuse the CPU and a sweep over devices."""
+    for argument in began:
+        if override_key(argument) == "device" and not _chooses_gpu(argument):
+            raise ConfigError(
+                f"{given} would change the resumed run (it has {argument}); a run can only move"
+                " from one GPU to another"
+            )
+    return [argument for argument in began if not _chooses_gpu(argument)]
 
 
 def _check(argument: str, folder: Path) -> None:
     key = override_key(argument)
-    if is_free(key) and not argument.startswith("-"):
+    if (is_free(key) or _chooses_gpu(argument)) and not argument.startswith("-"):
         return
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
     before = OmegaConf.select(OmegaConf.create(config), key)
@@ -65,7 +84,7 @@ def _check(argument: str, folder: Path) -> None:
     was = "" if before is None else f" (it has {key}={before})"
     raise ConfigError(
         f"{argument} would change the resumed run{was}; besides resume= only"
-        f" {', '.join(FREE)} may be given"
+        f" {', '.join(FREE)} and the device of another GPU may be given"
     )
 
 

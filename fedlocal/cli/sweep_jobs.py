@@ -25,7 +25,7 @@ from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.unused_settings import TOP, unread
 from fedlocal.jobs.kept_settings import former_version
-from fedlocal.jobs.provenance import TARGET, Origin, is_bound, load_origin
+from fedlocal.jobs.provenance import TARGET, Origin, is_bound_override, load_origin
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
@@ -103,7 +103,7 @@ def _matched(
     """
 
     def composed(job: Job, bound: bool) -> DictConfig | None:
-        cfg = compose([one for one in job if not bound or is_bound(override_key(one))])
+        cfg = compose([one for one in job if not bound or is_bound_override(one)])
         if cfg is not None and is_former:
             take_open_settings(cfg)
         return cfg

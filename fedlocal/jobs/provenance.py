@@ -18,7 +18,7 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.flat_config import chooses_gpu, flatten
 from fedlocal.utils.formats import FORMAT, check_format, with_former_settings, writing_version
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import ORIGIN
@@ -213,9 +213,15 @@ def is_free(key: str) -> bool:
     return key in FREE or key.partition(".")[0] in FREE
 
 
+def is_bound_override(override: str) -> bool:
+    """Return whether a resumed run must keep an override; it may move from one GPU to another."""
+    key = override_key(override)
+    return is_bound(key) and not chooses_gpu(key, override.partition("=")[2])
+
+
 def select_bound_overrides(origin: Origin) -> list[str]:
     """Return the overrides that a resumed run must keep."""
-    return [one for one in origin.overrides if is_bound(override_key(one))]
+    return [one for one in origin.overrides if is_bound_override(one)]
 
 
 def _join_differences(lines: list[str]) -> str:
@@ -231,7 +237,11 @@ def code_sha256(origin: Origin) -> str:
 def other_settings(before: Origin, now: Origin, unread: Collection[str] = ()) -> list[str]:
     """Return the settings that differ between two runs and are not `unread`, a short line each."""
     changes = _changes(_select_bound_settings(before.config), _select_bound_settings(now.config))
-    return [f"{key}: {old} -> {new}" for key, old, new in changes if key not in unread]
+    return [
+        f"{key}: {old} -> {new}"
+        for key, old, new in changes
+        if key not in unread and not (chooses_gpu(key, old) and chooses_gpu(key, new))
+    ]
 
 
 def other_code(before: Origin, now: Origin) -> list[str]:

@@ -17,3 +17,12 @@ def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
         else:
             flat[f"{prefix}{key}"] = value
     return flat
+
+
+def chooses_gpu(key: str, value: Any) -> bool:
+    """Return whether a setting only says which GPU to use, which does not make another run.
+
+    >>> [chooses_gpu("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
+    [True, True, True, False]
+    """
+    return key == "device" and "cpu" not in str(value)

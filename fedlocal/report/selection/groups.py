@@ -16,6 +16,7 @@ from fedlocal.report.overrides import (
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.lengths import has_no_effect
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.flat_config import chooses_gpu
 
 # Neither the destination of metrics nor checkpoints change a run's numbers.
 IRRELEVANT = ("seed", "tracking", "checkpoint", "baselines")
@@ -174,7 +175,7 @@ def groups_of(runs: list[FinishedRun]) -> list[Group]:
     repetitions form further groups, distinguished by a setting `repeat`. Runs that differ in
     settings that they do not read, and in nothing else, count once.
     """
-    runs = _drop_duplicate_runs(runs)
+    runs = _merge_gpus(_drop_duplicate_runs(runs))
     numbers = _group_numbers(runs)
     members = [
         tuple(sorted((runs[at] for at in rows), key=lambda run: run.repeat))
@@ -213,6 +214,26 @@ def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
         if first.setdefault(same, unread) == unread:
             kept.append(run)
     return kept
+
+
+def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
+    """Give runs on several GPUs one `device`, unless some of them differ in nothing else.
+
+    The jobs of a sweep that was resumed on another GPU then stay in their groups.
+    """
+    configs = [run.summary.get("config", {}) for run in runs]
+    devices = {str(config.get("device", "cpu")) for config in configs}
+    if len(devices) < 2 or not all(chooses_gpu("device", name) for name in devices):
+        return runs
+    merged = [
+        run._replace(summary=run.summary | {"config": config | {"device": min(devices)}})
+        for run, config in zip(runs, configs, strict=True)
+    ]
+
+    def count_distinct(some: list[FinishedRun]) -> int:
+        return len({(run.repeat, *sorted(_select_relevant_settings(run).items())) for run in some})
+
+    return merged if count_distinct(merged) == count_distinct(runs) else runs
 
 
 def _group_numbers(runs: list[FinishedRun]) -> pd.Series:
