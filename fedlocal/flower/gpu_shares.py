@@ -1,13 +1,18 @@
 """Assignment of this machine's GPUs to the Ray actors that run the engine's nodes."""
 
 import logging
+import os
 from math import ceil
 
 import torch
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.engine import Engine, PlacedEngine, actor_count
-from fedlocal.utils.device import MEMORY_SHARE, gpu_count
+from fedlocal.flower.gpu_needs import GpuNeeds
+from fedlocal.runtime.group_size import GPU_SHARE
+from fedlocal.utils.device import MEMORY_SHARE, device_memory, gpu_count
+from fedlocal.utils.gpu_assignment import GpuShare, read_assigned_gpu
+from fedlocal.utils.plurals import count_of
 
 log = logging.getLogger(__name__)
 
@@ -21,35 +26,80 @@ ALL_VISIBLE = {
 }
 
 
-def placed(engine: Engine, setting: str, device: torch.device) -> PlacedEngine:
+def placed(
+    engine: Engine, setting: str, device: torch.device, needs: GpuNeeds | None = None
+) -> PlacedEngine:
     """Return the engine with the share of a GPU for each actor.
 
     Args:
         engine: The nodes; where its `gpus` is None, the actors divide the GPUs equally.
-        setting: The run's `device`. With an index, all actors use that one GPU.
+        setting: The run's `device`. With an index, all actors use that one GPU, as they do in a
+            parallel job of a sweep.
         device: The device that the setting gives in this process, and so in the server's.
+        needs: The memory of the processes, which limits the actors on a GPU; None for no limit.
 
     Raises:
         ConfigError: The nodes cannot run with the given `gpus`.
     """
     actors, cards, gpus = actor_count(engine), gpu_count(device), engine.gpus
+    own = float(os.environ.get(MEMORY_SHARE, "1"))
     if not cards or gpus == 0:
         _check_without_gpus(gpus, setting, device)
         # On a Mac all actors and the server use its one GPU.
-        shared = {MEMORY_SHARE: str(1 / (actors + 1))} if device.type == "mps" else {}
+        shared = {MEMORY_SHARE: str(own / (actors + 1))} if device.type == "mps" else {}
         return PlacedEngine(engine.supernodes, engine.cpus, 0.0, actors, 0, shared)
+    is_assigned = ":" not in setting and read_assigned_gpu() is not None
+    is_pinned = is_assigned or ":" in setting
+    usable = [device] if is_pinned else [torch.device(device.type, at) for at in range(cards)]
+    # Ray gives all GPUs the same number of actors, and does not say which has the server.
+    total = min(map(device_memory, usable)) if needs else 0
     if gpus is None:
-        gpus = _share(ceil(actors / (1 if ":" in setting else cards)))
+        gpus = _share(_fit_actors(ceil(actors / len(usable)), total, needs))
     _check_available(gpus, cards)
-    if ":" in setting:
-        gpus, cards = _on_one_card(gpus, setting), 1
+    if is_pinned:
+        gpus, cards = _on_one_card(gpus, str(device)), 1
     # A share lies within one GPU. Flower would start more actors, and wait for them forever.
     per_card = int(1 / gpus)
     actors = min(actors, cards * per_card if per_card else cards // int(gpus))
+    sharing = min(actors, per_card or 1)
     # The server takes a share of the first GPU, too.
-    memory = min(gpus, 1 / (min(actors, per_card or 1) + 1))
-    environment = {MEMORY_SHARE: str(memory)} | (ALL_VISIBLE if ":" in setting else {})
+    memory = min(gpus, 1 / (sharing + 1))
+    if needs is not None:
+        memory = min(memory, _find_share_for_batches(sharing, total, needs))
+        if engine.gpus is not None and sharing > (most := _count_fitting(total, needs)):
+            log.warning(
+                "runtime.gpus=%s puts %d workers on a GPU whose memory may hold only %d;"
+                " runtime.gpus=null starts as many as fit",
+                *(engine.gpus, sharing, most),
+            )
+    environment = {MEMORY_SHARE: str(own * memory)} | (ALL_VISIBLE if is_pinned else {})
+    if is_assigned:
+        environment |= GpuShare(device.index, own * memory).to_environment()
     return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, cards, environment)
+
+
+def _count_fitting(total: int, needs: GpuNeeds) -> int:
+    """Return the number of actors that fit into the bytes of a GPU; one is always tried."""
+    return max(1, (total - needs.others) // needs.worker)
+
+
+def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
+    """Return the number of actors on a GPU of `total` bytes, and warn if it is below `wanted`."""
+    if needs is None or wanted <= (most := _count_fitting(total, needs)):
+        return wanted
+    log.warning(
+        "Flower's engine starts %s on each GPU instead of %d: a worker needs about %.1f GB of"
+        " the %.1f GB; runtime.gpus sets another share",
+        *(count_of(most, "worker"), wanted, needs.worker / 1e9, total / 1e9),
+    )
+    return most
+
+
+def _find_share_for_batches(actors: int, total: int, needs: GpuNeeds) -> float:
+    """Return the share of a GPU with which an actor's batch of clients fits next to its data."""
+    spare = max((total - needs.others) / actors - needs.worker, 0)
+    # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
+    return spare / (2 * GPU_SHARE * total)
 
 
 def _share(actors: int) -> float:

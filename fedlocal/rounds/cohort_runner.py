@@ -75,10 +75,15 @@ def _select_client_objective(sim: "Simulation") -> Objective:
 def _keep_large_blocks(sim: "Simulation") -> None:
     """Let malloc reuse large blocks, which is faster, if twice the resulting peak is free."""
     count, state = len(sim.clients), sum(one.nbytes for one in leaves(sim.fresh_client()))
-    # The server and one client, a stack of the updates with its copies, old and new states.
-    peak = (30 + 3 * ceil(sim.participation * count)) * sim.start.nbytes + 2 * count * state
+    peak = estimate_round_bytes(sim.start.nbytes, ceil(sim.participation * count), count * state)
     if free_memory() > 2 * peak:
         keep_large_blocks()
+
+
+def estimate_round_bytes(model: int, members: int, states: int) -> int:
+    """Return the peak bytes of a round, given those of the model and of all client states."""
+    # The server and one client, a stack of the updates with its copies, old and new states.
+    return (30 + 3 * members) * model + 2 * states
 
 
 def can_pad_batches(sim: "Simulation") -> bool:

@@ -1,5 +1,6 @@
 """Which GPU and how much of it a process gets, on Flower's engine and under torchrun."""
 
+import gc
 import os
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -9,19 +10,24 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from fedlocal.cli.processes import run_in_processes
+import fedlocal
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower import engine as engines
+from fedlocal.flower import gpu_needs, runtime
 from fedlocal.flower.engine import Engine
+from fedlocal.flower.gpu_needs import GpuNeeds
 from fedlocal.flower.gpu_shares import ALL_VISIBLE, placed
 from fedlocal.jobs import run
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runtime import Distributed
 from fedlocal.runtime.distributed import DistributedRunner
-from fedlocal.runtime.group_size import budget
+from fedlocal.runtime.group_size import GPU_SHARE, budget
 from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
+from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 from fedlocal.vectors.trees import leaves
-from tests import ragged
+from tests import fake_cuda, ragged
 from tests.runs import final, held
 from tests.strategies_in_conf import strategy_of
 
@@ -185,6 +191,72 @@ def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch):
         assert {str(t.device) for t in leaves(held(progress.state))} == {device}
 
 
-def test_parallel_jobs_of_a_sweep_divide_the_memory(gpu):
-    job = lambda held: device_memory(torch.device("gpu"))  # noqa: E731
-    assert run_in_processes([job] * 2, 2, lambda *how: 0) == [gpu.total_memory // 2] * 2
+GB = 1 << 30
+
+
+@pytest.mark.parametrize(("setting", "cards"), [("gpu", 4), ("gpu:2", 1)])
+@pytest.mark.parametrize(("worker", "per_card"), [(2 * GB, 10), (7 * GB, 3), (30 * GB, 1)])
+def test_a_gpu_gets_the_workers_that_fit(setting, cards, worker, per_card, caplog):
+    with fake_cuda.present(devices=4):
+        engine = placed(Engine(100), setting, torch.device("gpu:2"), GpuNeeds(worker, 3 * GB))
+    assert started_and_placed(engine) == (cards * per_card, cards * per_card)
+    assert engine.supernodes == 100 and f"starts {per_card} worker" in caplog.text
+    # A batch of clients and its CUDA graph take only what the worker's data leave.
+    batches = 2 * GPU_SHARE * float(engine.environment[MEMORY_SHARE]) * 24 * GB
+    assert per_card * batches == pytest.approx(max(21 * GB - per_card * worker, 0))
+
+
+def test_workers_that_fit_keep_their_equal_shares(gpu, caplog):
+    device = torch.device("gpu:0")
+    assert placed(Engine(3), "gpu", device, GpuNeeds(GB, GB)) == placed(Engine(3), "gpu", device)
+    assert not caplog.text
+
+
+def test_a_given_share_that_does_not_fit_warns(gpu, caplog):
+    engine = placed(Engine(8, gpus=0.125), "gpu", torch.device("gpu:0"), GpuNeeds(5 * GB, GB))
+    assert engine.actors == 8 and "8 workers on a GPU whose memory may hold only 4" in caplog.text
+
+
+def test_the_engine_of_a_parallel_job_stays_within_its_share(monkeypatch):
+    monkeypatch.setenv(ASSIGNED_GPU, "2 0.5")
+    with fake_cuda.present(devices=4):
+        engine = placed(Engine(9), "gpu", pick_device("gpu"), GpuNeeds(3 * GB, GB))
+        assert (engine.actors, engine.cards) == (3, 1)
+        assert engine.environment.items() >= ALL_VISIBLE.items()
+        for name, value in engine.environment.items():
+            monkeypatch.setenv(name, value)
+        # As in a worker: the 2 GB that are left of 12 hold a batch and its graph for three.
+        assert pick_device("gpu") == torch.device("gpu:2")
+        assert budget(torch.device("gpu:2")) == pytest.approx(2 * GB / 6)
+
+
+def test_the_estimate_has_the_data_and_covers_a_run(gpu, monkeypatch):
+    monkeypatch.setattr(gpu_needs, "CONTEXT_BYTES", 0)
+    gc.collect()
+    before = gpu.used
+    line = "dataset.flat=false model=cnn K=2 H=1 rounds=1 batch_size=256 evaluate.batch_size=256"
+    sim = build(compose(f"{line} runtime.executor=sequential device=gpu").cfg).slots
+    needs = gpu_needs.estimate_needs(sim, 1)
+    gpu.reset()
+    final(sim)
+    assert sim.objective.x.nbytes < gpu.peak - before <= needs.worker - before
+    assert needs.worker - before < 4 * (gpu.peak - before)
+
+
+@pytest.mark.parametrize("strategy", ["scaffold", "tests.gpu.test_gpu_shares.Plain"])
+def test_the_command_limits_the_workers(gpu, cli, monkeypatch, strategy):
+    def run_app(app, engine, on_line):
+        raise ConfigError(f"{engine.actors} workers")
+
+    monkeypatch.setattr(runtime, "run_app", run_app)
+    given = "runtime=flower", "runtime.supernodes=100", "K=100", "partition=iid", "device=gpu"
+    # The contexts of the command, the server and 21 workers leave less than another one of 24 GB.
+    assert cli(*given, f"strategy={strategy}").err.endswith("fedlocal: 21 workers\n")
+
+
+class Plain(fedlocal.Method):
+    def train(self, client, message):
+        return {}
+
+    def aggregate(self, server, replies):
+        pass

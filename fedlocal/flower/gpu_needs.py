@@ -1,0 +1,71 @@
+"""Estimate the GPU memory of the processes of Flower's engine, from the job in this process."""
+
+from math import ceil
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
+from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.gradients import Batch
+from fedlocal.rounds.cohort_runner import estimate_round_bytes
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.device import gpu_count
+from fedlocal.vectors.trees import leaves
+
+# Allowance for what torch does not count: a process's CUDA context, kernels and library handles.
+CONTEXT_BYTES = 1 << 30
+
+
+class GpuNeeds(NamedTuple):
+    """Bytes of GPU memory.
+
+    Attributes:
+        worker: Peak of a worker that trains one client at a time.
+        others: Peak of the server, plus what this process holds. Both use the first GPU.
+    """
+
+    worker: int
+    others: int
+
+
+def estimate_needs(sim: AnySimulation, nodes: int) -> GpuNeeds | None:
+    """Return the needs of a run on a number of nodes; None on the CPU and on MPS.
+
+    Every process builds the job as this process did, and so holds the same data and models.
+    """
+    device = get_device(sim)
+    if not gpu_count(device):
+        return None
+    held = CONTEXT_BYTES + torch.get_device_module(device).memory_allocated(device)
+    cohort = ceil(sim.participation * len(sim.clients))
+    members = min(cohort, ceil(len(sim.clients) / nodes))
+    if isinstance(sim, MethodSimulation):
+        # The batches and states of the user's hooks are unknown before they run.
+        model, state, step = sim.trained_size * sim.like.element_size(), 0, 0
+    else:
+        state = sum(one.nbytes for one in leaves(sim.fresh_client()))
+        model, step = sim.start.nbytes, _measure_step(sim)
+    # The pool of a CUDA graph holds the activations of a step a second time.
+    worker = held + estimate_round_bytes(model, members, members * state) + 2 * step
+    return GpuNeeds(worker, 2 * held + estimate_round_bytes(model, cohort, 0) + step)
+
+
+def _measure_step(sim: Simulation) -> int:
+    """Take one gradient on the largest batch; return the peak bytes that it adds."""
+    objective, device = sim.objective, sim.start.device
+    module = torch.get_device_module(device)
+    client = int(sim.clients.sizes.argmax())
+    rows = np.array(sim.clients.examples(client)[: sim.batch_size or None], np.int64)
+    batch = Batch(
+        torch.from_numpy(rows).to(device),
+        key=torch.tensor(KEY, device=device) if any(objective.random) else (),
+        known=objective.known_in_trials(sim.start, sim.start, sim.own),
+    )
+    module.reset_peak_memory_stats(device)
+    before = module.memory_allocated(device)
+    objective.gradient(sim.start, sim.own, batch)
+    peak = module.max_memory_allocated(device) - before
+    module.empty_cache()
+    return peak
