@@ -1,6 +1,8 @@
 """`fedlocal-check`, and with it every method and option on the stand-in for a GPU."""
 
+import re
 import socket
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -24,21 +26,89 @@ CASES = {case.name: case for case in all_cases()}
 SAMPLE = ("strategy=flora", "uplink=chunk_topk", "metrics=auroc", "model=gpt", "period=epochs")
 
 
+COMPILED, FLOWER = CASES["runtime.program=compiled"], CASES["runtime=flower"]
+# The compiler cannot write kernels for the stand-in, and Ray's processes do not have it.
+IN_PROCESS = [name for name, case in CASES.items() if case not in (COMPILED, FLOWER)]
+
+
 def marked(name, float64):
-    is_quick = float64 and (name in SAMPLE or "idiom" in name)
+    is_quick = float64 and (name in SAMPLE or re.search("idiom|bf16|loss._target_", name))
     return pytest.param(name, float64, marks=() if is_quick else pytest.mark.slow)
 
 
-@pytest.mark.parametrize(("name", "float64"), [marked(n, f) for n in CASES for f in (True, False)])
+@pytest.mark.parametrize(
+    ("name", "float64"), [marked(n, f) for n in IN_PROCESS for f in (True, False)]
+)
 def test_a_case_has_the_numbers_of_the_cpu(here, name, float64):
     write_inputs(here)
     if "causal_lm" in name:
         write_language_model(here)
-    with fake_cuda.present(float64=float64, reordered=True):
+    with fake_cuda.present(float64=float64, reordered=True, atomic=True):
         outcome = compare(CASES[name], torch.device("gpu:0"))
     assert outcome.status == "passed", outcome.detail
     assert "capturing" not in outcome.detail and "graph capture" not in outcome.detail
     assert name not in SAMPLE or "captured as a CUDA graph" in outcome.detail
+
+
+@pytest.mark.parametrize("name", ["precision=bf16", "precision=tf32"])
+def test_mixed_precision_is_compared_with_float32(here, monkeypatch, name):
+    write_inputs(here)
+    cpu, run = torch.device("cpu"), comparison._run_here
+    outcome = compare(CASES[name], cpu)
+    assert outcome.status == "passed" and (outcome.difference > 0.001 or "tf32" in name)
+    # The tolerance still shows steps that are a tenth too short.
+    monkeypatch.setattr(
+        comparison, "_run_here", lambda line: run(line + " lr=0.45" * (name in line))
+    )
+    assert compare(CASES[name], cpu).status == "failed"
+
+
+def refuse_to_compile(graph, inputs):
+    raise RuntimeError("Cannot find a working triton installation")
+
+
+def compile_wrongly(graph, inputs):
+    return lambda *tensors: [one + 1 for one in graph(*tensors)]
+
+
+@pytest.mark.parametrize(
+    ("compiler", "code", "line"),
+    [
+        (lambda graph, inputs: graph, 0, "1 passed, 0 failed, 0 skipped"),
+        (refuse_to_compile, 0, "skipped | the local step could not be compiled, and runs"),
+        (compile_wrongly, 1, "failed | the compiled local step gives different results"),
+    ],
+)
+def test_a_step_that_runs_uncompiled_does_not_pass(check, gpu, monkeypatch, compiler, code, line):
+    monkeypatch.setattr(
+        backends, "compile_graph", partial(backends.compile_graph, compiler=compiler)
+    )
+    monkeypatch.setattr(report, "WORKLOADS", ())
+    found, text = check("gpu", COMPILED)
+    assert found == code and line in text
+    assert ("with skipped cases" in text) == (compiler is refuse_to_compile)
+
+
+def test_flowers_nodes_must_train_on_the_device(here, gpu, engine_in_process, monkeypatch):
+    write_inputs(here)
+    outcome = compare(FLOWER, torch.device("gpu:0"))
+    assert outcome.status == "passed" and engine_in_process[0].gpus == 0.5, outcome.detail
+    monkeypatch.setattr("fedlocal.flower.client.handlers.describe_device", lambda device: "cpu")
+    assert compare(FLOWER, torch.device("gpu:0")).detail.endswith("the nodes trained on cpu, cpu")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", [COMPILED, FLOWER], ids=["compiled", "flower"])
+def test_the_real_compiler_and_engine_on_the_cpu(here, case):
+    write_inputs(here)
+    outcome = compare(case, torch.device("cpu"))
+    assert outcome.status == "passed", outcome.detail
+
+
+def test_windows_skips_what_it_lacks(monkeypatch):
+    monkeypatch.setattr(cases, "is_windows", lambda: True)
+    skipped = [name for name, case in CASES.items() if "Windows" in case.obstacle]
+    assert skipped == ["spill=. strategy=scaffold", "runtime=flower"]
 
 
 def test_every_method_and_group_is_among_the_cases():

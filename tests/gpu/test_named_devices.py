@@ -3,12 +3,9 @@
 import json
 import os
 import shlex
-import tomllib
 
 import pytest
 import torch
-from hydra.core.global_hydra import GlobalHydra
-from hydra.core.hydra_config import HydraConfig
 from torch import nn
 
 import fedlocal
@@ -20,7 +17,6 @@ from fedlocal.flower.engine import run_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.provenance import load_origin, save_origin
-from fedlocal.utils.outputs import Notices
 from tests import ragged
 from tests.flower.lab import Lab
 from tests.flower.rig import Rig
@@ -93,32 +89,6 @@ def test_a_node_may_report_nothing_or_anything(reported, shown):
 
     sim, state, _ = Rig(ragged.simulation(strategies.fedavg(period=1)), 2, tamper=tamper).run()
     assert sim.population.node_devices == ("cpu", shown) and state.round_index == sim.rounds
-
-
-@pytest.fixture
-def engine_in_process(monkeypatch, capsys):
-    """The command's Flower app runs in this process; returns the engines that it asked for."""
-    engines = []
-
-    def run_here(app, engine, on_line):
-        engines.append(engine)
-        config = tomllib.loads((app / "pyproject.toml").read_text())["tool"]["flwr"]["app"][
-            "config"
-        ]
-        before = capsys.readouterr().out
-        with monkeypatch.context() as apart:
-            # The server is another process, which knows nothing of the command's.
-            apart.setattr("fedlocal.config.run_banner.NOTICES", Notices())
-            apart.setattr(HydraConfig.instance(), "cfg", None)
-            apart.setattr(GlobalHydra.instance(), "hydra", None)
-            run_in_process(server_app, client_app, engine.supernodes, config)
-        log = capsys.readouterr().out
-        print(before, end="")
-        for line in log.splitlines():
-            on_line(line)
-
-    monkeypatch.setattr(runtime, "run_app", run_here)
-    return engines
 
 
 def test_the_first_line_names_the_devices_of_the_nodes(gpu, cli, engine_in_process):

@@ -6,10 +6,12 @@ gradients with ties, which the rounding of another device breaks differently in 
 """
 
 from importlib.util import find_spec
+from itertools import starmap
 from typing import NamedTuple
 
 from fedlocal._compat.package_shadowing import HOME
 from fedlocal.cli.check.models import IDIOMS
+from fedlocal.utils.systems import is_windows
 
 # Groups of the configuration of which every option is a case.
 GROUPS = (
@@ -85,6 +87,15 @@ _SETTINGS = (
     *("model.batch_norm=true", "model.personal=[last_layer]", "model.frozen=[last_layer]"),
     *("runtime.executor=sequential", "runtime.program=direct", "spill=. strategy=scaffold"),
 )
+# What runs other kernels or processes on a GPU than the cases above, with the settings it needs.
+_GPU_PATHS = {
+    # Long steps, so that a wrong gradient exceeds the wide tolerance.
+    **dict.fromkeys(("precision=bf16", "precision=tf32"), f"{_OWN}.smooth dtype=float32 lr=0.5"),
+    "runtime.program=compiled": "",
+    "model._target_=fedlocal.cli.check.models.WithLSTM": "model=own",
+    "loss._target_=torch.nn.CrossEntropyLoss": f"loss=own {_OWN}.segmenter dataset.path=masks.npz",
+    "runtime=flower": "strategy=scaffold",
+}
 # The modules that a setting needs, and the extra that installs them.
 _EXTRAS = {
     "privacy=": (("dp_accounting",), "privacy"),
@@ -120,10 +131,16 @@ class Case(NamedTuple):
         return " ".join(f"{key}={value}" for key, value in pairs.items()) + small
 
     @property
-    def missing_extra(self) -> str:
-        """The extra that this case needs and that is not installed; "" if there is none."""
-        needed = (extra for start, extra in _EXTRAS.items() if self.name.startswith(start))
-        return next((name for modules, name in needed if not all(map(find_spec, modules))), "")
+    def obstacle(self) -> str:
+        """Why this installation cannot run the case; "" if it can."""
+        if is_windows() and self.name.startswith(("runtime=flower", "spill=")):
+            return "is not available on Windows"
+        if self.name == "runtime=flower" and find_spec("ray") is None:
+            return "needs Ray, which Flower does not install for this Python"
+        for start, (modules, extra) in _EXTRAS.items():
+            if self.name.startswith(start) and not all(map(find_spec, modules)):
+                return f"needs the extra fedlocal[{extra}]"
+        return ""
 
 
 def all_cases() -> list[Case]:
@@ -138,6 +155,7 @@ def all_cases() -> list[Case]:
         *map(_case_of, options),
         *map(Case, _SETTINGS),
         *(Case(f"+model.idiom={name}", f"{_OWN}.WithIdiom") for name in IDIOMS),
+        *starmap(Case, _GPU_PATHS.items()),
     ]
 
 

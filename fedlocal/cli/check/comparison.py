@@ -1,27 +1,40 @@
 """Run a case on the device and on the CPU, and compare the results."""
 
+import logging
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import starmap
+from logging.handlers import BufferingHandler
 from math import inf
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Literal, NamedTuple
 
 import torch
+from safetensors.torch import load_file
 from torch import Tensor
 
 from fedlocal.cli.check.cases import Case
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.config.compose import compose, describe_run
 from fedlocal.objective.precision import comparable
+from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.runs.slot_trainer import run
+from fedlocal.runtime.tracing import backends
 from fedlocal.runtime.tracing.trace import in_a_line
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import has_float64
+from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import MODEL, SUMMARY
 
-# Steps are recorded, and captured where the device can, as in every long run.
-_RECORDED = "runtime.program=recorded"
+# Mixed precision may differ from float32 by its machine epsilon; TF32 has the digits of float16.
+_MIXED_TOLERANCES = {
+    "precision=bf16": torch.finfo(torch.bfloat16).eps,
+    "precision=tf32": torch.finfo(torch.float16).eps,
+}
 
 
 class Outcome(NamedTuple):
@@ -38,6 +51,14 @@ class Outcome(NamedTuple):
     difference: float = 0.0
 
 
+class _Final(NamedTuple):
+    """The end of a run: the global and the clients' models, the last metrics, and its executor."""
+
+    models: list[Tensor]
+    row: Row
+    executor: str
+
+
 def dtype_on(device: torch.device) -> str:
     """Return the name of the dtype in which cases are compared."""
     return "float64" if has_float64(device) else "float32"
@@ -49,29 +70,34 @@ def tolerance(dtype: str) -> float:
 
 
 def compare(case: Case, device: torch.device) -> Outcome:
-    """Run a case with `runtime=vmapped` on the device, and with `runtime=loop` on the CPU."""
-    if extra := case.missing_extra:
-        return Outcome(case, "skipped", f"needs the extra fedlocal[{extra}]")
+    """Run a case on the device, and with `runtime=loop` in full precision on the CPU."""
+    if case.obstacle:
+        return Outcome(case, "skipped", case.obstacle)
     dtype = "float32" if "dtype=float32" in case.needs else dtype_on(device)
     line = f"{case.overrides} dtype={dtype}"
-    plain = " ".join(one for one in line.split() if not one.startswith("runtime."))
+    plain = " ".join(one for one in line.split() if not one.startswith(("runtime", "precision=")))
     try:
-        with comparable():
-            expected = _result(f"{plain} runtime=loop device=cpu")
-            found = _result(f"{_RECORDED} {line} device={device}")
+        with comparable(), _compiler_warnings() as refusals:
+            expected = _run_here(f"{plain} runtime=loop device=cpu")
+            run_case = _run_on_flower if case.name == "runtime=flower" else _run_here
+            found = run_case(f"{line} device={device}")
+        difference = max(starmap(_difference, _pair_numbers(found, expected, dtype)))
     except Exception as error:
         return Outcome(case, "failed", described(error))
-    pairs = zip(_numbers(found, dtype), _numbers(expected, dtype), strict=True)
-    difference = max(_difference(*pair) for pair in pairs)
-    if difference > tolerance(dtype):
+    allowed = _MIXED_TOLERANCES.get(case.name, tolerance(dtype))
+    if difference > allowed:
         return Outcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
-    return Outcome(case, "passed", found.executor, difference / tolerance(dtype))
+    if case.name == "runtime.program=compiled" and "steps compiled" not in found.executor:
+        # The run has continued without the compiler, and so has not tested it.
+        reason = refusals[0].getMessage() if refusals else found.executor
+        return Outcome(case, "skipped" if "could not be compiled" in reason else "failed", reason)
+    return Outcome(case, "passed", found.executor, difference / allowed)
 
 
 def repeats(case: Case, device: torch.device) -> bool:
     """Return whether two runs of a case with the default settings give the same bits."""
-    line = f"{_RECORDED} {case.overrides} device={device}"
-    return torch.equal(_result(line).params, _result(line).params)
+    line = f"{case.overrides} device={device}"
+    return torch.equal(_run_here(line).models[0], _run_here(line).models[0])
 
 
 def described(error: Exception) -> str:
@@ -82,19 +108,50 @@ def described(error: Exception) -> str:
     return f"{type(error).__name__} at {places[-1]}: {in_a_line(error)}"
 
 
-def _result(overrides: str) -> Result:
-    job = build(compose(overrides).cfg)
+def _run_here(overrides: str) -> _Final:
+    # Steps are recorded, and captured where the device can, as in every long run.
+    recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
+    job = build(compose(f"{recorded} {overrides}").cfg)
     with cudnn_mode(job.deterministic):
-        return result_of(job.slots, run(job.slots, initial_progress(job.slots)))
+        result = result_of(job.slots, run(job.slots, initial_progress(job.slots)))
+    return _Final([result.params, result.client_params], result.history[-1], result.executor)
 
 
-def _numbers(result: Result, dtype: str) -> list[Tensor]:
-    """Return the models and each column of the metrics; in float32 a class may flip by rounding."""
-    last = result.history[-1]
-    names = [name for name in last if name != "wall_seconds" and last[name] is not None]
-    kept = [name for name in names if dtype == "float64" or "loss" in name]
-    columns = (torch.tensor(last[name], dtype=torch.float64) for name in kept)
-    return [result.params.cpu(), result.client_params.cpu(), *columns]
+def _run_on_flower(overrides: str) -> _Final:
+    """Run a job on Flower's engine; raise RuntimeError if a node trains on another device."""
+    composed = compose(f"{overrides} runtime.inner.program=recorded")
+    job, folder = build(composed.cfg), Path(mkdtemp(dir="."))
+    assert job.engine is not None
+    history = job.engine.run_job(job, folder, describe_run(composed), None)
+    start, nodes = job.slots.start.cpu(), read_json(folder / SUMMARY)["node_devices"]
+    if not all(name.startswith(job.slots.start.device.type) for name in nodes):
+        raise RuntimeError(f"the nodes trained on {', '.join(nodes)}")
+    params = job.slots.objective.spec.flat(load_file(folder / MODEL), start)
+    return _Final([params], history[-1], "on Flower's engine")
+
+
+@contextmanager
+def _compiler_warnings() -> Iterator[list[logging.LogRecord]]:
+    """Collect the reasons why steps run uncompiled, also while the report has disabled logging."""
+    handler, before = BufferingHandler(capacity=100), logging.root.manager.disable
+    handler.setLevel(logging.WARNING)
+    backends.log.addHandler(handler)
+    logging.disable(min(before, logging.INFO))
+    try:
+        yield handler.buffer
+    finally:
+        logging.disable(before)
+        backends.log.removeHandler(handler)
+
+
+def _pair_numbers(found: _Final, expected: _Final, dtype: str) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the models and each column of the metrics; in float32 a class may flip by rounding."""
+    # Flower's nodes keep the clients' models.
+    yield from ((a.cpu(), b) for a, b in zip(found.models, expected.models, strict=False))
+    for name, value in expected.row.items():
+        if name != "wall_seconds" and value is not None and (dtype == "float64" or "loss" in name):
+            both = torch.tensor([found.row[name], value], dtype=torch.float64)
+            yield both[0], both[1]
 
 
 def _difference(found: Tensor, expected: Tensor) -> float:

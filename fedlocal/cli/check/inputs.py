@@ -4,6 +4,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
 _WORDS = ("local", "steps", "client", "server", "round", "model", "update", "mean")
 # Examples at the end of each file that are its test set.
@@ -19,11 +20,11 @@ _ARRAYS = {
 
 
 def write_inputs(folder: Path) -> None:
-    """Write the images, texts and traces that `cases.py` names."""
+    """Write the images, masks, texts and traces that `cases.py` names."""
     rng = np.random.default_rng(0)
     for name, (shape, count) in _ARRAYS.items():
-        x, y, cut = rng.standard_normal(shape, np.float32), np.arange(shape[0]) % count, -_TESTED
-        np.savez(folder / name, x_train=x[:cut], y_train=y[:cut], x_test=x[cut:], y_test=y[cut:])
+        x, y = rng.standard_normal(shape, np.float32), np.arange(shape[0]) % count
+        _write_arrays(folder / name, x, y)
     classes = np.arange(60) % 2
     lines = [" ".join(rng.choice(_WORDS, 6)) for _ in classes]
     tables = {
@@ -34,6 +35,13 @@ def write_inputs(folder: Path) -> None:
     }
     for name, rows in tables.items():
         (folder / name).write_text("\n".join(rows) + "\n", encoding="utf-8")
+    x, y = rng.standard_normal((200, 1, 8, 8), np.float32), rng.integers(3, size=(200, 8, 8))
+    _write_arrays(folder / "masks.npz", x, y)
+
+
+def _write_arrays(path: Path, x: NDArray[np.float32], y: NDArray[np.int64]) -> None:
+    cut = -_TESTED
+    np.savez(path, x_train=x[:cut], y_train=y[:cut], x_test=x[cut:], y_test=y[cut:])
 
 
 def write_language_model(folder: Path) -> None:

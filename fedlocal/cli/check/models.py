@@ -17,6 +17,8 @@ IDIOMS: dict[str, Callable[[Tensor], Tensor]] = {
     "item": lambda h: h / max(h.abs().max().item(), 1.0),
     "mask_index": lambda h: h - h[h > -9].mean(),
     "tensor_on_device": lambda h: h * torch.tensor([1.0] * _HIDDEN, device=h.device),
+    # CUDA adds these terms in varying order.
+    "index_add": lambda h: h.index_add(1, torch.arange(_HIDDEN, device=h.device) % 2, h),
 }
 
 
@@ -31,6 +33,18 @@ class WithIdiom(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         return self.last(IDIOMS[self.idiom](self.first(x).tanh()))
+
+
+class WithLSTM(nn.Module):
+    """torch's `nn.LSTM`, a fused kernel of cuDNN, which reads each input as a sequence."""
+
+    def __init__(self, input_shape: Sequence[int], num_outputs: int) -> None:
+        super().__init__()
+        self.lstm = nn.LSTM(_HIDDEN, _HIDDEN, num_layers=2, batch_first=True)
+        self.last = nn.Linear(_HIDDEN, num_outputs)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.last(self.lstm(x.reshape(len(x), -1, _HIDDEN))[0][:, -1])
 
 
 class _WithAdapter(nn.Module):
@@ -52,6 +66,16 @@ class _WithAdapter(nn.Module):
 def adapted(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     """Return a perceptron whose first layer has a low-rank adapter."""
     return nn.Sequential(_WithAdapter(prod(input_shape), 24), nn.Tanh(), nn.Linear(24, num_outputs))
+
+
+def smooth(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
+    """Return a perceptron without ReLU, whose gradient would jump with a rounding error."""
+    return nn.Sequential(nn.Linear(prod(input_shape), 32), nn.Tanh(), nn.Linear(32, num_outputs))
+
+
+def segmenter(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
+    """Return a convolution that classifies every pixel."""
+    return nn.Conv2d(input_shape[0], num_outputs, 3, padding=1)
 
 
 def log_probabilities(input_shape: Sequence[int], num_outputs: int) -> nn.Module:

@@ -34,17 +34,20 @@ def print_report(device: torch.device, quick: bool) -> bool:
     """Run all checks and print their results; return whether none failed."""
     cases = quick_cases() if quick else all_cases()
     print(f"## fedlocal-check{' --quick' * quick}\n\n{_versions(device)}", flush=True)
-    with TemporaryDirectory(prefix="fedlocal-check-") as folder, chdir(folder):
+    # Windows cannot delete a file that a library still maps.
+    place = TemporaryDirectory(prefix="fedlocal-check-", ignore_cleanup_errors=True)
+    with place as folder, chdir(folder):
         with _quiet():
             write_inputs(Path())
             if not quick:
                 write_language_model(Path())
+        count = _print_comparisons(cases, device)
         passed = [
-            _print_comparisons(cases, device),
+            not count["failed"],
             _print_repeats([case for case in cases if case.name in REPEATED], device),
             _print_speed(device, quick),
         ]
-    skips = all(passed) and any(case.missing_extra for case in cases)
+    skips = all(passed) and count["skipped"] > 0
     print(f"\n**{'Passed' if all(passed) else 'Failed'}{', with skipped cases' * skips}.**")
     return all(passed)
 
@@ -61,17 +64,19 @@ def _versions(device: torch.device) -> str:
     return f"Device: {markdown(describe_device(device))}, {size}. {', '.join(libraries)}, {system}."
 
 
-def _print_comparisons(cases: Sequence[Case], device: torch.device) -> bool:
+def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[str]:
+    """Print the results of the cases; return their number by status."""
     outcomes, dtype = [*_compared(cases, device)], dtype_on(device)
-    count = Counter(outcome.status for outcome in outcomes)
+    count = Counter[str](outcome.status for outcome in outcomes)
     passed = [outcome for outcome in outcomes if outcome.status == "passed"]
     largest = max((outcome.difference for outcome in passed), default=0.0)
     print(
         f"\n### Results\n\n`runtime=vmapped` on {device} against `runtime=loop` on the CPU, in"
         f" {dtype} without TF32: {count['passed']} passed, {count['failed']} failed,"
         f" {count['skipped']} skipped. A case passes if the relative difference between its two"
-        f" results is at most {tolerance(dtype):.1e}. Among the passed cases, the largest ratio of"
-        f" the difference to the allowed difference is {largest:.1e} (a ratio above 1 fails)."
+        f" results is at most {tolerance(dtype):.1e}, or the machine epsilon of its mixed"
+        " precision. Among the passed cases, the largest ratio of the difference to the allowed"
+        f" difference is {largest:.1e} (a ratio above 1 fails)."
     )
     notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
     if has_graphs(device):
@@ -79,7 +84,7 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> bool:
         print(f"CUDA graphs were used in {count_of(captured, 'case')}.")
         notes += [(o.case.name, o.status, o.detail) for o in passed if "without a CUDA" in o.detail]
     _print_table(("case", "result", "detail"), notes)
-    return not count["failed"]
+    return count
 
 
 def _compared(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
