@@ -67,8 +67,13 @@ def test_the_cache_never_stands_in_for_another_revision(hub, tmp_path):  # noqa:
     for other in ("main", NEW):
         with pytest.raises(ValueError, match=rf"is commit {OLD}, .*; add dataset\.download=true"):
             first_input(revision=other)
+    # Later versions of `datasets` refuse this themselves, as long as they reach the Hub.
+    with pytest.raises(ValueError, match=r"revision=v9; check the name|'v9' doesn't exist"):
+        first_input(download=True, revision="v9")
+    hub.is_reachable = False
     with pytest.raises(ValueError, match=r"not known to be dataset\.revision=v9; check the name"):
         first_input(download=True, revision="v9")
+    hub.is_reachable = True
     assert first_input(download=True) == 0
 
 
