@@ -35,6 +35,7 @@ GUARDED = {
     "fedlocal/flower/deploy/allow/launcher.py": "fedlocal-deploy supernode is refused",
     "fedlocal/flower/deploy/processes.py": "fedlocal-deploy starts no program",
     "fedlocal/flower/deploy/watchdog.py": "fedlocal-deploy supernode is refused",
+    "fedlocal/data/lazy/prefetch.py": "hasattr",
     "fedlocal/data/windows/token_stream.py": "hasattr",
     "fedlocal/tracking/mlflow.py": "hasattr",
     "fedlocal/utils/folder_lock.py": "ImportError",

@@ -30,6 +30,7 @@ from fedlocal.vectors.trees import leaves
 from tests import fake_cuda, ragged
 from tests.runs import final, held
 from tests.strategies_in_conf import strategy_of
+from tests.streaming.sets import write_images
 
 CUDA = torch.device("cuda:0")
 
@@ -241,6 +242,17 @@ def test_the_estimate_has_the_data_and_covers_a_run(gpu, monkeypatch):
     final(sim)
     assert sim.objective.x.nbytes < gpu.peak - before <= needs.worker - before
     assert needs.worker - before < 4 * (gpu.peak - before)
+
+
+def test_streamed_images_do_not_count(gpu, here):
+    write_images(here / "images")
+    line = "dataset=imagefolder dataset.path=images dataset.size=6 K=2 partition=iid device=gpu"
+
+    def estimate(more):
+        gc.collect()
+        return gpu_needs.estimate_needs(build(compose(f"{line} {more}").cfg).slots, 1).others
+
+    assert estimate("batch_size=2 dataset.stream=true") < estimate("batch_size=2")
 
 
 @pytest.mark.parametrize("strategy", ["scaffold", "tests.gpu.test_gpu_shares.Plain"])

@@ -144,7 +144,8 @@ def test_a_run_puts_nothing_on_other_gpus(gpus, cli, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "how", ["resume", "command", pytest.param("assigned", marks=pytest.mark.slow)]
+    "how",
+    ["resume", *(pytest.param(one, marks=pytest.mark.slow) for one in ("command", "assigned"))],
 )
 def test_a_run_resumes_on_another_gpu(gpus, cli, here, monkeypatch, how):
     cli(*QUICK, "device=gpu:1", "rounds=4", "hydra.run.dir=whole")
