@@ -16,7 +16,9 @@ from fedlocal.jobs.job_names import own_settings
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.launchers import get_rank
 from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.run_layout import ERROR, FAILED, HYDRA_RECORDS, SUMMARY, SWEEP
 
 # Files that Hydra writes before a job starts.
@@ -45,6 +47,8 @@ def end_job(conf: Any, error: Exception) -> int:
         conf: Hydra's part of the job's configuration.
         error: What ended it.
     """
+    if get_rank():
+        return _end_rank(error)
     code, reason = 1, str(error)
     # A note of several lines is the traceback of another process.
     notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
@@ -61,7 +65,7 @@ def end_job(conf: Any, error: Exception) -> int:
     elif isinstance(error, HookError):
         code, reason = 2, one_line(error)
         _note(Path(conf.runtime.output_dir), reason)
-    elif not isinstance(error, Diverged):
+    elif not isinstance(error, Diverged | RankError):
         print_traceback(error)
         reason = "; ".join([f"{type(error).__name__}: {one_line(error)}", *notes])
         if conf.mode != RunMode.MULTIRUN:
@@ -76,6 +80,16 @@ def end_job(conf: Any, error: Exception) -> int:
     else:
         tell(reason)
     return code
+
+
+def _end_rank(error: Exception) -> int:
+    """Print why a rank without files failed; return the exit code."""
+    is_refused = isinstance(error, ConfigError | HookError)
+    if is_refused or isinstance(error, RankError):
+        tell(one_line(error))
+    else:
+        print_traceback(error)
+    return 2 if is_refused else 1
 
 
 def _note(folder: Path, reason: str) -> None:

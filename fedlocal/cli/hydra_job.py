@@ -22,6 +22,7 @@ from fedlocal.cli.failures import (
     end_job,
     tell,
 )
+from fedlocal.cli.ranks import is_distributed, share_settings
 from fedlocal.config.arguments import (
     users_folders,
 )
@@ -30,6 +31,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import assume_count, refers_to_partition
 from fedlocal.config.unused_settings import tell_unread
 from fedlocal.utils.interrupt import defer_signals
+from fedlocal.utils.launchers import count_ranks, find_tasks, get_rank, join_tasks
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
@@ -77,8 +79,6 @@ def prepare_job(
     """
     from fedlocal.cli.joblib_gpus import assign_joblib_gpu
     from fedlocal.cli.stacked_sweep import join_stack
-    from fedlocal.config.build import build
-    from fedlocal.jobs.kept_settings import keep_settings, stored_reading
     from fedlocal.jobs.run import run_without_files
 
     add_import_path(HydraConfig.get().runtime.cwd)
@@ -86,12 +86,9 @@ def prepare_job(
         if type(handler) is logging.StreamHandler:
             handler.addFilter(NOTICES)
     folder = Path(HydraConfig.get().runtime.output_dir)
-    keep_settings(cfg, _fill_overrides(cfg), folder)
-    if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None and not get_rank():
-        tell(f"preparing {cfg.K:,} clients")
     if _get_sweep_name() is not None:
         assign_joblib_gpu(HydraConfig.get().launcher, cfg.device)
-    job = build(cfg, stored_reading(cfg, _fill_overrides(cfg), folder))
+    job = _build_job(cfg, folder)
     if job.simulation.train is None:
         raise ConfigError(
             f"dataset={_read_composition(cfg).choices['dataset']} needs SuperNodes that hold the"
@@ -118,6 +115,40 @@ def prepare_job(
             *folders,
         ]
     return partial(_run, job, folder, description, _get_sweep_name(), held)
+
+
+def _build_job(cfg: DictConfig, folder: Path) -> "Job":
+    """Build a job with the settings that the run in its folder began with."""
+    from fedlocal.config.build import build
+    from fedlocal.jobs.kept_settings import keep_settings, stored_reading
+
+    if is_distributed(cfg):
+        _join_job()
+    is_shared = count_ranks() > 1 and is_distributed(cfg)
+    before: Any = OmegaConf.to_container(cfg, resolve=False) if is_shared else {}
+    reading = None
+    if not get_rank():
+        keep_settings(cfg, _fill_overrides(cfg), folder)
+        if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None:
+            tell(f"preparing {cfg.K:,} clients")
+        reading = stored_reading(cfg, _fill_overrides(cfg), folder)
+    with share_settings(cfg, before, reading) if is_shared else nullcontext(reading) as stored:
+        return build(cfg, stored)
+
+
+def _join_job() -> None:
+    """Make the tasks of srun or submitit the ranks of this job.
+
+    Raises:
+        ConfigError: srun has started a sweep in each of its tasks.
+    """
+    tasks = find_tasks()
+    if tasks and tasks.size > 1 and _get_sweep_name() and "SUBMITIT_EXECUTOR" not in os.environ:
+        raise ConfigError(
+            "srun runs one job with runtime=distributed; start a sweep without srun, with"
+            f" hydra/launcher=submitit_slurm hydra.launcher.tasks_per_node={tasks.size}"
+        )
+    join_tasks()
 
 
 def _run(
@@ -155,11 +186,6 @@ def _run(
 def _read_modification_time(path: Path) -> int:
     """Return when a file was written, in nanoseconds; 0 if there is none."""
     return path.stat().st_mtime_ns if path.exists() else 0
-
-
-def get_rank() -> int:
-    """Return the index of this process among those of torchrun; only rank 0 writes files."""
-    return int(os.environ.get("RANK", "0"))
 
 
 def add_import_path(folder: str) -> None:

@@ -4,6 +4,7 @@ import logging
 import os
 import shlex
 import sys
+from contextlib import ExitStack
 
 import hydra
 from hydra.core.hydra_config import HydraConfig
@@ -19,10 +20,10 @@ from fedlocal.cli.failures import (
     remove_unused,
     tell,
 )
-from fedlocal.cli.hydra_job import add_import_path, attempt, get_rank
+from fedlocal.cli.hydra_job import add_import_path, attempt
 from fedlocal.cli.lazy_help import lazy_help_allowed
+from fedlocal.cli.ranks import resume_on_ranks
 from fedlocal.cli.restarts import note_folder, with_former_folder
-from fedlocal.cli.resume_arguments import resume_arguments
 from fedlocal.cli.tracebacks import shorten_warnings
 from fedlocal.config.arguments import (
     check_spelling,
@@ -37,6 +38,7 @@ from fedlocal.config.search import use_goal_direction
 from fedlocal.jobs.legacy_recipes import with_legacy_recipes
 from fedlocal.report.sweep import SweepReport, show_failed
 from fedlocal.utils.interrupt import Interrupted
+from fedlocal.utils.launchers import count_ranks, get_rank
 from fedlocal.utils.outputs import NOTICES, keep_outputs
 from fedlocal.utils.run_layout import FAILED
 
@@ -68,13 +70,14 @@ def main() -> None:
 
     # Otherwise Hydra prints an abridged traceback and exits with 1.
     os.environ["HYDRA_FULL_ERROR"] = "1"
+    ranks = ExitStack()
     try:
         add_import_path(os.getcwd())
         check_spelling(sys.argv[1:])
-        given = [digits_as_text(argument) for argument in resume_arguments(sys.argv[1:])]
+        given = [digits_as_text(one) for one in ranks.enter_context(resume_on_ranks(typed))]
         arguments = keys_of_each_job(with_limit(with_sweep(with_legacy_recipes(given))))
         use_goal_direction()
-        if int(os.environ.get("WORLD_SIZE", "1")) > 1 and {"-m", "--multirun"} & {*arguments}:
+        if count_ranks() > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
         if get_rank():
             arguments += ["hydra.run.dir=.", "hydra.output_subdir=null"]
@@ -88,12 +91,14 @@ def main() -> None:
         codes.append(refuse(error))
     except Interrupted as stop:
         place = SweepReport.folder or stop.folder
-        tell(f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={place}')}")
+        if not get_rank():
+            tell(f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={place}')}")
         sys.exit(stop.code)
     except KeyboardInterrupt:
         tell("interrupted")
         sys.exit(130)
     finally:
+        ranks.close()
         if SweepReport.folder is not None:
             if SweepReport.untold:
                 show_failed(SweepReport.folder / FAILED)

@@ -1,9 +1,12 @@
-"""Requeue Slurm jobs that run out of time."""
+"""Requeue Slurm jobs that run out of time, and let the tasks of srun share a run."""
 
 from typing import Any
 
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.cli.ranks import is_distributed
+from fedlocal.utils.launchers import get_rank, join_tasks
 
 KEY = "hydra.launcher.max_num_timeout"
 # Requeues are limited: a job may never reach its first checkpoint.
@@ -18,3 +21,14 @@ class Requeue(Callback):
         given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
         if OmegaConf.select(config, KEY) == 0 and not any(f"{KEY}=" in one for one in given):
             OmegaConf.update(config, KEY, TIMES)
+
+
+class JoinTasks(Callback):
+    """Hydra callback that makes the tasks of srun the ranks of a run with `runtime=distributed`."""
+
+    def on_run_start(self, config: DictConfig, **kwargs: Any) -> None:
+        """Find this task's rank before Hydra creates a folder, which only rank 0 has."""
+        if is_distributed(config):
+            join_tasks()
+        if get_rank():
+            config.hydra.run.dir, config.hydra.output_subdir = ".", None

@@ -5,12 +5,10 @@ import os
 import shlex
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-
-import torch
 
 from fedlocal.config.build import Job
 from fedlocal.config.compose import name_choices
@@ -25,28 +23,26 @@ from fedlocal.jobs.run_files import write_data, write_outcome
 from fedlocal.methods.errors import MethodError
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.progress import Progress
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.ranks.group import from_first
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.callbacks.progress_checks import (
     ChangeCheck,
 )
-from fedlocal.runs.checkpoints.checkpoint import copy_progress
-from fedlocal.runs.checkpoints.private_resume import as_resumed
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import MethodTrainer
+from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import ActiveRun
-from fedlocal.runtime.distributed import Distributed, from_first
+from fedlocal.runtime.distributed import has_ranks
 from fedlocal.runtime.thread_count import choose_threads
 from fedlocal.tracking import Tracking
 from fedlocal.utils.atomic import remove_drafts, write_atomically
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import lock_folder
-from fedlocal.utils.interrupt import Interrupted
+from fedlocal.utils.interrupt import Interrupted, defer_signals
+from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import (
     CHECKPOINT,
@@ -117,9 +113,10 @@ def _run(
     origin = origin_of(about["overrides"], about["config"])
     about = about | {"used": with_lengths(about["used"], job.simulation)}
     choose_threads(job.simulation)
-    run = resume_job(folder, job, origin, about["used"])
-    if (processes := _find_processes(job)) is not None:
-        _share_progress(processes, run and run.progress, job.slots.start.device)
+    with announce_refusal(job.simulation):
+        run = resume_job(folder, job, origin, about["used"])
+    if has_ranks(job.simulation):
+        lead_run(run, job.callbacks, returns_results=False)
     if run is None:
         remove_checkpoint(job, folder)
         return read_rows(folder)
@@ -172,33 +169,30 @@ def _write_start(job: Job, origin: Origin, folder: Path, is_alone: bool) -> None
 
 
 def run_without_files(job: Job) -> None:
-    """Take part in a multi-process run; rank 0 owns the folder and sends the starting point."""
-    if (processes := _find_processes(job)) is None:
+    """Take part in a multi-process run; rank 0 owns the folder and sends the starting point.
+
+    Raises:
+        ConfigError: The run has one process, or rank 0 cannot start it.
+        Interrupted: A signal arrived on some rank, and rank 0 has ended.
+    """
+    if not has_ranks(job.simulation):
         raise ConfigError("torchrun started several processes; they need runtime=distributed")
     choose_threads(job.simulation)
-    progress = _share_progress(processes, None, job.slots.start.device)
-    if progress is not None:
-        run = ActiveRun(SlotTrainer(as_resumed(job.slots, progress)), progress)
-        # Every process must leave tracing at the same moment.
-        checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
-        with cudnn_mode(job.deterministic):
-            drive_run(run, checks, warns=False)
-
-
-def _find_processes(job: Job) -> Distributed | None:
-    """Return the runtime of a run in several processes; None for any other run."""
-    runtime = job.simulation.runtime if isinstance(job.simulation, Simulation) else None
-    return runtime if isinstance(runtime, Distributed) else None
-
-
-def _share_progress(
-    runtime: Distributed, progress: Progress | None, device: torch.device
-) -> Progress | None:
-    """Return the progress of rank 0 on this process's device, which may be another GPU."""
-    if device.type == "cpu":
-        return from_first(runtime, progress)
-    received = from_first(runtime, progress and copy_progress(progress, torch.device("cpu")))
-    return received and copy_progress(received, device)
+    # Every process must leave tracing at the same moment.
+    checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
+    with cudnn_mode(job.deterministic), stop_workers_after(), defer_signals() as held:
+        try:
+            run = follow_run(job.slots, checks, returns_results=False)
+        except ValueError as error:
+            raise ConfigError(str(error)) from error
+        try:
+            if run is not None:
+                drive_run(run, checks, held=held, warns=False)
+        except Interrupted:
+            # A launcher may kill rank 0, which still saves and requeues, once another rank exits.
+            with suppress(RankError):
+                from_first(None)
+            raise
 
 
 def remove_checkpoint(job: Job, folder: Path) -> None:

@@ -1,10 +1,13 @@
 """Collect the gradients that some corrections need from the clients before the local steps."""
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.rounds.cohort import select_members
 from fedlocal.rounds.extensions.guard import LEAVES_OUT, guard_of, reason
 from fedlocal.rounds.population import InProcess, in_parts
+from fedlocal.rounds.ranks.group import Ranks, SpansRanks
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.server import round_info
 from fedlocal.rounds.simulation import Simulation
@@ -13,6 +16,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.running_sums import (
     Rows,
+    RunningSums,
     consecutive_blocks,
     is_large,
 )
@@ -56,11 +60,25 @@ def exchange_gradients(
 
 def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntArray, Rows]:
     """Return the members that answer and their gradients; only the sum where that is enough."""
+    if isinstance(sim.population, SpansRanks):
+        return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
     is_here = type(sim.population) is InProcess and guard_of(sim).mode not in LEAVES_OUT
     if not (is_here and _sums_gradients(sim, len(plan.members))):
         return sim.population.gradients(sim, state, plan)
     parts = ((rows, some.gradients()) for rows, some in in_parts(sim, state, plan))
     return plan.members, summed(parts, round_info(sim, state, plan, plan.members).weights)
+
+
+def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
+    """Return the sum of the members' gradients, of which each rank computes its own."""
+    places = ranks.divide(plan.members)[ranks.rank]
+    own = select_members(plan, places)
+    parts = ((places[rows], some.gradients()) for rows, some in in_parts(sim, state, own))
+    nothing = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(places) == 0 else None
+    sums = summed(nothing or parts, round_info(sim, state, plan, plan.members, lazy=True).weights)
+    # The norms of the other ranks' rows are zero here.
+    sums.join(ranks.add_up(sums.lengths), ranks.add_up)
+    return sums
 
 
 def _sums_gradients(sim: Simulation, count: int) -> bool:

@@ -15,6 +15,7 @@ from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.extensions.stacks import SentStacks
 from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.population import InProcess
+from fedlocal.rounds.ranks.population import OnRanks
 from fedlocal.rounds.region_rows import can_share_rows
 from fedlocal.rounds.runtime_interface import TrainsInGroups
 from fedlocal.rounds.simulation import Simulation
@@ -33,7 +34,7 @@ READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
 
 def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
     """Return the runner's class if it delivers results group by group in this process."""
-    is_here = type(sim.population) is InProcess and has_cohorts(sim)
+    is_here = type(sim.population) in (InProcess, OnRanks) and has_cohorts(sim)
     return opted_in(sim.cohort, "run", TrainsInGroups) if is_here else None
 
 

@@ -17,6 +17,11 @@ if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
 
+def without_ranks(sim: "Simulation") -> "Simulation":
+    """Return the run with the runtime of one process, which never waits for other processes."""
+    return replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
+
+
 def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
     """Return the run with only its client optimizer and weight decay, and with this period."""
     # Weight decay may be implemented as a correction, but is part of the loss.

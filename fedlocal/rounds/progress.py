@@ -1,7 +1,9 @@
 """The progress of a run: its state, and the metrics and ledger records of its rounds."""
 
+from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, columns_of
@@ -69,3 +71,16 @@ def with_whole_stacks(progress: Progress) -> Progress:
     """Return the progress without `SharedRows`, which a checkpoint may hold."""
     state, best = unshared((progress.state, progress.best or ()))
     return progress._replace(state=state, best=best or None)
+
+
+def map_tables(progress: Progress, function: Callable[[ClientTable], ClientTable]) -> Progress:
+    """Return the progress with a function applied to the client states of its last and best round.
+
+    The function is called once if both rounds have the same table.
+    """
+    state, best = progress.state, progress.best
+    clients = function(state.clients)
+    if best is not None:
+        kept = clients if best.state.clients is state.clients else function(best.state.clients)
+        best = best._replace(state=best.state._replace(clients=kept))
+    return progress._replace(state=state._replace(clients=clients), best=best)

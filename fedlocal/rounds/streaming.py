@@ -2,20 +2,26 @@
 
 Each group's uploads go into running sums (`upload_sums.py`) and its states into the table, so
 memory follows the state of the method and not the size of the cohort. `memory_needs.py` tells which
-parts of a run need more.
+parts of a run need more. The ranks of `runtime=distributed` train their shares of any cohort this
+way, and add up their sums.
 """
 
 from contextlib import closing
 
 import numpy as np
+from torch import Tensor
 
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import for_each, work_of
+from fedlocal.rounds.cohort import for_each, select_members, work_of
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.rounds.messages.summed import SummedMessages
 from fedlocal.rounds.population import InProcess, receivers
+from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
+from fedlocal.rounds.receivers import Receivers
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
+from fedlocal.rounds.runtime_interface import CohortWork
 from fedlocal.rounds.server import ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import stack_readers
@@ -24,11 +30,15 @@ from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.shared_rows import distinct_rows
 from fedlocal.vectors.stacking import Stack
+from fedlocal.vectors.trees import tree_map
 
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether the members of a plan train by `train_streamed`."""
+    if isinstance(sim.population, OnRanks):
+        return len(plan.members) > 0
     return is_large(len(plan.members), len(sim.start)) and trains_in_groups(sim) is not None
 
 
@@ -36,31 +46,65 @@ def train_streamed(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
     """See `Population.train`."""
-    runner, members = trains_in_groups(sim), plan.members
-    assert runner is not None and isinstance(sim.population, InProcess)
-    cohort = receivers(sim, state, plan)
-    broadcast, work = for_each(cohort.starts(lazy=True)), work_of(sim, plan, lazy=True)
-    stack, pool = Stack(len(members)), sim.once(_pool)
+    if isinstance(sim.population, OnRanks):
+        return _train_share(sim, sim.population, state, plan)
+    members, cohort = plan.members, receivers(sim, state, plan)
     is_summed = not sim.once(single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
-    before = state.clients if sim.once(old_state_readers) else state.clients.released()
-    table = TableWriter(before, sim.population.spill, pool)
+    stack = Stack(len(members))
+    table = _train_groups(cohort, state.clients, work_of(sim, plan, lazy=True), sums or stack)
+    uploads, noise = stack.rows if sums is None else sums.result()
+    return table, Answers(members, plan.invited, uploads, noise)
+
+
+def _train_share(
+    sim: Simulation, population: OnRanks, state: RunState, plan: RoundPlan
+) -> tuple[ClientTable, Answers]:
+    """Train this rank's share of the members, and join its sums with those of the other ranks."""
+    ranks, members, table = population.ranks, plan.members, state.clients
+    ranks.check_agreement(distinct_rows(state.server.anchor), members)
+    # Clients without a state can train on any rank, so their cohort is divided evenly.
+    shares = ranks.divide(np.arange(len(members)) if table.is_empty else members)
+    places, is_idle = ranks.select_rows(shares), len(shares[ranks.rank]) == 0
+    # A rank without a member trains one for nothing, which gives it the shapes of the sums.
+    before = ClientTable.of(table.fresh, len(table)) if is_idle else table
+    own = select_members(plan, places)
+    cohort = receivers(sim, state._replace(clients=before), own)
+    choice = ranks.gather_rows(cohort.choice, shares)
+    sums = UploadSums(sim, state, plan, members, choice, places=places)
+    after = _train_groups(cohort, before, work_of(sim, plan, lazy=True, places=places), sums)
+    sums.join(ranks, shares)
+    table = table if is_idle else after
+    if not (isinstance(table, PartialTable) or table.is_empty):
+        table = replicate_states(table, members, ranks, population.spill, sim.once(_pool))
+    return table, Answers(members, plan.invited, *sums.result())
+
+
+def _train_groups(
+    cohort: Receivers, before: ClientTable, work: CohortWork, uploads: UploadSums | Stack
+) -> ClientTable:
+    """Train a cohort group by group, put its uploads, and return the table with its new states."""
+    sim, members = cohort.sim, cohort.plan.members
+    runner, pool = trains_in_groups(sim), sim.once(_pool)
+    assert runner is not None and isinstance(sim.population, InProcess)
+    broadcast = for_each(cohort.starts(lazy=True))
     # From here on only the writer holds the states that were released.
-    del before
+    table = TableWriter(
+        before if sim.once(old_state_readers) else before.released(), sim.population.spill, pool
+    )
+    # A state that travels between ranks loses its memory layout, on which rounding depends.
+    store = Tensor.contiguous if isinstance(sim.population, OnRanks) else lambda t: t
     states = LazyRows(members, table.take)
     with closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups:  # type: ignore[arg-type]
         for group in groups:
-            table.put(members[group.rows], group.states)
-            (sums or stack).put(
-                group.rows, (cohort.with_choice(group.uploads, group.rows), group.noise)
-            )
+            table.put(members[group.rows], tree_map(store, group.states))
+            uploads.put(group.rows, (cohort.with_choice(group.uploads, group.rows), group.noise))
             trained = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
-            if sums is not None:
+            if isinstance(uploads, UploadSums):
                 pool.trim_heap(trained)
-    uploads, noise = stack.rows if sums is None else sums.result()
-    return table.flush(), Answers(members, plan.invited, uploads, noise)
+    return table.flush()
 
 
 def as_summed(

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.messages.summed import SummedMessages, finite_reports
+from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import longest_first
 from fedlocal.rounds.server import by_targets, round_info
@@ -20,7 +21,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.running_sums import RunningSums, distinct, rows_per_block
 from fedlocal.vectors.stacking import Blocks, add_rows
-from fedlocal.vectors.trees import Tree, tree_map
+from fedlocal.vectors.trees import Tree, take, tree_map
 
 
 class UploadSums:
@@ -34,6 +35,7 @@ class UploadSums:
         members: IntArray,
         choice: Tree,
         max_norm: float | None = None,
+        places: IntArray | None = None,
     ) -> None:
         """Begin without any upload.
 
@@ -44,6 +46,7 @@ class UploadSums:
             members: Ids of the clients whose uploads are added, [S].
             choice: Index of the global model that each has chosen, [S]; () unless clients choose.
             max_norm: Updates are clipped to this norm; None disables clipping.
+            places: Indices of the members whose uploads this process adds, [n]; None for all.
         """
         self._sim, self._server, self._max_norm = sim, state.server, max_norm
         self._info = round_info(sim, state, plan, members, choice, lazy=True)._replace(
@@ -53,15 +56,31 @@ class UploadSums:
         self._clients = torch.as_tensor(members, device=sim.start.device)
         self._nbytes = np.zeros(len(members), dtype=np.int64)
         self._finite = torch.ones_like(self._clients, dtype=torch.bool)
-        self._blocks = Blocks(longest_first(plan.steps_of(members)), rows_per_block(len(sim.start)))
+        self._places = np.arange(len(members)) if places is None else places
+        order = longest_first(plan.steps_of(members)[self._places])
+        self._blocks = Blocks(order, rows_per_block(len(sim.start)))
         # A `RunningSums` for each vector of an upload, and the stacks [S] of its single numbers.
         self._sums: Tree = ()
         self._numbers: Tree = ()
 
     def put(self, places: IntArray, rows: tuple[Upload, Tensor]) -> None:
-        """Receive the uploads and the noise [n, ...] of the members at these indices, [n]."""
+        """Receive the uploads and the noise [n, ...] at these indices of `places`, [n]."""
         for block, (uploads, noise) in self._blocks.completed_by(places, rows):
-            self._add(block, uploads, noise)
+            self._add(self._places[block], uploads, noise)
+
+    def join(self, ranks: Ranks, shares: list[IntArray]) -> None:
+        """Include the uploads that the other ranks have added; `shares` are their `places`."""
+        if len(shares[ranks.rank]) == 0:
+            tree_map(RunningSums.clear, self._sums)
+        lengths = tree_map(lambda sums: sums.lengths, self._sums)
+        known = self._numbers, torch.from_numpy(self._nbytes), self._finite, lengths
+        own = take(known, torch.from_numpy(self._places))
+        self._numbers, nbytes, self._finite, lengths = ranks.gather_rows(own, shares)
+        self._nbytes = nbytes.numpy()
+        if _is_reported(self._numbers):
+            # Each rank has scaled its sums by the reports that it knew.
+            self._reweigh()
+        tree_map(lambda sums, norms: sums.join(norms, ranks.add_up), self._sums, lengths)
 
     def result(self) -> tuple[Upload, Tensor]:
         """Return the summed replacements for all members' uploads and for their noise."""
@@ -81,20 +100,23 @@ class UploadSums:
         # The first member's numbers stand in for those that have not arrived.
         self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), numbers)
         tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, numbers)
-        is_reported = (numbers.targets, numbers.start_loss) != ((), ())
+        is_reported = _is_reported(numbers)
         if is_reported or vectors[1:] != ((), (), ()):
             self._finite.index_copy_(0, ids, finite_reports(uploads))
         if self._sums == ():
             weights = self._weights() if is_reported else distinct(self._weights())
             self._sums = tree_map(lambda _: RunningSums(weights), vectors)
         elif is_reported:
-            weights = self._weights()
-            tree_map(lambda sums: sums.reweigh(weights), self._sums)
+            self._reweigh()
         tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._sums[1:], vectors[1:])
         # The guard and adaptive clipping read the norms from before the clipping.
         norms = length(changes.to(self._sim.start.dtype))
         terms = changes if self._clip is None else clipped_rows(changes, norms, self._clip)
         self._sums[0].add(ids, terms, norms)
+
+    def _reweigh(self) -> None:
+        weights = self._weights()
+        tree_map(lambda sums: sums.reweigh(weights), self._sums)
 
     def _weights(self) -> list[Tensor]:
         """Return the weights [S] of each sum, given the targets and losses reported so far."""
@@ -108,3 +130,8 @@ class UploadSums:
             message = tree_map(torch.clone, message)
         changes = self._sim.strategy.uplink.decode_rows(message, noise, len(self._sim.start))
         return changes if self._max_norm is None else changes.renorm(2, 0, self._max_norm)
+
+
+def _is_reported(numbers: Upload) -> bool:
+    """Return whether clients report numbers on which their weights may depend."""
+    return (numbers.targets, numbers.start_loss) != ((), ())

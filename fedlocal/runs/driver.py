@@ -6,8 +6,10 @@ from typing import Any
 
 from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.runs.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
+from fedlocal.runs.callbacks.rank_checkpoints import RankCheckpoints
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.loop import run_rounds
+from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -54,12 +56,16 @@ def drive_run(
         ordered.append(progress_display(label))
     if estimates_duration:
         ordered.append(Duration(trainer.settings.evaluate))
-    if folder is not None:
-        # After the recorders, so that a kill in between repeats a round and does not lose it.
-        schedule = checkpointing or Checkpointing()
-        ordered.append(Checkpoints(folder / CHECKPOINT, schedule, trainer, held))
-    ordered.append(StopAtSignal(held, folder))
+    # After the recorders, so that a kill in between repeats a round and does not lose it.
+    schedule = checkpointing or Checkpointing()
+    if isinstance(trainer, RankTrainer):
+        ordered.append(RankCheckpoints(trainer, folder, schedule, held))
+    else:
+        if folder is not None:
+            ordered.append(Checkpoints(folder / CHECKPOINT, schedule, trainer, held))
+        ordered.append(StopAtSignal(held, folder))
     with Callbacks(trainer, run.progress, ordered) as active:
         run_rounds(run, active.after_round, release=not snapshot_keepers(callbacks))
+        run.progress = trainer.conclude(run.progress)
         if save_result is not None:
             save_result(trainer.build_result(run.progress))

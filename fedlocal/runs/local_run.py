@@ -3,13 +3,14 @@
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from math import ceil
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
+from torch.distributed import get_rank
 
 from fedlocal.data.lazy.prefetch import stop_workers_after
 from fedlocal.methods.simulation import AnySimulation
@@ -21,6 +22,7 @@ from fedlocal.runs.checkpoints.checkpoint import (
     CHECKPOINTS,
     Checkpoint,
     Checkpointing,
+    has_checkpoint,
 )
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.dp_resume import (
@@ -31,9 +33,12 @@ from fedlocal.runs.dp_resume import (
 )
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import check_python_folder
 from fedlocal.runs.resume import ResumeRules, resume_run
+from fedlocal.runs.trainer import ActiveRun
+from fedlocal.runtime.distributed import has_ranks
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -58,21 +63,24 @@ def run_to_result(
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
     """
     schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
-    folder = None if resume is None else Path(resume)
-    lock = nullcontext(False) if folder is None else _lock_run(folder, sim)
+    is_shared = has_ranks(sim)
+    # Only rank 0 has a folder.
+    folder = None if resume is None or (is_shared and get_rank()) else Path(resume)
     with (
-        lock as existed,
+        ExitStack() as lock,
         stop_workers_after(),
         _keep_thread_count(),
         defer_signals([signal.SIGINT]) as held,
     ):
-        if folder is not None and existed:
-            check_python_folder(folder)
-            run = resume_run(create_trainer(sim), _CallRules(folder, sim, schedule.every))
+        if is_shared and get_rank():
+            run = follow_run(cast(Simulation, sim), callbacks, returns_results=True)
+            assert run is not None
         else:
-            run = create_trainer(sim).begin()
-        if folder is not None:
-            save_settings(folder / CHECKPOINT, sim)
+            with announce_refusal(sim):
+                run = _begin_run(sim, folder, schedule.every, lock)
+            if is_shared:
+                is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
+                lead_run(run, callbacks, returns_results=True, sends_state=is_stored)
         try:
             drive_run(
                 run,
@@ -85,6 +93,7 @@ def run_to_result(
             )
         except Interrupted as stop:
             print(f"fedlocal: interrupted {stop}; returning the result so far", file=sys.stderr)
+            run.progress = run.trainer.conclude(run.progress)
         state = run.progress.state
         if state.divergence:
             print(
@@ -92,6 +101,19 @@ def run_to_result(
                 file=sys.stderr,
             )
         return run.trainer.build_result(run.progress)
+
+
+def _begin_run(sim: AnySimulation, folder: Path | None, every: int, lock: ExitStack) -> ActiveRun:
+    """Return the run at its start or at the folder's checkpoint; `lock` gets the folder's lock."""
+    if folder is None:
+        return create_trainer(sim).begin()
+    if lock.enter_context(_lock_run(folder, sim)):
+        check_python_folder(folder)
+        run = resume_run(create_trainer(sim), _CallRules(folder, sim, every))
+    else:
+        run = create_trainer(sim).begin()
+    save_settings(folder / CHECKPOINT, sim)
+    return run
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.private_resume import as_resumed, restart
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, Trainer
+from fedlocal.runtime.distributed import has_ranks
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.source_code import identify_code
 
@@ -87,7 +88,9 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
         sweep_version: Earlier version that began the run's sweep. A run without a checkpoint
             behaves like the runs that this version began.
     """
-    saved = load_checkpoint(rules.folder / CHECKPOINT, trainer.settings.device)
+    # Ranks copy their own clients' states from the file, so that none has to hold all.
+    maps_clients = isinstance(trainer, SlotTrainer) and has_ranks(trainer.sim)
+    saved = load_checkpoint(rules.folder / CHECKPOINT, trainer.settings.device, maps_clients)
     notice = ""
     if saved is None:
         code = rules.find_lost_attempt()

@@ -37,20 +37,21 @@ class SlotTrainer(Trainer):
             model_nbytes=sim.start.nbytes,
         )
         # The run with the clock and the byte count that it began with; the first step sets it.
-        self._running: Simulation | None = None
+        self.running: Simulation | None = None
 
     def create_state(self) -> RunState:
         return initial_state(self.sim)
 
     def step(self, progress: Progress, release: bool) -> Step:
-        if self._running is None:
-            self._running = with_count_of(restore_legacy_clock(self.sim, progress), progress.state)
-            if release and stores_rows_once(self._running):
-                state = with_shared_rows(self._running.strategy, progress.state)
+        if self.running is None:
+            sim = self.select_population(restore_legacy_clock(self.sim, progress))
+            self.running = with_count_of(sim, progress.state)
+            if release and stores_rows_once(self.running):
+                state = with_shared_rows(self.running.strategy, progress.state)
                 progress = progress._replace(state=state)
             else:
                 progress = with_whole_stacks(progress)
-        return Step(*advance_progress(self._running, progress, release), self.runner.about)
+        return Step(*advance_progress(self.running, progress, release), self.runner.about)
 
     def build_result(self, progress: Progress) -> Result:
         return result_of(self.sim, progress)
@@ -75,7 +76,11 @@ class SlotTrainer(Trainer):
     @property
     def runner(self) -> Runner:
         """The runner that trains the clients."""
-        return (self._running or self.sim).cohort
+        return (self.running or self.sim).cohort
+
+    def select_population(self, sim: Simulation) -> Simulation:
+        """Return the run with the population that computes its rounds."""
+        return sim
 
 
 def as_trainer(source: Simulation | Trainer) -> Trainer:

@@ -100,6 +100,10 @@ class Trainer(ABC):
         """Return the model's metrics, for a run that stops early between two evaluations."""
         return {}
 
+    def conclude(self, progress: Progress) -> Progress:
+        """Return the progress at the end of the rounds, with all that `build_result` reads."""
+        return progress
+
     def has_settings_of(self, saved: Identity) -> bool:
         """Return whether a checkpoint of another version provably has this run's settings."""
         return saved.run == self.identify(saved).run

@@ -1,6 +1,6 @@
 """Running weighted sums of rows, used instead of a stack of those rows."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -72,6 +72,8 @@ class RunningSums:
         self._added = torch.zeros_like(weights[0], dtype=torch.bool)
         self._totals: list[Tensor] = []
         self._dtype = weights[0].dtype
+        # By the index of a sum, the function that adds the rows of other processes to it.
+        self._pending: dict[int, Callable[[Tensor], Tensor]] = {}
 
     def __len__(self) -> int:
         """Return S, the number of rows."""
@@ -91,6 +93,22 @@ class RunningSums:
                 total.addcmul_(rows[0], shares[places][0].to(wide))
             else:
                 total.add_(torch.tensordot(shares[places].to(wide), rows.to(wide), dims=1))
+
+    def clear(self) -> None:
+        """Remove the rows that were added; the sums keep their shape."""
+        for tensor in (*self._totals, self.lengths, self._added):
+            tensor.zero_()
+
+    def join(self, lengths: Tensor, add_up: Callable[[Tensor], Tensor]) -> None:
+        """Include the rows that other processes have added with the same weights.
+
+        Args:
+            lengths: Norms of all rows, [S].
+            add_up: Returns the sum of a tensor over the processes. It is called when a sum is first
+                read, so a sum that nothing reads is never sent.
+        """
+        self.lengths = lengths
+        self._pending = dict.fromkeys(range(len(self._totals)), add_up)
 
     def reweigh(self, weights: Sequence[Tensor]) -> None:
         """Continue with other weights [S] of each sum.
@@ -119,8 +137,10 @@ class RunningSums:
         Raises:
             ValueError: The weights are not a multiple of the weights of any kept sum.
         """
-        for total, shares in zip(self._totals, self._shares, strict=True):
+        for index, (total, shares) in enumerate(zip(self._totals, self._shares, strict=True)):
             if _proportional(weights, shares):
+                if (add_up := self._pending.pop(index, None)) is not None:
+                    total = self._totals[index] = add_up(total)
                 return (total * _largest(weights).to(total.dtype)).to(self._dtype)
         raise ValueError(
             "the updates were added up with other weights than those that are asked for; return"

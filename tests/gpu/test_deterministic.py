@@ -136,13 +136,12 @@ def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
     from fedlocal.config.build import build
     from fedlocal.config.compose import compose
     from fedlocal.jobs import run
-    from fedlocal.rounds.progress import initial_progress
 
     monkeypatch.setenv("RANK", "0")
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/met", rank=0, world_size=1)
     try:
         job = build(compose(f"{' '.join(SMALL)} runtime=distributed {deterministic=}").cfg)
-        monkeypatch.setattr(run, "from_first", lambda *_: initial_progress(job.simulation))
+        monkeypatch.setattr(run, "has_ranks", lambda _: True)
         SEEN.clear()
         run.run_without_files(job)
     finally:

@@ -19,11 +19,12 @@ from fedlocal.flower import gpu_needs, runtime
 from fedlocal.flower.engine import Engine
 from fedlocal.flower.gpu_needs import GpuNeeds
 from fedlocal.flower.gpu_shares import ALL_VISIBLE, placed
-from fedlocal.jobs import run
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runtime import Distributed
-from fedlocal.runtime.distributed import DistributedRunner
+from fedlocal.runs import rank_start
+from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.group_size import GPU_SHARE, budget
+from fedlocal.runtime.rendezvous import find_ranks
 from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 from fedlocal.vectors.trees import leaves
@@ -175,21 +176,32 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
     machine(1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="a"))
     monkeypatch.setattr(dist, "get_world_size", lambda: len(uuids))
+    monkeypatch.setattr(dist, "get_rank", lambda: 0)
     monkeypatch.setattr(dist, "get_backend", lambda: "cpu:gloo,cuda:nccl")
     monkeypatch.setattr(dist, "all_gather_object", gather)
-    assert DistributedRunner(None)._joined(CUDA) == torch.device(via)
+    assert find_ranks(CUDA).via == torch.device(via)
     assert float(os.environ[MEMORY_SHARE]) == share
 
 
-def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch):
-    sent = []
-    monkeypatch.setattr(run, "from_first", lambda _, value: sent.append(value) or sent[0])
-    sim = ragged.simulation(strategy_of("scaffold"), rounds=2, device="gpu:0")
-    resumed = initial_progress(sim)._replace(state=final(sim))
-    first = run._share_progress(Distributed, resumed, sim.start.device)
-    second = run._share_progress(Distributed, None, torch.device("gpu:1"))
-    for progress, device in ((sent[0], "cpu"), (first, "gpu:0"), (second, "gpu:1")):
-        assert {str(t.device) for t in leaves(held(progress.state))} == {device}
+def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch, tmp_path):
+    def from_first(value):
+        if not isinstance(value, tuple):
+            return value
+        sent.append(value)
+        return sent[0]
+
+    sent, strategy = [], strategy_of("scaffold")
+    monkeypatch.setattr(rank_start, "from_first", from_first)
+    sim, other = (ragged.simulation(strategy, rounds=2, device=f"gpu:{k}") for k in range(2))
+    first = ActiveRun(SlotTrainer(sim), initial_progress(sim)._replace(state=final(sim)))
+    dist.init_process_group("gloo", init_method=f"file://{tmp_path}/met", rank=0, world_size=1)
+    try:
+        rank_start.lead_run(first, [], returns_results=False)
+        second = rank_start.follow_run(other, [], returns_results=False)
+    finally:
+        dist.destroy_process_group()
+    for one, device in ((sent[0], "cpu"), (first, "gpu:0"), (second, "gpu:1")):
+        assert {str(t.device) for t in leaves(held(one.progress.state))} == {device}
 
 
 GB = 1 << 30

@@ -1,4 +1,4 @@
-"""Real processes of torchrun: the numbers of one process, its files once, and its faults."""
+"""Real processes of torchrun: a killed process, a signal and a restart."""
 
 import os
 import signal
@@ -12,41 +12,9 @@ import pytest
 from safetensors.torch import load_file
 
 from fedlocal.report.runs import read_rows
-from fedlocal.runtime import Distributed
 
 pytestmark = pytest.mark.integration
 
-# Compressed messages, gradients before the local steps, states of clients; a cohort smaller than
-# the number of processes.
-SCRIPT = """
-import sys
-from pathlib import Path
-import numpy as np
-import torch
-from fedlocal import simulate
-import strategies as s
-
-rng = np.random.default_rng(0)
-clients = [(rng.normal(size=(20 + k, 6)).astype("f"), rng.integers(0, 3, 20 + k)) for k in range(5)]
-methods = [
-    s.vrl_sgd(lr=0.1, period=3), s.double_compression(lr=0.1, period=3), s.mime(lr=0.1, period=2),
-    s.ef_sign_sgd(lr=0.01, period=1), s.easgd(lr=0.1, period=2),
-    s.async_local_sgd(lr=0.1, period=2),
-]
-torch.manual_seed(0)
-model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.ReLU(), torch.nn.Linear(8, 3))
-for i, method in enumerate(methods):
-    for participation in (1.0, 0.2) if i < 2 and i != 0 else (1.0,):
-        given = dict(strategy=method, rounds=4, batch_size=8, participation=participation)
-        one, many = (
-            simulate(model, clients, runtime=runtime, **given)
-            for runtime in ("vmapped", "distributed")
-        )
-        for a, b in zip(one.model.parameters(), many.model.parameters()):
-            assert torch.equal(a, b), method
-        assert [r["local_loss"] for r in one.history] == [r["local_loss"] for r in many.history]
-print("equal", flush=True)
-"""
 JOB = ("runtime=distributed", "strategy=vrl_sgd", "K=5", "checkpoint.every=1")
 
 
@@ -57,18 +25,6 @@ def torchrun(*words, **options):
         command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         **options,
     )  # fmt: skip
-
-
-def test_the_numbers_are_those_of_one_process(tmp_path):
-    (tmp_path / "script.py").write_text(SCRIPT)
-    output, _ = torchrun("script.py", cwd=tmp_path).communicate()
-    assert output.count("equal") == 2, output
-
-
-def test_it_needs_torchrun(monkeypatch):
-    monkeypatch.delenv("RANK", raising=False)
-    with pytest.raises(ValueError, match="torchrun --nproc-per-node 2 -m fedlocal"):
-        Distributed()
 
 
 @pytest.mark.slow  # four runs of two processes

@@ -9,6 +9,7 @@ from torch import Tensor
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.choice import chosen_rows
+from fedlocal.rounds.ranks.group import Ranks, SpansRanks
 from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
@@ -31,12 +32,23 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
         return named
     if not have_own_rows(sim, state):
         return state.server.anchor[0]
+    if isinstance(sim.population, SpansRanks) and has_own_models(sim):
+        return _average_over_ranks(sim, state, sim.population.ranks)
     honest, size = sim.honest, len(sim.start)
     if not is_large(len(honest), size):
         return of_honest(sim, client_models(sim, state)).mean(0)
     models = lazy_client_models(sim, state)
     parts = ((rows, models[honest[rows]]) for rows in consecutive_blocks(len(honest), size))
     return summed(parts, sim.start.new_ones(len(honest))).mean(0)
+
+
+def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
+    """Return the mean of the honest clients' models, of which each rank adds its own, [P]."""
+    models, own = sim.population.models(sim, state), ranks.select_own(sim.honest)
+    total = torch.zeros_like(sim.start)
+    for rows in consecutive_blocks(len(own), len(total)) if len(own) else ():
+        total += models[own[rows]].sum(0)
+    return ranks.add_up(total) / len(sim.honest)
 
 
 def of_honest(sim: Simulation, rows: Tree) -> Tree:
@@ -63,6 +75,7 @@ def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     if isinstance(anchor := state.server.anchor, SharedRows) and not has_own_models(sim):
         return LazyRows(np.arange(count), anchor.__getitem__)
     is_here = isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
+    is_here = is_here and not isinstance(sim.population, SpansRanks)
     if not (is_here and has_own_models(sim) and is_large(count, len(sim.start))):
         return client_models(sim, state)
     rows = _anchor_rows(sim, state)

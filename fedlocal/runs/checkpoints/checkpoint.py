@@ -8,7 +8,10 @@ class.
 
 import json
 import sys
-from dataclasses import dataclass, fields
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import dataclass, fields, replace
+from io import BufferedWriter, FileIO
 from pathlib import Path
 from typing import Any, NamedTuple
 from zipfile import ZipFile
@@ -22,7 +25,7 @@ from fedlocal._compat.import_hooks import present_name
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Mode, check_mode
 from fedlocal.rounds.ledger import pack_records, unpack_records
-from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.progress import Progress, map_tables
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
@@ -34,6 +37,8 @@ from fedlocal.vectors.trees import tree_map
 
 # Number of checkpoints of a run by default.
 CHECKPOINTS = 10
+# Bytes from which `save_checkpoint` reports a tensor.
+LARGE_WRITE = 1 << 16
 PLAIN = (bool, int, float, str, Tensor)
 
 
@@ -87,10 +92,13 @@ def has_checkpoint(folder: Path) -> bool:
     return (folder / STATE).is_file()
 
 
-def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
+def save_checkpoint(
+    folder: Path, checkpoint: Checkpoint, after_tensor: Callable[[], None] | None = None
+) -> None:
     """Replace the folder's checkpoint atomically: a crash leaves the old one or the new one.
 
     The file is a zip archive with a checksum of every member, and holds plain values only.
+    `after_tensor` is called whenever a large tensor has been written, and may free its memory.
     """
     # Parents are not created: a run whose folder was removed must end.
     folder.mkdir(exist_ok=True)
@@ -104,13 +112,37 @@ def save_checkpoint(folder: Path, checkpoint: Checkpoint) -> None:
             key: torch.from_numpy(column) for key, column in pack_records(progress.records).items()
         },
     }
-    write_atomically(folder / STATE, lambda path: torch.save(plain, path))
+
+    def write(path: Path) -> None:
+        with (
+            nullcontext(path) if after_tensor is None else _NotifyingFile(path, after_tensor) as to
+        ):
+            torch.save(plain, to)
+
+    write_atomically(folder / STATE, write)
 
 
-def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
+class _NotifyingFile(BufferedWriter):
+    """A new file that calls a function after each large write."""
+
+    def __init__(self, path: Path, notify: Callable[[], None]) -> None:
+        super().__init__(FileIO(path, "w"))
+        self._notify = notify
+
+    def write(self, data: Any, /) -> int:
+        count = super().write(data)
+        if count >= LARGE_WRITE:
+            self._notify()
+        return count
+
+
+def load_checkpoint(
+    folder: Path, device: torch.device, maps_clients: bool = False
+) -> Checkpoint | None:
     """Load the folder's checkpoint, None if there is none. No code of the file is run.
 
-    Client states that were offloaded to disk stay memory-mapped while they are in use.
+    Client states that were offloaded to disk stay memory-mapped while they are in use, and with
+    `maps_clients` all client states do.
 
     Raises:
         ValueError: The file is damaged, or a later version of the package has written it.
@@ -123,7 +155,15 @@ def load_checkpoint(folder: Path, device: torch.device) -> Checkpoint | None:
             if (member := archive.testzip()) is not None:
                 raise ValueError(f"the checksum of {member} is wrong")
         saved = _read_pickled(path) if is_pickled(path) else _read(path)
-    return saved._replace(progress=copy_progress(saved.progress, device))
+    progress = map_tables(saved.progress, _keep_mapped) if maps_clients else saved.progress
+    return saved._replace(progress=copy_progress(progress, device))
+
+
+def _keep_mapped(table: Any) -> Any:
+    if not isinstance(table, ClientTable):
+        # The checkpoint of another kind of run, which the caller refuses.
+        return table
+    return replace(table, blocks=tuple(block._replace(spilled=True) for block in table.blocks))
 
 
 def copy_progress(progress: Progress, device: torch.device) -> Progress:

@@ -7,6 +7,7 @@ import logging
 from pathlib import Path
 
 from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
+from fedlocal.rounds.plain_runs import without_ranks
 from fedlocal.rounds.privacy.restarts import Restart, restarted
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
@@ -93,7 +94,7 @@ def _update_last_row(sim: Simulation, progress: Progress) -> Row:
     assert sim.account is not None
     done, row = len(progress.history), progress.history[-1]
     if done == sim.rounds:
-        measured = model_metrics(sim, progress.state)
+        measured = model_metrics(without_ranks(sim), progress.state)
         row = row | {key: value for key, value in measured.items() if row.get(key) is None}
     return row | {EPSILON: sim.account.epsilon(done)}
 

@@ -16,6 +16,7 @@ from fedlocal.objective.network.evaluation_state import training_mode
 from fedlocal.rounds.evaluations.client_scores import fine_tuned
 from fedlocal.rounds.evaluations.evaluated_model import companion_models
 from fedlocal.rounds.evaluations.scoring import Examples
+from fedlocal.rounds.plain_runs import without_ranks
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
@@ -36,8 +37,7 @@ def strip_simulation(sim: Simulation) -> Simulation:
 
     The examples are dropped, unless clients fine-tune personalized models on their examples.
     """
-    # A runtime of several processes would wait for the other processes.
-    sim = replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
+    sim = without_ranks(sim)
     if sim.adaptation is not None:
         return sim
     first = Examples(*(t[:1].clone() for t in (sim.objective.x, sim.objective.y)))

@@ -1,0 +1,143 @@
+"""Give all ranks of a command what only rank 0 can read from the run's folder.
+
+torch is imported only by a command that has several processes.
+"""
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal.cli.failures import tell
+from fedlocal.cli.resume_arguments import KEY, resume_arguments
+from fedlocal.config.errors import ConfigError, one_line
+from fedlocal.utils.launchers import (
+    RANK,
+    SIZE,
+    TASKS,
+    count_ranks,
+    find_tasks,
+    get_rank,
+    join_tasks,
+)
+from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
+
+# Wait of a task that lacks the folder of `resume=`: it may as well be an independent run.
+GUESS_SECONDS = 120.0
+
+
+def is_distributed(cfg: Any) -> bool:
+    """Return whether a configuration has `runtime=distributed`."""
+    target = str(OmegaConf.select(cfg, "runtime._target_", throw_on_resolution_failure=False))
+    return target.startswith("fedlocal.") and target.endswith(".Distributed")
+
+
+@contextmanager
+def resume_on_ranks(typed: list[str]) -> Iterator[list[str]]:
+    """Yield `resume_arguments`, which all ranks take from the folder of rank 0.
+
+    A run with `runtime=distributed` that is resumed without a launcher has one rank.
+    """
+    given = [argument for argument in typed if argument.startswith(KEY)]
+    if not given:
+        yield typed
+        return
+    folder, tasks = Path(given[-1].removeprefix(KEY)), find_tasks()
+    is_shared = _holds_distributed_run(folder)
+    has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
+    asks_first = not has_run and (tasks.rank if tasks else get_rank()) > 0
+    if is_shared or asks_first:
+        join_tasks()
+    if (is_shared or asks_first) and count_ranks() > 1:
+        yield _share_arguments(typed, is_guess=asks_first and tasks is not None)
+    elif is_shared and RANK not in os.environ:
+        tell("the run resumes in one process; torchrun or srun starts several")
+        alone = {RANK: "0", SIZE: "1", TASKS: "alone"}
+        os.environ.update(alone)
+        try:
+            yield resume_arguments(typed)
+        finally:
+            for name in alone:
+                del os.environ[name]
+    else:
+        yield resume_arguments(typed)
+
+
+def _holds_distributed_run(folder: Path) -> bool:
+    # `resume_arguments` reports a missing or damaged folder.
+    with suppress(Exception):
+        return is_distributed(OmegaConf.load(folder / HYDRA_RECORDS / "config.yaml"))
+    return False
+
+
+def _share_arguments(typed: list[str], is_guess: bool) -> list[str]:
+    from fedlocal.rounds.ranks.group import from_first
+    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
+
+    try:
+        connect(GUESS_SECONDS if is_guess else TIMEOUT_SECONDS)
+    except ValueError:
+        if is_guess:
+            resume_arguments(typed)
+        raise
+    arguments, refusal = list[str](), ""
+    if get_rank() == 0:
+        try:
+            arguments = resume_arguments(typed)
+        except (ConfigError, ValueError, OSError) as error:
+            refusal = one_line(error)
+    arguments, place, refusal = from_first((arguments, os.getcwd(), refusal))
+    if refusal:
+        raise ConfigError(refusal)
+    if Path(place).is_dir():
+        os.chdir(place)
+    # For example a folder for `spill` on this host.
+    return arguments + [one for one in typed if not one.startswith(KEY) and one not in arguments]
+
+
+@contextmanager
+def share_settings(
+    cfg: DictConfig, before: Mapping[str, Any], reading: Path | None
+) -> Iterator[Path | None]:
+    """Give every rank the settings that rank 0 has kept; yield the file of `stored_reading`.
+
+    Args:
+        cfg: This rank's configuration; changed in place. Its other settings stay, such as paths.
+        before: The unresolved configuration before `keep_settings`.
+        reading: The result of `stored_reading` on rank 0.
+    """
+    from fedlocal.rounds.ranks.group import from_first
+    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
+
+    seconds = OmegaConf.select(cfg, "runtime.timeout_seconds")
+    try:
+        connect(seconds if isinstance(seconds, int | float) else TIMEOUT_SECONDS)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    after: Any = OmegaConf.to_container(cfg, resolve=False)
+    before, after, content = from_first((before, after, reading and reading.read_bytes()))
+    if get_rank():
+        with open_dict(cfg):
+            _repeat_changes(cfg, before, after)
+    if get_rank() == 0 or content is None:
+        yield reading
+        return
+    with TemporaryDirectory(prefix="fedlocal-") as folder:
+        (copy := Path(folder, "reading.json")).write_bytes(content)
+        yield copy
+
+
+def _repeat_changes(cfg: DictConfig, before: Mapping[str, Any], after: Mapping[str, Any]) -> None:
+    """Change a configuration in the keys in which `after` differs from `before`."""
+    for key in before.keys() - after.keys():
+        cfg.pop(key, None)
+    for key, new in after.items():
+        if isinstance(new, dict) and isinstance(before.get(key), dict):
+            if new != before[key]:
+                _repeat_changes(cfg[key], before[key], new)
+        elif key not in before or before[key] != new:
+            cfg[key] = new

@@ -1,0 +1,1 @@
+"""Rounds whose clients are divided between the processes (ranks) of `runtime=distributed`."""

@@ -1,0 +1,61 @@
+"""The clients of a run whose ranks each train and evaluate their own clients."""
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import cast
+
+import numpy as np
+from torch import Tensor
+
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
+from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.population import InProcess, receivers
+from fedlocal.rounds.ranks.group import Ranks, SpansRanks
+from fedlocal.rounds.ranks.tables import PartialTable
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.vectors.lazy_rows import LazyRows
+from fedlocal.vectors.trees import Tree
+
+
+@dataclass(frozen=True)
+class OnRanks(InProcess, SpansRanks):
+    """K clients that are divided between ranks; `streaming.py` trains their cohorts.
+
+    `RunState.clients` is a `PartialTable`, unless clients have no state or callbacks may read all
+    states. The numbers of a run are the same with both kinds of table.
+    """
+
+    ranks: Ranks = field(kw_only=True)
+
+    def revert(self, clients: ClientTable, before: ClientTable, ids: IntArray) -> ClientTable:
+        """See `Population.revert`."""
+        held = self.ranks.select_own(ids) if isinstance(clients, PartialTable) else ids
+        return super().revert(clients, before, held) if len(held) else clients
+
+    def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
+        """See `Population.losses`."""
+        compute = partial(super().losses, sim, state)
+        return np.array(self.ranks.map_clients(ids, lambda own: compute(own).tolist()))
+
+    def models(self, sim: Simulation, state: RunState) -> Tensor:
+        """See `Population.models`. Models that depend on client states are `LazyRows`."""
+        if not has_own_models(sim):
+            return super().models(sim, state)
+
+        def compute(ids: IntArray) -> Tensor:
+            return receivers(sim, state, evaluation_plan(state, ids)).models()
+
+        return cast(Tensor, LazyRows(np.arange(len(sim.clients)), compute))
+
+    def own(self, sim: Simulation, state: RunState) -> Tree:
+        """See `Population.own`. Only the rows of this rank's clients can be read."""
+        return self.lazy_parts(sim, state)
+
+    def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
+        """See `Population.scores`."""
+        compute = partial(super().scores, sim, state)
+        scores = self.ranks.map_clients(ids, lambda own: [*compute(own).values()])
+        return dict(zip(ids.tolist(), scores, strict=True))

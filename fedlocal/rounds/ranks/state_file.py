@@ -1,0 +1,77 @@
+"""A temporary file for the client states that a rank receives and need not keep in memory."""
+
+import mmap
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
+from typing import IO, NamedTuple
+
+import torch
+from torch import Tensor
+
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+
+# As torch aligns its tensors: the rounding of a product may depend on where its memory begins.
+ALIGNMENT = 64
+
+
+class _Place(NamedTuple):
+    offset: int
+    shape: torch.Size
+    dtype: torch.dtype
+
+
+class StateFile:
+    """Writes states to unnamed files as they arrive, and maps them into memory.
+
+    Unlike with `spill_rows`, all pieces of a call share one mapping, whose pages `evict` removes
+    from the process after they were read.
+    """
+
+    def __init__(self, folder: str | Path | None) -> None:
+        """Use this folder; None is the system's folder for temporary files."""
+        self._folder = folder
+        self._mappings: list[mmap.mmap] = []
+
+    def has_room(self, nbytes: int) -> bool:
+        """Return whether the folder's disk has so many free bytes."""
+        return shutil.disk_usage(self._folder or gettempdir()).free > nbytes
+
+    def store(self, pieces: Iterable[tuple[IntArray, Tree]]) -> list[tuple[IntArray, Tree]]:
+        """Return pairs of client ids and contiguous states on the CPU, now mapped from a file."""
+        with TemporaryFile(dir=self._folder, prefix="fedlocal-") as file:
+            written = [
+                (ids, tree_map(lambda _: None, states), [_append(file, t) for t in leaves(states)])
+                for ids, states in pieces
+            ]
+            # An empty file cannot be mapped.
+            file.write(b"\0")
+            file.flush()
+            mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+        self._mappings.append(mapping)
+        return [
+            (ids, like(form, [_map(mapping, place) for place in places]))
+            for ids, form, places in written
+        ]
+
+    def evict(self) -> None:
+        """Remove the pages that were read from the process; a later read loads them again."""
+        for mapping in self._mappings if hasattr(mmap, "MADV_DONTNEED") else ():
+            mapping.madvise(mmap.MADV_DONTNEED)
+
+
+def _append(file: IO[bytes], tensor: Tensor) -> _Place:
+    file.write(bytes(-file.tell() % ALIGNMENT))
+    place = _Place(file.tell(), tensor.shape, tensor.dtype)
+    if tensor.numel():
+        file.write(tensor.view(-1).view(torch.uint8).numpy().data)
+    return place
+
+
+def _map(mapping: mmap.mmap, place: _Place) -> Tensor:
+    offset, shape, dtype = place
+    if shape.numel() == 0:
+        return torch.empty(shape, dtype=dtype)
+    return torch.frombuffer(mapping, dtype=dtype, count=shape.numel(), offset=offset).view(shape)

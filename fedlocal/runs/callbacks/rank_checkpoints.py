@@ -1,0 +1,37 @@
+"""The callback by which the ranks of a run agree on checkpoints and on stopping at a signal."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from fedlocal.runs.callbacks.base import Callback, Snapshot, stored_progress
+from fedlocal.runs.callbacks.checkpoints import StopAtSignal
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing
+from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.utils.run_layout import CHECKPOINT
+
+
+class RankCheckpoints(Callback):
+    """Replaces `Checkpoints` and `StopAtSignal` on every rank.
+
+    A checkpoint needs the states of all ranks, so a signal to any rank stops all of them after the
+    same round.
+    """
+
+    def __init__(
+        self,
+        trainer: RankTrainer,
+        folder: Path | None,
+        schedule: Checkpointing,
+        held: Sequence[int],
+    ) -> None:
+        """Save to the run's `folder`, which is None on all ranks but rank 0."""
+        self._trainer, self._folder, self._schedule, self._held = trainer, folder, schedule, held
+
+    def on_round(self, run: Snapshot) -> None:
+        """Save a checkpoint if one is due, and raise Interrupted if any rank had a signal."""
+        saves = self._folder is not None
+        own = self._held[0] if self._held else 0, saves, saves and self._schedule.due(run.round)
+        signal, saves, is_due = self._trainer.ranks.find_largest(own)
+        if is_due or (signal and saves):
+            self._trainer.save(stored_progress(run), self._folder and self._folder / CHECKPOINT)
+        StopAtSignal([signal] if signal else [], self._folder).on_round(run)

@@ -1,0 +1,131 @@
+"""Start or resume a run on several ranks, of which only rank 0 has the run's folder."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+import torch
+
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.progress import Progress, map_tables
+from fedlocal.rounds.ranks.group import from_first, gather_values
+from fedlocal.rounds.ranks.tables import distribute_states, list_stored
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
+from fedlocal.runs.checkpoints.checkpoint import copy_progress
+from fedlocal.runs.checkpoints.private_resume import as_resumed
+from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import ActiveRun
+from fedlocal.runtime.distributed import has_ranks, reduces_sums
+from fedlocal.runtime.rendezvous import find_ranks
+from fedlocal.utils.rank_error import RankError
+
+# Key in `RunState.extensions` for the ranks' numbers of threads, where they differ.
+THREADS = "threads of ranks"
+
+
+class _Start(NamedTuple):
+    """The message of rank 0.
+
+    progress: Its progress on the CPU, without client states; None lets each rank create the first
+    state. threads: Its number of threads. is_finished: Whether no round is left to run.
+    refusal: Why the run cannot start; "" if it can.
+    """
+
+    progress: Progress | None = None
+    threads: int = 1
+    is_finished: bool = False
+    refusal: str = ""
+
+
+@contextmanager
+def announce_refusal(sim: object) -> Iterator[None]:
+    """On rank 0, pass an error that precedes `lead_run` on to the ranks that wait for it."""
+    try:
+        yield
+    except Exception as error:
+        if has_ranks(sim):
+            with suppress(RankError):
+                from_first(_Start(refusal=str(error) or type(error).__name__))
+        raise
+
+
+def lead_run(
+    run: ActiveRun | None, callbacks: Sequence[Any], returns_results: bool, sends_state: bool = True
+) -> None:
+    """On rank 0, send the starting point to the other ranks, and make `run` this rank's part.
+
+    Args:
+        run: The run at its start or at its checkpoint; None if it is finished.
+        callbacks: The user's callbacks on this rank.
+        returns_results: See `RankTrainer`.
+        sends_state: False lets each rank create the state before the first round itself.
+    """
+    if run is None:
+        from_first(_Start(is_finished=True))
+        return
+    sent = None
+    if sends_state:
+        sent = map_tables(run.progress, lambda table: ClientTable.of(table.fresh, len(table)))
+        if run.trainer.settings.device.type != "cpu":
+            sent = copy_progress(sent, torch.device("cpu"))
+    from_first(_Start(sent, torch.get_num_threads()))
+    _join_ranks(run, callbacks, returns_results)
+
+
+def follow_run(
+    sim: Simulation, callbacks: Sequence[Any], returns_results: bool
+) -> ActiveRun | None:
+    """On any other rank, return its part of the run that rank 0 sends; None if that is finished.
+
+    Raises:
+        ValueError: Rank 0 cannot start the run.
+    """
+    start = from_first(_Start())
+    if start.refusal:
+        raise ValueError(f"rank 0 cannot start the run: {start.refusal}")
+    if start.is_finished:
+        return None
+    if (progress := start.progress) is None:
+        run = SlotTrainer(sim).begin()
+    else:
+        if not sim.start.is_cpu:
+            progress = copy_progress(progress, sim.start.device)
+        run = ActiveRun(SlotTrainer(as_resumed(sim, progress)), progress)
+    if run.progress.history:
+        torch.set_num_threads(start.threads)
+    _join_ranks(run, callbacks, returns_results)
+    return run
+
+
+def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool) -> None:
+    """Give a run the trainer of this rank, and this rank's client states."""
+    assert isinstance(run.trainer, SlotTrainer)
+    sim = run.trainer.sim
+    ranks = find_ranks(sim.start.device)
+    keeps_snapshots = any(gather_values(bool(snapshot_keepers(callbacks))))
+    run.trainer = trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
+    divides = reduces_sums(sim) and not keeps_snapshots
+
+    def distribute(table: ClientTable) -> ClientTable:
+        stored = from_first(list_stored(table))
+        return distribute_states(table, stored, ranks, divides, trainer.spill)
+
+    progress = _keep_threads(run.progress, ranks.rank, ranks.size)
+    if progress.best is not None and progress.best.state.round_index == progress.state.round_index:
+        # A copy of a progress has two tables for one, and all ranks must send equally many.
+        state = progress.best.state._replace(clients=progress.state.clients)
+        progress = progress._replace(best=progress.best._replace(state=state))
+    run.progress = map_tables(progress, distribute)
+
+
+def _keep_threads(progress: Progress, rank: int, size: int) -> Progress:
+    """Restore and record the ranks' numbers of threads where they differ from that of rank 0."""
+    others = dict(progress.state.extensions)
+    stored = others.pop(THREADS, ())
+    if len(stored) == size:
+        torch.set_num_threads(stored[rank])
+    counts = tuple(gather_values(torch.get_num_threads()))
+    extensions = others | ({THREADS: counts} if len({*counts}) > 1 else {})
+    return progress._replace(state=progress.state._replace(extensions=extensions or ()))

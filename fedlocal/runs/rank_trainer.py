@@ -1,0 +1,113 @@
+"""The trainer of one rank of a run with several processes."""
+
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import cast
+
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.evaluations.evaluated_model import have_own_rows
+from fedlocal.rounds.metrics import Row, model_metrics
+from fedlocal.rounds.plain_runs import without_ranks
+from fedlocal.rounds.population import InProcess
+from fedlocal.rounds.progress import Progress, map_tables
+from fedlocal.rounds.ranks.group import Ranks
+from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.ranks.state_file import StateFile
+from fedlocal.rounds.ranks.tables import PartialTable, collect_states
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.runtime_interface import Runner
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import Step
+from fedlocal.runtime.distributed import DistributedRunner, reduces_sums
+
+
+class RankTrainer(SlotTrainer):
+    """Computes the rounds together with the other ranks.
+
+    All ranks must call `step`, `evaluate`, `save` and `conclude` together. Results and models are
+    built by one process alone, from a complete table of client states.
+
+    Attributes:
+        ranks: The ranks.
+        keeps_snapshots: Whether a callback on any rank may read or keep the states of a round.
+        returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
+    """
+
+    def __init__(
+        self, sim: Simulation, ranks: Ranks, keeps_snapshots: bool, returns_results: bool
+    ) -> None:
+        super().__init__(sim)
+        self.ranks = ranks
+        self.keeps_snapshots, self.returns_results = keeps_snapshots, returns_results
+        self.spill = cast(InProcess, sim.population).spill
+        self._shared_runner: Runner | None = None
+
+    def step(self, progress: Progress, release: bool) -> Step:
+        return super().step(progress, not self.keeps_snapshots and release)
+
+    def evaluate(self, state: RunState) -> Row:
+        assert self.running is not None, "an evaluation follows a round"
+        return model_metrics(self.running, state)
+
+    def build_result(self, progress: Progress) -> Result:
+        return result_of(self._alone, progress)
+
+    def save(self, progress: Progress, folder: Path | None) -> None:
+        """Write the complete checkpoint on rank 0, which alone has a folder.
+
+        The states of the other ranks pass through a temporary file, a piece at a time.
+        """
+        file = StateFile(self.spill or (folder and folder.parent))
+        progress = _collect(progress, 0, file, stay_mapped=self.spill is not None)
+        if folder is not None:
+            save_checkpoint(folder, Checkpoint(self._identity, progress), file.evict)
+
+    def conclude(self, progress: Progress) -> Progress:
+        sim = self.sim
+        has_models = sim.has_personal or sim.strategy.companion is not None
+        if self.returns_results or has_models or have_own_rows(sim, progress.state):
+            target = None if self.returns_results else 0
+            progress = _collect(progress, target, StateFile(self.spill), stay_mapped=True)
+        # No process may end while another one still receives its states.
+        self.ranks.find_largest([0])
+        return progress
+
+    @property
+    def runner(self) -> Runner:
+        """See `SlotTrainer.runner`."""
+        return self._shared_runner or super().runner
+
+    def select_population(self, sim: Simulation) -> Simulation:
+        if not reduces_sums(sim):
+            return sim
+        self._shared_runner = runner = cast(DistributedRunner, sim.cohort)
+        divided = replace(without_ranks(sim), population=OnRanks(self.spill, ranks=self.ranks))
+        vars(divided).update(cohort=runner.inner, watch=sim.watch)
+        return divided
+
+    @cached_property
+    def _alone(self) -> Simulation:
+        return without_ranks(self.sim).with_runner_of(self.sim)
+
+    @cached_property
+    def _identity(self) -> Identity:
+        return self.identify()
+
+
+def _collect(
+    progress: Progress, target: int | None, file: StateFile, stay_mapped: bool
+) -> Progress:
+    """Return the progress with complete tables; see `collect_states`."""
+
+    def collect(table: ClientTable) -> ClientTable:
+        if not isinstance(table, PartialTable):
+            return table
+        return collect_states(table, target, file, stay_mapped)
+
+    return map_tables(progress, collect)

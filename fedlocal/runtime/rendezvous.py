@@ -1,0 +1,103 @@
+"""Connect the processes of a run, and find out which of them share a GPU."""
+
+import os
+import socket
+import sys
+from datetime import timedelta
+from threading import Timer
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from fedlocal.rounds.ranks.group import Ranks, gather_values
+from fedlocal.utils.device import MEMORY_SHARE, gpu_count
+from fedlocal.utils.launchers import ADDRESS, LOOPBACK, PORT, TASKS, count_ranks, get_rank
+
+TIMEOUT_SECONDS = 1800.0
+# Wait for the other tasks after which a task says what it waits for.
+NOTICE_SECONDS = 30.0
+# The process group that `connect` has made. A user's own group keeps its timeout.
+_OURS: list[Any] = []
+
+
+def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
+    """Connect to the other processes, once; a later call only sets the timeout of exchanges.
+
+    Raises:
+        ValueError: The tasks of srun or submitit have not found one another.
+    """
+    timeout = timedelta(seconds=timeout_seconds)
+    if dist.is_initialized():
+        if dist.group.WORLD in _OURS:
+            _OURS[0].set_timeout(timeout)
+        return
+    has_tasks = TASKS in os.environ
+    if has_tasks and count_ranks() == 1:
+        return
+    # Each type of device has its own library; NCCL starts at its first use.
+    has_nccl = torch.cuda.is_available() and dist.is_nccl_available()
+    backend = "cpu:gloo,cuda:nccl" if has_nccl else "gloo"
+    store = _meet_tasks(timeout) if has_tasks else _after_restart(timeout)
+    dist.init_process_group(backend, timeout=timeout, **store)
+    _OURS[:] = [dist.group.WORLD]
+
+
+def find_ranks(device: torch.device) -> Ranks:
+    """Return the connected processes, and take this process's share of its GPU's memory.
+
+    All processes must call this together.
+    """
+    cards = gather_values(_name_card(device))
+    os.environ[MEMORY_SHARE] = str(1 / cards.count(_name_card(device)))
+    # NCCL refuses two processes on one GPU.
+    direct = "nccl" in dist.get_backend() and len({*cards}) == len(cards)
+    via = device if direct and device.type == "cuda" else torch.device("cpu")
+    return Ranks(dist.get_rank(), len(cards), via)
+
+
+def _name_card(device: torch.device) -> str:
+    """Return a name of a device that is the same in all processes that use it.
+
+    An index is not: a scheduler may show each process another GPU as number 0.
+    """
+    known = gpu_count(device) and torch.get_device_module(device).get_device_properties(device)
+    return f"{socket.gethostname()} {getattr(known, 'uuid', device)}"
+
+
+def _meet_tasks(timeout: timedelta) -> dict[str, Any]:
+    """Return the rendezvous store of the tasks of srun or submitit, which rank 0 serves."""
+    host, port, rank, size = os.environ[ADDRESS], int(os.environ[PORT]), get_rank(), count_ranks()
+    waits = f"fedlocal: task {rank} of {size} waits for the other tasks at {host}:{port}"
+    notice = Timer(NOTICE_SECONDS, print, [waits], {"file": sys.stderr, "flush": True})
+    notice.start()
+    try:
+        # torch itself listens on all interfaces.
+        is_local = rank == 0 and host == LOOPBACK
+        listener = socket.create_server((host, port)).detach() if is_local else None
+        store = dist.TCPStore(host, port, size, rank == 0, timeout, master_listen_fd=listener)  # pyright: ignore
+    except (OSError, dist.DistError) as error:
+        raise ValueError(
+            f"task {rank} of {size} has not met the other tasks at {host}:{port}; all of them must"
+            f" run the same command, and {ADDRESS} and {PORT} choose another address"
+            f" ({str(error).strip().splitlines()[0]})"
+        ) from error
+    finally:
+        notice.cancel()
+    # The port may belong to another job.
+    own = dist.PrefixStore(os.environ[TASKS], store)  # pyright: ignore
+    return {"store": own, "rank": rank, "world_size": size}
+
+
+def _after_restart(timeout: timedelta) -> dict[str, Any]:
+    """Return a rendezvous store without the addresses of processes that torchrun has ended.
+
+    On one machine only: several need not count the same number of restarts.
+    """
+    restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    if restarts == "0" or os.environ.get("GROUP_WORLD_SIZE") != "1":
+        return {}
+    store, rank, size = next(dist.rendezvous("env://", timeout=timeout))  # pyright: ignore
+    store.set_timeout(timeout)
+    fresh = dist.PrefixStore(f"restart{restarts}", store)  # pyright: ignore
+    return {"store": fresh, "rank": rank, "world_size": size}

@@ -1,0 +1,83 @@
+"""Find the rank of a process that torchrun, Slurm's srun or submitit has started.
+
+torchrun's processes always belong to one run. The tasks of srun and submitit may as well be
+independent runs, so they get torchrun's environment variables only with `runtime=distributed`.
+"""
+
+import os
+import re
+from typing import NamedTuple
+from zlib import crc32
+
+RANK, SIZE, ADDRESS, PORT = "RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
+# Name of the group of tasks, whose rank 0 serves the rendezvous in place of torchrun's agent.
+TASKS = "FEDLOCAL_TASKS"
+LOOPBACK = "127.0.0.1"
+# Below the ports that Linux gives to outgoing connections.
+PORTS = range(20000, 32000)
+# Slurm numbers the batch script and the shell of salloc as steps from here on.
+SPECIAL_STEPS = 0xFFFFFFF0
+
+
+class Tasks(NamedTuple):
+    """The tasks of one srun or submitit job, as one of them sees them.
+
+    name: Equal in all tasks, and different for other groups. host: Address of rank 0.
+    """
+
+    name: str
+    rank: int
+    size: int
+    local_rank: int
+    host: str
+
+
+def get_rank() -> int:
+    """Return the index of this process among those of its run; only rank 0 writes files."""
+    return int(os.environ.get(RANK, "0"))
+
+
+def count_ranks() -> int:
+    """Return the number of processes of the run."""
+    return int(os.environ.get(SIZE, "1"))
+
+
+def find_tasks() -> Tasks | None:
+    """Return the tasks that this process is one of; None under torchrun or in a batch script."""
+    env = os.environ
+    if RANK in env:
+        return None
+    if env.get("SUBMITIT_EXECUTOR") == "local" and "SUBMITIT_LOCAL_GLOBALID" in env:
+        rank, size = int(env["SUBMITIT_LOCAL_GLOBALID"]), int(env["SUBMITIT_LOCAL_NTASKS"])
+        return Tasks(f"submitit {env['SUBMITIT_LOCAL_JOB_ID']}", rank, size, rank, LOOPBACK)
+    # A batch script also has SLURM_PROCID and SLURM_NTASKS, although it is a single process.
+    step = env.get("SLURM_STEP_ID", env.get("SLURM_STEPID", ""))
+    if "SLURM_PROCID" not in env or not step.isdecimal() or int(step) >= SPECIAL_STEPS:
+        return None
+    nodes = env.get("SLURM_STEP_NODELIST", env.get("SLURM_JOB_NODELIST", ""))
+    return Tasks(
+        name=f"slurm {env.get('SLURM_JOB_ID')}.{step} {env.get('SLURM_RESTART_COUNT', 0)}",
+        rank=int(env["SLURM_PROCID"]),
+        size=int(env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))),
+        local_rank=int(env.get("SLURM_LOCALID", "0")),
+        host=find_first_host(nodes) if re.search(r"[,\[]", nodes) else LOOPBACK,
+    )
+
+
+def join_tasks() -> None:
+    """Give a task of srun or submitit the variables of torchrun; leave other processes alone."""
+    if (tasks := find_tasks()) is None:
+        return
+    ranks = {RANK: tasks.rank, SIZE: tasks.size, "LOCAL_RANK": tasks.local_rank, TASKS: tasks.name}
+    os.environ.update({name: str(value) for name, value in ranks.items()})
+    os.environ.setdefault(ADDRESS, tasks.host)
+    os.environ.setdefault(PORT, str(PORTS[crc32(tasks.name.encode()) % len(PORTS)]))
+
+
+def find_first_host(nodes: str) -> str:
+    """Return the first host of a list in Slurm's notation.
+
+    >>> [*map(find_first_host, ["gpu[07-09,12],cpu3", "a,b", "r[1-2]n[3,5]"])]
+    ['gpu07', 'a', 'r1n3']
+    """
+    return re.sub(r"\[(\w+)[^\]]*\]", r"\1", nodes).partition(",")[0]
