@@ -96,6 +96,7 @@ nav:
       - debugging.md
   - GPUs and deployment:
       - gpu.md
+      - distributed.md
       - flower.md
       - deployment.md
       - site-keys.md
