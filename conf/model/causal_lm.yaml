@@ -10,3 +10,7 @@ lora:             # LoRA adapters; model.lora=null fine-tunes all parameters
   # architecture.
   targets: null
   dropout: 0.0
+# bfloat16 or float16 keeps the frozen base model in 16 bits; null keeps it in float32. Adapters and
+# messages stay in float32.
+frozen_dtype: null
+gradient_checkpointing: false   # true recomputes each layer in the backward pass, to save memory

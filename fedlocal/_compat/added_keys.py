@@ -73,6 +73,7 @@ PASSED_IF_REQUIRED = {
     "dataset/svhn": "normalize merge_test",
     "dataset/tiny_imagenet": "normalize",
     "dataset/tokens": "token_dtype",
+    "model/causal_lm": "frozen_dtype gradient_checkpointing",
     "model/cnn": "padding",
     "model/dropout_cnn": "variant",
     "model/lenet5": "projection",

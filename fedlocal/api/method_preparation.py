@@ -42,6 +42,7 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import pick_device
+from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.global_rng import seed_globals
 
 
@@ -140,7 +141,10 @@ def _create_model(
                 " must return a torch.nn.Module"
             )
     check_model(model)
-    placed = place_model(cast(nn.Module, model), device, dtype)
+    module = cast(nn.Module, model)
+    if device.type == "cpu":
+        check_model_fits(sum(one.nbytes for one in module.parameters()))
+    placed = place_model(module, device, dtype)
     freeze(placed, problem.options.frozen)
     placed.zero_grad()
     return placed

@@ -1,8 +1,10 @@
 """`fedlocal.simulate`: train one model over K clients in this process."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial, wraps
 from inspect import signature
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -14,6 +16,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.methods.method import Method
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.augment import Augment, NoAugment
+from fedlocal.objective.network.memory_options import apply_memory_options
 from fedlocal.objective.options import Buffers, ModelOptions
 from fedlocal.objective.precision import Precision
 from fedlocal.rounds.attacks import Attack
@@ -89,6 +92,8 @@ def simulate(
     stream: bool = False,
     public: Any = None,
     workers: int = 0,
+    frozen_dtype: torch.dtype | str | None = None,
+    gradient_checkpointing: bool = False,
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -96,7 +101,8 @@ def simulate(
 
     Args:
         model: The initial model, which is not modified. Local steps run it in train mode and
-            evaluations in eval mode. Parameters without `requires_grad` keep their values. With a
+            evaluations in eval mode. Parameters without `requires_grad` keep their values; the
+            run may share them with this model, so do not change them during the run. With a
             `Method`, it may be a function of the client's id that returns the client's model.
         clients: The training data. For each client, either a pair (x [n_i, ...], y [n_i, ...]) of
             tensors or numpy arrays, or a map-style Dataset of items (x, y). A prepared `Clients`
@@ -180,6 +186,10 @@ def simulate(
             `client.public`.
         workers: Number of processes that read streamed batches ahead; it changes no result. A
             `DataLoader` with a larger `num_workers` raises the number.
+        frozen_dtype: "bfloat16" or "float16" stores the frozen parameters in that dtype, and
+            converts each to the dtype of the trained parameters while it is used.
+        gradient_checkpointing: Whether the layers of a Transformers model recompute their
+            activations in the backward pass, which saves memory and gives the same gradients.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -198,10 +208,11 @@ def simulate(
     users_callbacks = check_callbacks(callbacks) + ([] if on_round is None else [OnRound(on_round)])
     options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
     steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
+    saving = _apply_to_models(model, frozen, frozen_dtype, gradient_checkpointing)
     with cudnn_mode(deterministic):
         sim = prepare_any(
             Problem(
-                *(model, clients, loss, test, options, validation, client_test),
+                *(saving, clients, loss, test, options, validation, client_test),
                 public=public,
                 stream=stream,
                 workers=workers,
@@ -224,6 +235,13 @@ def simulate(
                 ChangeCheck(Changes(sim, model, sim.objective.loss if loss is None else loss))
             )
         return run_to_result(sim, users_callbacks, checkpoint, resume, progress)
+
+
+def _apply_to_models(model: Any, *options: Any) -> Any:
+    """Return `apply_memory_options` of a model, or of each model that a function returns."""
+    if isinstance(model, FunctionType | partial):
+        return wraps(model)(lambda client: apply_memory_options(model(client), *options))
+    return apply_memory_options(model, *options)
 
 
 def _check_callback(on_round: Any) -> None:

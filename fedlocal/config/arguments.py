@@ -30,6 +30,8 @@ OF_EVERY_DATASET = {
     "stream": bool,
     "workers": int,
 }
+# Keys of the group model that apply to any model, unless its function takes them itself.
+OF_EVERY_MODEL = {"frozen_dtype": str | None, "gradient_checkpointing": bool}
 # Groups that may have several options in a run.
 OF_SEVERAL = ("metrics", "experiment")
 # Quotes and brackets, whose commas separate no values of a sweep.
@@ -114,12 +116,13 @@ def override_text(value: Any) -> str:
 
 
 def with_limit(arguments: Sequence[str]) -> list[str]:
-    """Let every dataset accept the keys `OF_EVERY_DATASET`, by adding them where given.
+    """Let every option accept `OF_EVERY_DATASET` or `OF_EVERY_MODEL`, by adding given keys.
 
     >>> with_limit(["dataset=mnist", "dataset.limit=1000"])
     ['dataset=mnist', '++dataset.limit=1000']
     """
     keys = tuple(f"dataset.{key}=" for key in OF_EVERY_DATASET)
+    keys += tuple(f"model.{key}=" for key in OF_EVERY_MODEL)
     return [f"++{one}" if one.startswith(keys) else one for one in arguments]
 
 

@@ -14,20 +14,23 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from fedlocal.config.arguments import OF_EVERY_MODEL
 from fedlocal.config.errors import instantiate_group, own_failure
 from fedlocal.config.image_format import image_format_of
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.config.initial_weights import check_source_run
 from fedlocal.config.target_lookup import locate
+from fedlocal.config.type_checks import takes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.tables.preparation import read_preparation
-from fedlocal.models.causal import CausalLM
+from fedlocal.models.causal import CausalLM, causal_lm
 from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import BinaryCrossEntropy
+from fedlocal.objective.network.memory_options import apply_memory_options
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.model_size import refusing_huge_models
 from fedlocal.utils.reading import parsing, regular_file
@@ -73,9 +76,7 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None =
             " model per client",
             cfg.model._target_,
         )
-    # A run copies its model, and without a GPU both stay in the host's memory.
-    copies = 1 if torch.accelerator.is_available() else 2
-    with torch.random.fork_rng(devices=[]), refusing_huge_models(copies):
+    with torch.random.fork_rng(devices=[]), refusing_huge_models():
         torch.manual_seed(cfg.seed)
         try:
             model = make(*given)
@@ -92,7 +93,18 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None =
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):
         _check_word_vectors(cfg, dataset)
-    return model
+    return apply_memory_options(model, cfg.model.frozen, **_select_memory_options(cfg))
+
+
+def _select_memory_options(cfg: DictConfig) -> dict[str, Any]:
+    """Return the settings of `OF_EVERY_MODEL` that the model's function does not get."""
+    group = cfg.model
+    given = [key for key in OF_EVERY_MODEL if key in group.keys()]
+    keys = {key for key in given if not takes("model", group, key)}
+    # Without adapters, only `model.frozen` says which parameters are frozen.
+    if locate("model", group._target_) is causal_lm and group.get("lora") is None:
+        keys |= {*given} & {"frozen_dtype"}
+    return {key: group[key] for key in keys}
 
 
 def takes_client_id(cfg: DictConfig) -> bool:
@@ -210,7 +222,7 @@ def model_maker(cfg: DictConfig) -> Callable[..., nn.Module]:
     # A deep copy keeps its parent, so the model's settings may refer to others, as ${lr} does.
     own = deepcopy(cfg.model)
     with open_dict(own):
-        for key in {*own} & {*RUN_KEYS}:
+        for key in {*own} & {*RUN_KEYS, *_select_memory_options(cfg)}:
             del own[key]
     return instantiate_group("model", own, _convert_="all")
 

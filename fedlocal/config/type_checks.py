@@ -13,7 +13,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import OF_EVERY_DATASET
+from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL
 from fedlocal.config.errors import suggestion
 from fedlocal.config.target_lookup import locate
 from fedlocal.objective.options import ModelOptions
@@ -104,6 +104,7 @@ def _settings(name: str, group: DictConfig) -> dict[str, Any]:
     if name == "model":
         # The group has options of the run in addition to the model's arguments.
         hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
+        hints |= {key: kind for key, kind in OF_EVERY_MODEL.items() if not takes(name, group, key)}
     if name == "dataset":
         hints |= {"validation_fraction": float}
         hints |= {

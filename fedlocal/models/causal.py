@@ -3,7 +3,7 @@
 import logging
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedlocal.objective.network.memory_options import enable_checkpointing
+from fedlocal.objective.network.model import cast
+from fedlocal.objective.network.upcasting import enable_upcasting, parse_frozen_dtype, upcasting
 from fedlocal.utils.checks import check_number, check_whole
 from fedlocal.utils.reading import parsing
 
@@ -43,8 +46,10 @@ def causal_lm(
     num_tokens: int,
     name: str,
     lora: Mapping[str, Any] | None = None,
+    frozen_dtype: str | torch.dtype | None = None,
+    gradient_checkpointing: bool = False,
 ) -> CausalLM:
-    """Return a pretrained model in float32 that predicts the next token at every position.
+    """Return a pretrained model that predicts the next token at every position, in float32.
 
     Args:
         input_shape: (T,), the tokens of an example.
@@ -54,6 +59,9 @@ def causal_lm(
         lora: `r`, `alpha` (None is 2 r), `targets` (names of layers, or "all-linear"; None uses
             peft's default for the architecture) and `dropout` of the adapters. None trains
             everything.
+        frozen_dtype: "bfloat16" or "float16" loads and keeps the frozen base model of the adapters
+            in that dtype; None keeps it in float32.
+        gradient_checkpointing: Whether the backward pass recomputes each layer's activations.
 
     Raises:
         ImportError: transformers or peft is missing.
@@ -62,11 +70,22 @@ def causal_lm(
     if not all(map(find_spec, ["transformers", *(["peft"] if lora is not None else [])])):
         raise ImportError("model=causal_lm needs packages: uv pip install 'fedlocal[language]'")
     settings = None if lora is None else _settings(lora)
+    if (storage := parse_frozen_dtype(frozen_dtype)) and settings is None:
+        log.warning("frozen_dtype has no effect with lora=None, which freezes no parameters")
+        storage = None
     with _quietly():
-        model = _loaded(str(name))
+        model = _loaded(str(name), storage or torch.float32)
+        if storage is not None:
+            enable_upcasting(model.requires_grad_(False), storage)
+            cast(model, torch.float32)
         _check_sizes(name, model, input_shape[0], num_tokens)
         _check_causal(name, model)
-        return CausalLM(model) if settings is None else CausalLM(_adapted(model, settings), True)
+        # peft would round the initial adapters to the dtype of their base layers.
+        with nullcontext() if storage is None else upcasting(storage, torch.float32):
+            model = model if settings is None else _adapted(model, settings)
+    if gradient_checkpointing:
+        enable_checkpointing(model)
+    return CausalLM(model, has_stored_base=settings is not None)
 
 
 def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
@@ -108,7 +127,7 @@ def _quietly() -> Iterator[None]:
             own.enable_progress_bar()
 
 
-def _loaded(name: str) -> Any:
+def _loaded(name: str, dtype: torch.dtype = torch.float32) -> Any:
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM
 
     folder = Path(name).expanduser()
@@ -127,7 +146,7 @@ def _loaded(name: str) -> Any:
     with parsing(Path(name), "a model of Transformers", advice):
         loaded: Any = AutoModelForCausalLM.from_pretrained(
             place,
-            dtype=torch.float32,
+            dtype=dtype,
             trust_remote_code=False,
             use_kernels=False,
             output_loading_info=True,

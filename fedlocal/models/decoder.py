@@ -130,6 +130,8 @@ class DecoderBlock(nn.Module):
         layers = self.norm1, self.project, self.out, self.norm2, self.up, self.down
         weights = [tensor for layer in layers for tensor in (layer.weight, layer.bias)]
         if self.checkpointing and torch.is_grad_enabled():
+            # The backward pass would not convert parameters that are stored in `frozen_dtype`.
+            weights = [tensor.to(tensor.dtype) for tensor in weights]
             return Recomputed.apply(partial(_block, self.heads), x, *weights)
         return _block(self.heads, x, *weights)
 

@@ -21,13 +21,14 @@ from fedlocal.objective.checks.default_loss import default_loss, loss_of_masks
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.gradient_check import check_gradient
 from fedlocal.objective.checks.layer_keywords import check_keywords
-from fedlocal.objective.checks.model_traits import Traits, inspect
+from fedlocal.objective.checks.model_traits import Traits, check_frozen_unchanged, inspect
 from fedlocal.objective.checks.rowwise_check import is_rowwise
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     NUM_TRIAL_EXAMPLES,
     draw_stand_ins,
     first_examples,
+    limit_probe,
     probe_inputs,
     spread_examples,
     trial_size,
@@ -46,13 +47,15 @@ from fedlocal.objective.loss_context import (
     loss_in_trials,
 )
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.objective.network.evaluation_state import isolate_evaluations
+from fedlocal.objective.network.evaluation_state import check_mode_switch, isolate_evaluations
+from fedlocal.objective.network.frozen import compute_checksums
 from fedlocal.objective.network.model import (
     as_dtype,
     check_model,
     check_parameter_dtype,
     check_parameters,
     freeze,
+    separate_parameters,
     set_train_mode,
     share_tensors,
     split_parameters,
@@ -63,9 +66,11 @@ from fedlocal.objective.network.model import (
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers, ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
+from fedlocal.slots.custom import find_custom
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.model_size import check_model_fits
+from fedlocal.vectors.lora import Adapter
 from fedlocal.vectors.trees import BufferSpec
 
 # Fewest copies of the trained parameters that a run holds; most runs hold 15 to 30.
@@ -106,19 +111,13 @@ def objective_of(
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
-    check_model(model)
-    dtype = as_dtype(dtype)
-    model = placed_model(model, device, dtype)
-    freeze(model, options.frozen)
-    check_parameters(model)
-    adapted = () if adapters is None else adapters.prepare(model)
+    model, adapted = _prepare_model(model, options, device, dtype, adapters)
+    checksums, count = compute_checksums(model), trial_size(steps.accumulate, model)
     shared, personal = split_parameters(model, options.personal)
     shared = replace(shared, adapters=adapted)
     named = dict(model.named_parameters())
     like = named[shared.names[0]]
     check_parameter_dtype(like.dtype)
-    if like.is_cpu:
-        check_model_fits((shared.size + personal.size) * like.element_size(), FEWEST_COPIES)
     with explain_full_device(clients.x.nbytes + clients.y.nbytes):
         x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
@@ -132,10 +131,10 @@ def objective_of(
         return trim_examples(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
 
     def tried(rows: IntArray) -> tuple[Tensor, Tensor]:
-        return examples(rows[: trial_size(steps.accumulate)])
+        return examples(rows[:count])
 
     steps.augment.check(examples(np.arange(1))[0])
-    few = np.arange(min(len(x), trial_size(steps.accumulate)))
+    few = np.arange(min(len(x), count))
     if placed is None:
         placed = default_loss(model, examples(few)[0], y)
         y = y[:, None] if placed is squared_error and y.dim() == 1 else y
@@ -147,11 +146,13 @@ def objective_of(
     with torch.no_grad():
         check_all_targets(criterion, first, y)
     traits, still = _tried(model, criterion, clients, batch_size, tried, options.buffers)
+    # A write may have happened in the first trial, and have had no effect in the later ones.
+    check_frozen_unchanged(model, checksums)
     _check_real(traits.changed, model)
     check_keywords(replace(first, model=model), options)
     # Random outputs count as depending on the batch.
     rowwise = not traits.random[1] and is_rowwise(
-        deep_copy(model).eval(), probe_inputs(clients, examples)
+        deep_copy(model).eval(), limit_probe(probe_inputs(clients, examples), model)
     )
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:
@@ -201,6 +202,28 @@ def objective_of(
             *start, torch.from_numpy(spread_examples(clients, len(few))).to(x.device)
         )
     return start if objective.in_context is None else _tried_in_context(start, *examples(few))
+
+
+def _prepare_model(
+    model: nn.Module,
+    options: ModelOptions,
+    device: torch.device,
+    dtype: torch.dtype | str | None,
+    adapters: Adapters | None,
+) -> tuple[nn.Module, tuple[Adapter, ...]]:
+    """Return the run's copy of a model and its adapters; see `separate_parameters`."""
+    check_model(model)
+    # A user's `prepare` may write to any parameter.
+    shared = () if adapters is not None and find_custom(adapters) else model.parameters()
+    model = placed_model(model, device, as_dtype(dtype), shared)
+    freeze(model, options.frozen)
+    check_parameters(model)
+    adapted = () if adapters is None else adapters.prepare(model)
+    trained = (one for one in model.parameters() if one.requires_grad and one.is_cpu)
+    check_model_fits(sum(one.nbytes for one in trained), FEWEST_COPIES)
+    model = separate_parameters(model)
+    check_mode_switch(model)
+    return model, adapted
 
 
 def _tried_in_context(start: BuiltObjective, inputs: Tensor, targets: Tensor) -> BuiltObjective:
@@ -260,7 +283,8 @@ def check_test(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "test") 
         ValueError: The model or the loss does not accept the test examples.
     """
     objective, loss = start.objective, start.objective.loss
-    model, count = deep_copy(objective.evaluated), trial_size(objective.accumulate)
+    model = deep_copy(objective.evaluated)
+    count = trial_size(objective.accumulate, model)
     first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])
     dry_run = DryRun(model, loss, *first)
     try:
@@ -305,7 +329,7 @@ def _check_smallest(
 ) -> None:
     """Raise ValueError, with the client's number, if its batch is too small for the model."""
     try:
-        DryRun(deepcopy(model), loss, *given).trial()
+        DryRun(deep_copy(model), loss, *given).trial()
     except ValueError as error:
         advice = (
             "; give every client more examples, or use a model and a loss that accept such small"

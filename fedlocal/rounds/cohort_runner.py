@@ -8,6 +8,7 @@ import numpy as np
 
 from fedlocal.objective import Objective, padding_is_exact
 from fedlocal.objective.gradients import Gradients
+from fedlocal.objective.network.memory_options import describe_memory_options
 from fedlocal.objective.steps.trimming import with_fixed_length
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.component_watch import WatchedClient, needs_watch
@@ -25,12 +26,14 @@ def build_runner(sim: "Simulation") -> Runner:
     if sim.start.is_cpu and sim.start.nbytes > LARGEST_BLOCK:
         _keep_large_blocks(sim)
     objective = _select_client_objective(sim)
+    # A trace would merge repeated computations, and so keep their results in memory.
+    saves_memory = describe_memory_options(objective.model)
     gradients = Gradients(
         objective.step,
         objective.gradient,
         objective.precision,
         pads=lambda: sim.pads,
-        alone=objective.alone or objective.too_long_to_trace,
+        alone=objective.alone or objective.too_long_to_trace or saves_memory,
         in_context=objective.in_context is not None,
         targets=objective.counted_targets,
     )

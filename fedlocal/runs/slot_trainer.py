@@ -19,6 +19,7 @@ from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, rest
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import consensus_model, result_of
+from fedlocal.runs.results.shared_model import own_frozen
 from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 
 
@@ -60,7 +61,7 @@ class SlotTrainer(Trainer):
         return identity_of(self.sim, saved)
 
     def build_model(self, progress: Progress) -> nn.Module:
-        return consensus_model(self.sim, progress.state)
+        return own_frozen(consensus_model(self.sim, progress.state))
 
     def evaluate(self, state: RunState) -> Row:
         return model_metrics(self.sim, state)

@@ -21,8 +21,8 @@ def check_model_fits(nbytes: int, copies: int = 1) -> None:
 
 
 @contextmanager
-def refusing_huge_models(copies: int = 1) -> Iterator[None]:
-    """Raise MemoryError once this many copies of the new parameters exceed the available memory.
+def refusing_huge_models() -> Iterator[None]:
+    """Raise MemoryError once the new parameters exceed the available memory.
 
     A layer registers a parameter before it writes to it, so the memory is not yet in use.
     """
@@ -34,10 +34,10 @@ def refusing_huge_models(copies: int = 1) -> Iterator[None]:
         if not parameter.is_cpu or nn.parameter.is_lazy(parameter):
             return
         alive[id(parameter)], total = parameter, total + parameter.nbytes
-        if copies * total > available:
+        if total > available:
             # Tied and replaced parameters have been counted more than once.
             total = sum(each.nbytes for each in alive.values())
-            _check(total, copies, available)
+            _check(total, 1, available)
 
     with register_module_parameter_registration_hook(count):
         yield

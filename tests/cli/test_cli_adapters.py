@@ -88,6 +88,43 @@ def test_flora_says_its_size_and_suits_plain_linear_layers(cli, here):
     assert loss_by_peft(here / "run/adapter") == pytest.approx(loss, abs=1e-6)
 
 
+def test_settings_that_save_memory_give_adapters_for_the_stored_base(cli, summary, here):
+    from transformers import AutoModelForCausalLM
+
+    rounded = AutoModelForCausalLM.from_pretrained("base").bfloat16().float()
+    rounded.save_pretrained("base")
+    given = *RUN, "model.frozen_dtype=bfloat16", "model.gradient_checkpointing=true"
+    found = summary(*given)
+    assert "is set to save memory" in found["executor"]
+    assert loss_by_peft(here / "run/adapter") == pytest.approx(found["test_loss"], abs=1e-6)
+    summary(*given, "rounds=1", name="resumed")
+    assert cli("resume=resumed", "rounds=3").code == 0
+    resumed = json.loads((here / "resumed/summary.json").read_text())
+    assert resumed["params_sha256"] == found["params_sha256"]
+
+
+def test_frozen_dtype_applies_to_the_patterns_of_any_model(summary, here):
+    from safetensors.torch import load_file
+
+    for model in (["model.frozen=[first_layers]"], [*RUN, "model.lora=null", "model.frozen=[*.h]"]):
+        summary(*model, "rounds=1", "model.frozen_dtype=bfloat16")
+        saved = load_file(here / "run/model.safetensors").values()
+        assert {tensor.dtype for tensor in saved} == {torch.bfloat16, torch.float32}
+
+
+@pytest.mark.parametrize("prefix", ["", "+"])
+def test_a_users_model_gets_the_settings_that_it_declares(cli, here, prefix):
+    (here / "mine.py").write_text(
+        "from torch import nn\n"
+        "def net(shape, outputs, frozen_dtype=None, gradient_checkpointing=False):\n"
+        "    print('got', frozen_dtype, gradient_checkpointing)\n"
+        "    return nn.Linear(shape[0], outputs)\n"
+    )
+    given = f"{prefix}model.frozen_dtype=int8", f"{prefix}model.gradient_checkpointing=2"
+    outcome = cli("model=own", "model._target_=mine.net", "rounds=1", *given)
+    assert outcome.code == 0 and "got int8 2" in outcome.out and "no effect" not in outcome.out
+
+
 def test_checkpoints_do_not_hold_the_base(summary, here):
     save("GPT2LMHeadModel", here / "base", n_positions=20_000, n_embd=32, n_layer=1, n_head=2)
     summary(*RUN, "strategy=flora")

@@ -60,7 +60,10 @@ def test_every_site_has_its_personalized_model(lab, strategy):
         fedlocal.predict(lab.model_at("north"), lab.table("west"), "south")
 
 
-def test_every_site_has_the_adapter(lab):
+@pytest.mark.parametrize(
+    "saving", ["", "model.frozen_dtype=bfloat16 model.gradient_checkpointing=true"]
+)
+def test_every_site_has_the_adapter(lab, saving):
     from transformers import GPT2Config, GPT2LMHeadModel
 
     base, size = lab.home / "base", {"n_positions": 32, "n_embd": 8, "n_layer": 1, "n_head": 1}
@@ -68,7 +71,7 @@ def test_every_site_has_the_adapter(lab):
     GPT2LMHeadModel(GPT2Config(vocab_size=vocabulary, **size)).save_pretrained(base)
     chats = write(lab.home / "chats.jsonl", [chat(f"{n}?", f"{n}!") for n in range(40)])
     lab.share_data(f"dataset=instructions dataset.path={chats} dataset.context=32 K=3")
-    lab.model = f"model=causal_lm model.name={base} model.lora.r=2"
+    lab.model = f"model=causal_lm model.name={base} model.lora.r=2 {saving}"
     lab.run("strategy=flora rounds=2")
     folders = lab.folder, lab.model_at("west")
     adapters = (load_file(one / "adapter/adapter_model.safetensors") for one in folders)

@@ -2,7 +2,7 @@
 
 import re
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
@@ -16,10 +16,13 @@ from fedlocal.data.arrays import short
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
+from fedlocal.objective.network.frozen import alias_parameters, find_frozen
 from fedlocal.objective.randomness.seeded_random import DrawingFunctions, seed_generators
 
 # torch's error message for an image whose number of channels does not match the layer.
 CHANNELS = re.compile(r"to have (\d+) channels, but got")
+# A dtype of 16 bits in torch's error messages.
+HALF = re.compile(r"BFloat16|Half")
 # Beginning of torch's warning that a loss broadcasts its output and target.
 BROADCAST = "Using a target size"
 # End of the error message for a model that modifies its parameters in place.
@@ -87,6 +90,8 @@ class DryRun:
                 "; batches need 2 examples or more: use a larger batch_size and clients with more"
                 " examples, or a model without batch normalization"
             )
+        if HALF.search(reason) and any(p.element_size() == 2 for p in self.model.parameters()):
+            return "; to compute in float32 with frozen parameters of 16 bits, set frozen_dtype"
         if not self.inputs.is_floating_point():
             low, high = int(self.inputs.min()), int(self.inputs.max())
             if "index out of range" in reason:
@@ -178,14 +183,22 @@ def _describe_shape_mismatch(output: Tensor, targets: Tensor) -> str:
     return f"the loss compares numbers element-wise, and {shapes} differ in shape; {advice}"
 
 
-def deep_copy(model: nn.Module, kept: Sequence[Tensor] = ()) -> nn.Module:
-    """Return a deep copy that shares the tensors `kept`.
+def deep_copy(
+    model: nn.Module, kept: Sequence[Tensor] = (), shared: Iterable[nn.Parameter] | None = None
+) -> nn.Module:
+    """Return a deep copy, by default without a copy of the frozen parameters' values.
+
+    Args:
+        model: The model.
+        kept: Tensors that the copy holds themselves.
+        shared: Parameters whose memory the copy shares; None for the frozen parameters.
 
     Raises:
         ValueError: The model cannot be copied.
     """
+    memo = alias_parameters(find_frozen(model).values() if shared is None else shared)
     try:
-        return deepcopy(model, {id(tensor): tensor for tensor in kept})
+        return deepcopy(model, memo | {id(tensor): tensor for tensor in kept})
     except (RuntimeError, TypeError) as error:
         name = _find_non_leaf_attribute(model)
         if name is None:

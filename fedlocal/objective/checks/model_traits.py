@@ -24,6 +24,7 @@ from fedlocal.objective.checks.dry_run import (
     explain_failure,
 )
 from fedlocal.objective.checks.varying_sums import varies_by_rounding
+from fedlocal.objective.network.frozen import compute_checksums, find_changed, find_frozen
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.random_ops import is_keyed
 from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
@@ -98,8 +99,9 @@ def _detect_traits(
     model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
 ) -> Traits:
     trained = DryRun(deep_copy(model), loss, inputs, targets)
-    before = _clone_tensors(trained.model)
+    before, checksums = _clone_tensors(trained.model), compute_checksums(trained.model)
     first = trained.trial()
+    check_frozen_unchanged(trained.model, checksums)
     _check_parameters_unchanged(trained.model, before)
     if not first.loss.requires_grad:
         raise ValueError(
@@ -164,7 +166,9 @@ def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
     """Call the model and the loss after restoring the initial buffers."""
     for name, buffer in dry_run.model.named_buffers():
         buffer.copy_(before[name])
-    return dry_run.trial()
+    output, loss, drawn = dry_run.trial()
+    # Their graph holds all activations.
+    return Trial(output.detach(), loss.detach(), drawn)
 
 
 def are_identical(a: Tensor, b: Tensor) -> bool:
@@ -223,9 +227,15 @@ def _find_graph_leaves(value: Tensor) -> list[Tensor]:
     return leaves
 
 
+def check_frozen_unchanged(model: nn.Module, checksums: dict[str, int]) -> None:
+    """Raise ValueError if a call of the model has changed a frozen parameter."""
+    if name := find_changed(model, checksums):
+        raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
+
+
 def _check_parameters_unchanged(model: nn.Module, before: dict[str, Tensor]) -> None:
     for name, parameter in model.named_parameters():
-        if not torch.equal(parameter.detach(), before[name]):
+        if name in before and not torch.equal(parameter.detach(), before[name]):
             raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
 
 
@@ -235,8 +245,9 @@ def _find_changed_buffers(model: nn.Module, before: dict[str, Tensor]) -> tuple[
 
 
 def _clone_tensors(model: nn.Module) -> dict[str, Tensor]:
-    every = dict(model.named_parameters()) | dict(model.named_buffers())
-    return {name: t.detach().clone() for name, t in every.items()}
+    """Return copies of the buffers and of the parameters that are not frozen."""
+    every, frozen = dict(model.named_parameters()) | dict(model.named_buffers()), find_frozen(model)
+    return {name: t.detach().clone() for name, t in every.items() if name not in frozen}
 
 
 def _global_states() -> dict[str, bytes]:

@@ -26,12 +26,12 @@ def is_rowwise(model: nn.Module, inputs: Tensor) -> bool:
     """Return whether outputs are independent of the batch, at randomly perturbed parameters.
 
     Args:
-        model: The model in eval mode; its parameters are changed.
+        model: The model in eval mode; its trained parameters are changed.
         inputs: Examples, [n, ...]; only the first 128 are used.
     """
     generator = torch.Generator().manual_seed(KEY)
     for p in model.parameters():
-        if p.is_floating_point():
+        if p.requires_grad:
             p += 0.1 * torch.randn(p.shape, generator=generator).to(p)
     few = inputs[:SMALL_BATCH]
     widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]

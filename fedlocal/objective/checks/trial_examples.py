@@ -4,10 +4,11 @@ from collections.abc import Callable
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.objective.checks.rowwise_check import WIDTHS
+from fedlocal.objective.network.memory_options import describe_memory_options
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.arrays import IntArray
 
@@ -27,9 +28,10 @@ def trim_examples(
     return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 
-def trial_size(accumulate: int) -> int:
-    """Return the batch size of a dry run; it is smaller if gradient accumulation saves memory."""
-    return NUM_TRIAL_EXAMPLES if accumulate == 1 else _FEWEST_TRIAL_EXAMPLES
+def trial_size(accumulate: int, model: nn.Module) -> int:
+    """Return the batch size of a dry run; it is smaller if the run is set to save memory."""
+    saves_memory = accumulate > 1 or describe_memory_options(model)
+    return _FEWEST_TRIAL_EXAMPLES if saves_memory else NUM_TRIAL_EXAMPLES
 
 
 def spread_examples(clients: Clients, count: int) -> IntArray:
@@ -51,6 +53,11 @@ def probe_inputs(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tens
     if not clients.here:
         return draw_stand_ins(*pool(np.zeros(max(WIDTHS), int)))[0]
     return pool(np.concatenate([clients.examples(k) for k in clients.here])[: max(WIDTHS)])[0]
+
+
+def limit_probe(inputs: Tensor, model: nn.Module) -> Tensor:
+    """Return only a small batch of the `probe_inputs` if the model is set to save memory."""
+    return inputs[:NUM_TRIAL_EXAMPLES] if describe_memory_options(model) else inputs
 
 
 def draw_stand_ins(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import KEY
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.network.frozen import WriteBarrier, find_frozen, share_frozen
 from fedlocal.objective.objective import Objective
 from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import Tree, leaves, tree_map
@@ -49,14 +50,8 @@ def isolate_evaluations(
         x: The initial shared parameters, [P].
         own: The initial personal parameters and buffers.
         inputs: Some examples in the format of `objective.x`, [B, ...].
-
-    Raises:
-        ValueError: The model's `eval()` changes a frozen parameter.
     """
-    if has_only_known_code(objective.evaluated):
-        return objective
-    _check_frozen_parameters(objective.evaluated)
-    if _is_stateless(objective, x, own, inputs):
+    if has_only_known_code(objective.evaluated) or _is_stateless(objective, x, own, inputs):
         return objective
     return CopyingObjective(
         **{each.name: getattr(objective, each.name) for each in fields(objective)}
@@ -111,18 +106,20 @@ def _evaluate_copy(objective: Objective, x: Tensor, own: LocalParts, *arguments:
 
 
 @torch.no_grad()
-def _check_frozen_parameters(model: nn.Module) -> None:
-    """Raise ValueError if `eval()` writes to a frozen parameter, which all evaluations share."""
-    if not _overrides_train(model) or all(one.requires_grad for one in model.parameters()):
+def check_mode_switch(model: nn.Module) -> None:
+    """Raise ValueError if `eval()` changes a frozen parameter, which all copies share."""
+    if not _overrides_train(model) or not (frozen := find_frozen(model)):
         return
-    trial = deepcopy(model)
-    with training_mode(trial):
-        frozen = {name: one for name, one in trial.named_parameters() if not one.requires_grad}
+    trial = share_frozen(model)
+    tried = find_frozen(trial)
+    with WriteBarrier(trial) as barrier:
+        trial.train()
         for parameter in (one for one in trial.parameters() if one.requires_grad):
             parameter += _PERTURBATION
-        before = {name: one.sum(dtype=torch.float32) for name, one in frozen.items()}
+        trial.eval()
     for name, parameter in frozen.items():
-        if not torch.allclose(parameter.sum(dtype=torch.float32), before[name], 0, 0, True):
+        is_replaced = tried[name].data_ptr() != parameter.data_ptr()
+        if name in barrier.changed or (is_replaced and not torch.equal(tried[name], parameter)):
             raise ValueError(
                 f"the model's eval() changes the frozen parameter {name}, so its scores would be"
                 " wrong; turn that off, as merge_weights=False does for the layers of loralib"

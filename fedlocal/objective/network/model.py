@@ -1,7 +1,7 @@
 """Copy a user's model to the device, and select its frozen and personalized parameters."""
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain
 from types import FunctionType
@@ -13,12 +13,22 @@ from torch import nn
 from fedlocal.data.arrays import short
 from fedlocal.objective.checks.dry_run import deep_copy
 from fedlocal.objective.layout import match_names
+from fedlocal.objective.network.frozen import (
+    alias_parameters,
+    count_frozen_bytes,
+    find_frozen,
+    split_into_blocks,
+)
 from fedlocal.objective.network.hub_kernels import without_hub_kernels
 from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
+from fedlocal.objective.network.upcasting import UpcastingForward, list_stored
 from fedlocal.objective.precision import DTYPES
 from fedlocal.utils.device import has_float64
 from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
 from fedlocal.vectors.trees import ParamSpec
+
+# Bytes of frozen parameters up to which a run has its own copy, which the caller cannot change.
+_COPIED_BYTES = 16 << 20
 
 
 def check_model(model: Any) -> None:
@@ -94,7 +104,8 @@ def check_parameters(model: nn.Module) -> None:
                 " keep real and imaginary part as [..., 2] and use torch.view_as_complex in forward"
             )
         # A frozen parameter may hold -inf, as attention masks do, but not NaN.
-        if bool(p.isnan().any()) or (p.requires_grad and not bool(p.isfinite().all())):
+        has_nan = any(bool(block.isnan().any()) for block in split_into_blocks(p))
+        if has_nan or (p.requires_grad and not bool(p.isfinite().all())):
             raise ValueError(
                 f"the parameter {name} holds NaN or inf before the first round; initialize it, or"
                 " load the weights of a run that did not diverge"
@@ -130,13 +141,20 @@ def check_parameter_dtype(dtype: torch.dtype) -> None:
         )
 
 
-def place_model(model: nn.Module, device: torch.device, dtype: torch.dtype | None) -> nn.Module:
+def place_model(
+    model: nn.Module,
+    device: torch.device,
+    dtype: torch.dtype | None,
+    shared: Iterable[nn.Parameter] = (),
+) -> nn.Module:
     """Return an uncompiled copy of the model on a device and in a dtype; see `cast`.
+
+    The copy shares the memory of those parameters `shared` that have this device and dtype.
 
     Raises:
         ValueError: A tensor is in float64, and the device has none.
     """
-    copied = cast(without_hub_kernels(unwrap_compiled(deep_copy(model))), dtype)
+    copied = cast(without_hub_kernels(unwrap_compiled(deep_copy(model, shared=shared))), dtype)
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(
@@ -145,17 +163,33 @@ def place_model(model: nn.Module, device: torch.device, dtype: torch.dtype | Non
     return copied.to(device)
 
 
+def separate_parameters(model: nn.Module) -> nn.Module:
+    """Return a copy that shares only frozen parameters, and only if they are large.
+
+    A parameter that is stored in 16 bits but no longer frozen gets the dtype of the trained ones.
+    """
+    shared = find_frozen(model).values() if count_frozen_bytes(model) > _COPIED_BYTES else ()
+    thawed = ((one, dtype) for one, dtype in list_stored(model) if one.requires_grad)
+    widened = {id(one): nn.Parameter(one.detach().to(dtype)) for one, dtype in thawed}
+    return deepcopy(model, alias_parameters(shared) | widened)
+
+
 def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
     """Cast a model's floating-point tensors to a dtype, and complex tensors to its precision.
 
-    `model.to(dtype)` would drop the imaginary parts.
+    Parameters that are stored in `frozen_dtype` stay in it. `model.to(dtype)` would cast them, and
+    drop the imaginary parts.
     """
     if dtype is None:
         return model
-    if not any(tensor.is_complex() for tensor in chain(model.parameters(), model.buffers())):
+    stored = {id(parameter) for parameter, _ in list_stored(model)}
+    tensors = [one for one in chain(model.parameters(), model.buffers()) if id(one) not in stored]
+    if not stored and not any(tensor.is_complex() for tensor in tensors):
         return model.to(dtype)
 
-    for tensor in chain(model.parameters(), model.buffers()):
+    for wrapper in UpcastingForward.find_all(model):
+        wrapper.dtype = dtype
+    for tensor in tensors:
         if tensor.is_complex():
             tensor.data = tensor.data.to(dtype.to_complex())
         elif tensor.is_floating_point():

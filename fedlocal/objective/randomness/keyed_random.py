@@ -5,17 +5,30 @@ and the others are functions of (key, number of the call, element), so that a ru
 in every runtime, for any grouping of clients, and after a resume.
 """
 
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from copy import copy
 from functools import cache
 from types import FunctionType
-from typing import Any
+from typing import Any, Self
 
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.randomness.random_ops import COMPOSED, DRAWS
 from fedlocal.objective.randomness.random_stream import Stream, TrimmedStream
-from fedlocal.objective.randomness.seeded_random import refuse_generator
+from fedlocal.objective.randomness.seeded_random import refuse_generator, repeating_draws
+
+
+class _ActiveModes(threading.local):
+    """The `Keyed` modes that a thread has entered."""
+
+    def __init__(self) -> None:
+        self.stack: list[Keyed] = []
+
+
+_active = _ActiveModes()
 
 
 class Keyed(TorchFunctionMode):
@@ -31,6 +44,20 @@ class Keyed(TorchFunctionMode):
         super().__init__()
         self._stream = Stream(key) if trimmed is None else TrimmedStream(key, *trimmed)
 
+    def __enter__(self) -> Self:
+        _active.stack.append(self)
+        return super().__enter__()
+
+    def __exit__(self, *error: Any) -> None:
+        _active.stack.pop()
+        super().__exit__(*error)
+
+    def fork(self) -> Self:
+        """Return a mode that will draw the numbers that this mode draws next."""
+        forked = copy(self)
+        forked._stream = copy(self._stream)
+        return forked
+
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
@@ -45,6 +72,18 @@ class Keyed(TorchFunctionMode):
         if given.pop("generator", None) is not None:
             refuse_generator(function)
         return draw(self._stream, *args, **given)
+
+
+def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
+    """Return a function whose context repeats the keyed random numbers from this point on."""
+    start = _active.stack[-1].fork() if _active.stack else None
+
+    @contextmanager
+    def replay() -> Iterator[None]:
+        with repeating_draws(), nullcontext() if start is None else start.fork():
+            yield
+
+    return replay
 
 
 @cache

@@ -5,6 +5,7 @@ Generators belong to the process, so such a model trains one client at a time an
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from threading import RLock
 from typing import Any
 
@@ -16,6 +17,7 @@ from fedlocal.utils.torch_private import OperationMode
 
 # The generators are global, so only one thread at a time may seed and use them.
 _LOCK = RLock()
+_IS_REPEATING = ContextVar("is_repeating", default=False)
 
 
 @contextmanager
@@ -35,6 +37,16 @@ def seed_generators(key: Tensor) -> Iterator[None]:
         finally:
             for device, state in before.items():
                 _set_rng_state(device, state)
+
+
+@contextmanager
+def repeating_draws() -> Iterator[None]:
+    """Declare that the draws in this context repeat those of the forward pass, keyed or not."""
+    token = _IS_REPEATING.set(True)
+    try:
+        yield
+    finally:
+        _IS_REPEATING.reset(token)
 
 
 def _get_rng_state(device: torch.device) -> Tensor:
@@ -87,7 +99,7 @@ class DrawingOperations(OperationMode):
     It sees the backward pass too, where activation checkpointing draws and restores the generators.
 
     Attributes:
-        found: Whether any operation has drawn random numbers.
+        found: Whether any operation has drawn random numbers, outside of `repeating_draws`.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -100,7 +112,7 @@ class DrawingOperations(OperationMode):
     ) -> Any:
         """Call the operation, and record whether it draws random numbers."""
         outcome, draws = _call_and_detect_draws(self._device, operation, args, kwargs or {})
-        self.found |= draws
+        self.found |= draws and not _IS_REPEATING.get()
         return outcome
 
 

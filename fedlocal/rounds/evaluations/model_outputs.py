@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from math import nan
@@ -16,6 +15,7 @@ from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import has_only_known_code
+from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.objective.precision import comparable
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree, leaves
@@ -99,7 +99,7 @@ def _channels_last(
     objective: Objective, x: Tensor, parts: LocalParts, cores: int, batches: Sequence[Tensor]
 ) -> list[Tensor]:
     """Compute the outputs of each batch of images, with the channels last."""
-    copies = [replace(objective, evaluated=deepcopy(objective.evaluated)) for _ in range(cores)]
+    copies = [replace(objective, evaluated=share_frozen(objective.evaluated)) for _ in range(cores)]
     laid_out: dict[int, Tensor] = {}
 
     def compute(core: int) -> None:

@@ -16,6 +16,8 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
 from fedlocal.data.windows.scan_cache import cached
+from fedlocal.objective.network.frozen import split_into_blocks
+from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
@@ -31,8 +33,8 @@ _SCANNED = "scanned:"
 
 def params_sha256(params: Tensor) -> str:
     """Return the digest of a parameter vector, in little-endian bytes of its own dtype."""
-    values = _as_numpy(params.detach().cpu())
-    return hashlib.sha256(values.astype(values.dtype.newbyteorder("<")).tobytes()).hexdigest()
+    blocks = (_as_numpy(block.cpu()) for block in split_into_blocks(params.detach()))
+    return _sha256(one.astype(one.dtype.newbyteorder("<")).tobytes() for one in blocks)
 
 
 def _as_numpy(values: Tensor) -> NDArray[Any]:
@@ -220,6 +222,7 @@ def run_digest(sim: Simulation, version: str = __version__) -> str:
         *map(describe_loss, leaves(sim.own)),
         *filter(None, [sim.objective.private]),
         *[f"accumulate={parts}" for parts in [sim.objective.accumulate] if parts > 1],
+        *["frozen_dtype"] * bool(UpcastingForward.find_all(sim.objective.model)),
     )
     return hashlib.sha256(repr(agreed).encode()).hexdigest()
 

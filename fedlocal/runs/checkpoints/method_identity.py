@@ -10,6 +10,7 @@ from torch import Tensor
 from fedlocal.data.lazy.examples import Request, map_arrays
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.methods.sources import Source, TensorSource
+from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.runs.checkpoints.fingerprint import (
     Identity,
     describe_loss,
@@ -52,6 +53,7 @@ def describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
     model = sim.create_model(0) if sim.model is None else sim.model
     tensors = model.state_dict(keep_vars=True)
     frozen = [name for name, one in model.named_parameters() if not one.requires_grad]
+    frozen += ["frozen_dtype"] * bool(UpcastingForward.find_all(model))
     settings = {
         "clients": len(sim.clients),
         "dtype": sim.like.dtype,

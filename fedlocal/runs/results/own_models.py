@@ -1,7 +1,6 @@
 """Personalized and fine-tuned client models, which a result computes on demand."""
 
 from collections.abc import Iterator
-from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
@@ -13,6 +12,7 @@ from fedlocal.objective import BuiltObjective, Layout, check_test
 from fedlocal.objective.class_means import NAME as CLASS_MEANS
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import training_mode
+from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.rounds.evaluations.client_scores import fine_tuned
 from fedlocal.rounds.evaluations.evaluated_model import companion_models
 from fedlocal.rounds.evaluations.scoring import Examples
@@ -109,8 +109,13 @@ def adapt_model(
 
 
 def fill_model(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Return a copy of a model with these shared parameters [P], and the other parts if given."""
-    return fill_model_in_place(deepcopy(model), layout, x, parts)
+    """Return a `copy_for_filling` with these shared parameters [P], and other parts if given."""
+    return fill_model_in_place(copy_for_filling(model, layout), layout, x, parts)
+
+
+def copy_for_filling(model: nn.Module, layout: Layout) -> nn.Module:
+    """Return a copy of a model that shares the frozen parameters outside of the layout."""
+    return share_frozen(model, {name for spec in layout for name in spec.names})
 
 
 def fill_model_in_place(

@@ -30,6 +30,7 @@ from fedlocal.runs.results.save_warnings import (
     warn_of_other_broadcast,
     warn_of_replaced_parts,
 )
+from fedlocal.runs.results.shared_model import SharedModel, own_frozen, unshare_model
 from fedlocal.runs.results.summary_metrics import (
     find_declared_directions,
     format_last_metrics,
@@ -60,7 +61,8 @@ class Result:
             None where it is not defined.
         model: The trained global model in eval mode, or the mean model if the clients' models
             differ. Its personal parameters and personal buffers have their initial values;
-            `client_model` returns the trained values.
+            `client_model` returns the trained values. Its frozen parameters are copied when it is
+            first read.
         params: The shared parameters as a flat vector, [P].
         client_params: Each client's parameters after the last synchronization, [K, P]. In an
             asynchronous run, the model that each client would receive next.
@@ -118,13 +120,14 @@ class Result:
     def __getstate__(self) -> dict[str, Any]:
         """Omit the simulation when pickling: its functions and examples may not transfer."""
         whole = {"client_params": self.client_params, "server_state": self.server_state}
-        return self.__dict__ | whole | {"sim": None}
+        return self.__dict__ | whole | {"model": self.model, "sim": None}
 
     @property
     def _models(self) -> TrainedModels:
         """A view of the models. It copies no tensor, and is not cached, so pickles omit it."""
+        model = vars(self)["model"]
         return TrainedModels(
-            model=self.model,
+            model=model.module if isinstance(model, SharedModel) else model,
             layout=self.layout,
             params=self.params,
             rows=vars(self)["client_params"],
@@ -137,6 +140,12 @@ class Result:
             sim=self.sim,
             history=self.history,
         )
+
+    def _check_models(self) -> TrainedModels:
+        """Return `_models`, after a check that their frozen parameters are those of the run."""
+        if isinstance(model := vars(self)["model"], SharedModel):
+            model.check()
+        return self._models
 
     @property
     def has_personal(self) -> bool:
@@ -169,7 +178,8 @@ class Result:
         count = len(self._models.rows)
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
-        return fill_model(self.model, self.layout, *self._models.parts_of(int(client)))
+        models = self._check_models()
+        return own_frozen(fill_model(models.model, self.layout, *models.parts_of(int(client))))
 
     def adapted_model(
         self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
@@ -197,8 +207,8 @@ class Result:
                 " pickling or copying, or call fedlocal.simulate(result.model, [(x, y)],"
                 " strategies.local_sgd(lr, steps), 1)"
             )
-        model = self.model if client is None else self.client_model(client)
-        return adapt_model(model, self.sim, (x, y), steps, lr, self._models.end)
+        model = self._check_models().model if client is None else self.client_model(client)
+        return own_frozen(adapt_model(model, self.sim, (x, y), steps, lr, self._models.end))
 
     def personal_tensors(self) -> dict[str, Tensor]:
         """Return the clients' personal parameters and buffers by name, each [K, ...].
@@ -238,7 +248,7 @@ class Result:
         """Write models, `ledger.npz`, and `clients.csv` where clients were evaluated."""
         for result, suffix in ((self, ""), (self.best, ".best")):
             if result is not None:
-                save_models(result._models, folder, suffix)
+                save_models(result._check_models(), folder, suffix)
         save_tables(self.ledger, self.client_scores, folder)
         warn_of_earlier_scores(self.history)
         if self.companion is not None and self._models.keeps_parts:
@@ -261,7 +271,7 @@ class Result:
             ValueError: The model is not a peft or Transformers model, and does not contain exactly
                 one such model.
         """
-        return export_pretrained(self._models, Path(folder))
+        return export_pretrained(self._check_models(), Path(folder))
 
     def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
         """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.
@@ -275,7 +285,7 @@ class Result:
             ValueError: The folder holds a run of the `fedlocal` command.
         """
         folder = Path(folder)
-        clear_run_folder(folder, self.model)
+        clear_run_folder(folder, self._models.model)
         self.save_files(folder)
         save_metrics(self.history, self.summary(), settings, folder)
         return folder
@@ -321,5 +331,6 @@ def averaged_buffers(result: Result) -> Tree:
 
 
 # Inside the class body, the dataclass would treat these descriptors as defaults of the fields.
+Result.model = LazyAttribute("model", unshare_model)  # type: ignore[assignment]
 Result.client_params = LazyAttribute("client_params", all_rows)  # type: ignore[assignment]
 Result.server_state = LazyAttribute("server_state", unshared)  # type: ignore[assignment]

@@ -1,12 +1,12 @@
 """Construction of a run's result from its state."""
 
-from copy import deepcopy
 from typing import Any
 
 from torch import Tensor, nn
 
 from fedlocal.objective.class_means import without_class_means
 from fedlocal.objective.network.evaluation_state import training_mode
+from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
 from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
@@ -17,6 +17,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.own_models import strip_simulation
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.shared_model import SharedModel
 from fedlocal.runs.results.sites import client_sites
 from fedlocal.runs.results.trained_models import Separate
 from fedlocal.vectors.lazy_rows import LazyRows
@@ -35,7 +36,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
     models, params = lazy_client_models(sim, state), consensus(sim, state)
     return Result(
         history=history,
-        model=consensus_model(sim, state),
+        model=SharedModel(consensus_model(sim, state)),  # type: ignore[arg-type]
         params=params,
         client_params=models,  # type: ignore[arg-type]
         server_state=state.server,
@@ -67,8 +68,8 @@ def _ledger(sim: Simulation, progress: Progress) -> Ledger:
 
 
 def copy_initial_model(sim: Simulation) -> nn.Module:
-    """Return a copy of the user's model in eval mode, with its initial values."""
-    model = deepcopy(sim.objective.evaluated)
+    """Return the initial model in eval mode, as a copy that shares the run's frozen parameters."""
+    model = share_frozen(sim.objective.evaluated)
     if sim.hooks.exchanges is not None:
         model = without_class_means(model)
     for name in sim.objective.spec.held:
@@ -77,7 +78,7 @@ def copy_initial_model(sim: Simulation) -> nn.Module:
 
 
 def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
-    """Return the evaluated model as a module in eval mode."""
+    """Return the evaluated model as a module in eval mode; see `copy_initial_model`."""
     model = copy_initial_model(sim)
     with training_mode(model):
         if sim.hooks.exchanges is None:

@@ -1,7 +1,6 @@
 """Assemble each client's model from the final states of a run."""
 
 from collections.abc import Iterator
-from copy import deepcopy
 from dataclasses import dataclass
 from typing import Literal
 
@@ -15,7 +14,12 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.population import local_parts
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.own_models import fill_model_in_place, own_models, zip_parts_with_specs
+from fedlocal.runs.results.own_models import (
+    copy_for_filling,
+    fill_model_in_place,
+    own_models,
+    zip_parts_with_specs,
+)
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
@@ -101,7 +105,7 @@ class TrainedModels:
         """Yield one module loaded with each client's model in turn, if they `are_local`."""
         if not self.are_local:
             return
-        model = deepcopy(self.model)
+        model = copy_for_filling(self.model, self.layout)
         for client in range(len(self.clients)):
             yield fill_model_in_place(model, self.layout, *self.parts_of(client))
 

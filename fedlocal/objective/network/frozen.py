@@ -1,0 +1,111 @@
+"""Copy a model without copying its frozen parameters, and detect changes of these parameters."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.utils.torch_private import OperationMode, writes
+
+# Largest number of elements that a check reads at once, which bounds its temporary tensors.
+_BLOCK = 1 << 20
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def find_frozen(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the frozen parameters that copies of a model can share, by name."""
+    return {n: p for n, p in model.named_parameters() if not p.requires_grad and _can_share(p)}
+
+
+def count_frozen_bytes(model: nn.Module) -> int:
+    """Return the size of the parameters of `find_frozen`."""
+    return sum(parameter.nbytes for parameter in find_frozen(model).values())
+
+
+def alias_parameters(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
+    """Return a memo with which `deepcopy` creates new parameters on the memory of these ones.
+
+    Freezing, casting or moving a new parameter leaves the original as it is; writing does not.
+    """
+    return {id(p): nn.Parameter(p.data, p.requires_grad) for p in parameters if _can_share(p)}
+
+
+def share_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
+    """Return a deep copy that shares the memory of the frozen parameters, except `written`."""
+    shared = (one for name, one in find_frozen(model).items() if name not in written)
+    return deepcopy(model, alias_parameters(shared))
+
+
+def _can_share(parameter: nn.Parameter) -> bool:
+    # A subclass, such as a quantized parameter, has attributes that only its own copy keeps.
+    is_subclass = nn.Parameter in type(parameter).__mro__[1:]
+    is_dense = parameter.layout == torch.strided and not parameter.is_quantized
+    return is_dense and not is_subclass and not parameter.is_inference()
+
+
+def split_into_blocks(tensor: Tensor) -> tuple[Tensor, ...]:
+    """Return views of some rows each, which together are the tensor."""
+    if tensor.numel() <= _BLOCK:
+        return (tensor,)
+    return tensor.split(max(1, _BLOCK * len(tensor) // tensor.numel()))
+
+
+def compute_checksums(model: nn.Module) -> dict[str, int]:
+    """Return a sum over the bits of each frozen parameter, by name."""
+    return {name: _sum_bits(parameter.detach()) for name, parameter in find_frozen(model).items()}
+
+
+def find_changed(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
+    """Return the name of a frozen parameter that no longer has its checksum; None if all do."""
+    now = compute_checksums(model)
+    return next((name for name in checksums if now.get(name) != checksums[name]), None)
+
+
+def _sum_bits(tensor: Tensor) -> int:
+    values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    total = torch.zeros((), dtype=torch.int64, device=tensor.device)
+    for block in split_into_blocks(values.view(_INTEGERS[values.element_size()])):
+        total += block.sum()
+    return int(total)
+
+
+class WriteBarrier(OperationMode):
+    """A mode that redirects each write to a frozen parameter to a temporary copy.
+
+    Attributes:
+        changed: Names of the parameters that the writes would have changed.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self._spans = {name: _find_span(one) for name, one in find_frozen(model).items()}
+        self.changed: list[str] = []
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        """Call the operation, on a copy of its target if that is part of a frozen parameter."""
+        given = kwargs or {}
+        target = given.get("out", args[0] if args else None) if writes(operation) else None
+        if (name := next(self._find_owners(target), None)) is None:
+            return operation(*args, **given)
+        assert target is not None
+        copy = target.clone()
+        if "out" in given:
+            operation(*args, **given | {"out": copy})
+        else:
+            operation(copy, *args[1:], **given)
+        if not torch.equal(copy, target):
+            self.changed.append(name)
+        return target
+
+    def _find_owners(self, target: Any) -> Iterator[str]:
+        if isinstance(target, Tensor) and target.layout == torch.strided:
+            yield from (name for name, span in self._spans.items() if target.data_ptr() in span)
+
+
+def _find_span(tensor: Tensor) -> range:
+    """Return the addresses of a tensor's elements."""
+    return range(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes)

@@ -1,0 +1,92 @@
+"""Apply the settings `frozen_dtype` and `gradient_checkpointing` to a model."""
+
+import logging
+from collections.abc import Sequence
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import nn
+
+from fedlocal.objective.checks.dry_run import deep_copy
+from fedlocal.objective.network.frozen import alias_parameters, find_frozen
+from fedlocal.objective.network.model import check_model, freeze
+from fedlocal.objective.network.recomputation import (
+    RecomputingForward,
+    disable_caches,
+    enable_recomputation,
+)
+from fedlocal.objective.network.uncompiled import unwrap_compiled
+from fedlocal.objective.network.upcasting import (
+    UpcastingForward,
+    enable_upcasting,
+    parse_frozen_dtype,
+)
+
+log = logging.getLogger(__name__)
+
+
+def apply_memory_options(
+    model: nn.Module,
+    frozen: Sequence[str],
+    frozen_dtype: Any = None,
+    gradient_checkpointing: bool = False,
+) -> nn.Module:
+    """Return a model with these settings; it may share tensors with the given, unchanged model.
+
+    Args:
+        model: The model.
+        frozen: Patterns of parameters to freeze, in addition to those without `requires_grad`.
+        frozen_dtype: The dtype in which frozen parameters are stored, or its name.
+        gradient_checkpointing: Whether the layers of Transformers models are recomputed.
+
+    Raises:
+        ValueError: A setting or the model is invalid.
+    """
+    storage = parse_frozen_dtype(frozen_dtype)
+    if not isinstance(gradient_checkpointing, bool):
+        raise ValueError(
+            f"gradient_checkpointing must be True or False, got {gradient_checkpointing!r}"
+        )
+    if storage is None and not gradient_checkpointing:
+        return model
+    check_model(model)
+    model = unwrap_compiled(deep_copy(model, shared=model.parameters()))
+    if gradient_checkpointing:
+        enable_checkpointing(model)
+        disable_caches(model)
+    if storage is None:
+        return model
+    freeze(model, frozen)
+    return _store_frozen(model, storage)
+
+
+def describe_memory_options(model: nn.Module) -> str:
+    """Return which of the settings acts on a model, as a clause; "" for neither."""
+    if RecomputingForward.find_all(model):
+        return "gradient_checkpointing is set to save memory"
+    return "frozen_dtype is set to save memory" if UpcastingForward.find_all(model) else ""
+
+
+def enable_checkpointing(model: nn.Module) -> None:
+    """Turn on gradient checkpointing in place, or warn that the model has no layers for it."""
+    if not enable_recomputation(model):
+        log.warning(
+            "gradient_checkpointing has no effect: the model has no layers of Transformers that"
+            " support it; model=gpt has model.checkpointing=true, and accumulate= saves memory"
+            " with any model"
+        )
+
+
+def _store_frozen(model: nn.Module, storage: torch.dtype) -> nn.Module:
+    frozen = [one for one in find_frozen(model).values() if one.is_floating_point()]
+    if not frozen:
+        log.warning(
+            "frozen_dtype has no effect: the model has no frozen parameters; name some in"
+            " model.frozen (frozen= in simulate), or use LoRA adapters"
+        )
+        return model
+    stored = {id(one): nn.Parameter(one.detach().to(storage), False) for one in frozen}
+    model = deepcopy(model, alias_parameters(model.parameters()) | stored)
+    enable_upcasting(model, storage)
+    return model

@@ -1,0 +1,189 @@
+"""Compute in the run's dtype with frozen parameters that are stored in 16 bits.
+
+Each use of such a parameter converts it, so the model computes what its float32 version with the
+same values would. The checks before a run therefore keep their tolerances, and any layer works.
+"""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import reduce
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+
+from fedlocal.objective.network.forward_wrapper import ForwardWrapper
+
+# Elements of a matrix that are converted at once. A CPU's allocator reuses blocks of this size, and
+# a GPU needs larger products to be busy.
+_BLOCK_ON_CPU = 1 << 21
+_BLOCK_ON_GPU = 1 << 25
+# Functions that read a tensor's attributes or some of its elements, and so need no converted copy.
+_SELECTING = {
+    "__get__", "__set__", "__getitem__", "__hash__", "__len__", "data_ptr", "dim", "is_contiguous",
+    "is_floating_point", "numel", "requires_grad_", "size", "stride",
+}  # fmt: skip
+_thread = threading.local()
+
+
+def parse_frozen_dtype(value: Any) -> torch.dtype | None:
+    """Return the dtype of 16 bits that a setting names; None for None and for float32.
+
+    Raises:
+        ValueError: The value names another dtype, or none.
+
+    >>> parse_frozen_dtype("bfloat16"), parse_frozen_dtype("float32")
+    (torch.bfloat16, None)
+    """
+    found = getattr(torch, value, value) if isinstance(value, str) else value
+    if found not in (None, torch.bfloat16, torch.float16, torch.float32):
+        raise ValueError(
+            f"frozen_dtype must be bfloat16, float16, float32 or null (None), got {value!r}"
+        )
+    return None if found is torch.float32 else found
+
+
+class UpcastingForward(ForwardWrapper):
+    """The `forward` of a module that contains stored parameters.
+
+    Attributes:
+        storage: The dtype of the stored parameters.
+        dtype: The dtype to which they are converted.
+    """
+
+    def __init__(self, module: nn.Module, storage: torch.dtype) -> None:
+        super().__init__(module)
+        self.storage, self.dtype = storage, torch.float32
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the module's `forward` with converted parameters."""
+        with upcasting(self.storage, self.dtype):
+            return self.__wrapped__(*args, **kwargs)
+
+
+def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
+    """Let a model convert its frozen parameters of this dtype to that of its trained parameters.
+
+    Every module that contains such a parameter is wrapped, since users call submodules too.
+    """
+    trained = (one.dtype for one in model.parameters() if one.requires_grad)
+    dtype = next(trained, torch.float32)
+    for module in model.modules():
+        if any(one.dtype == storage and not one.requires_grad for one in module.parameters()):
+            if (wrapper := UpcastingForward.find(module)) is None:
+                # A layer that is recomputed in the backward pass must convert them again.
+                (wrapper := UpcastingForward(module, storage)).install(innermost=True)
+            wrapper.storage, wrapper.dtype = storage, dtype
+
+
+def list_stored(model: nn.Module) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
+    """Yield each parameter that the model converts, with the dtype to which it is converted."""
+    for wrapper in UpcastingForward.find_all(model):
+        own = wrapper.module.parameters(recurse=False)
+        yield from ((one, wrapper.dtype) for one in own if one.dtype == wrapper.storage)
+
+
+@contextmanager
+def upcasting(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None]:
+    """Let parameters of the dtype `storage` act as parameters of `dtype` in this thread."""
+    before = getattr(_thread, "dtypes", None)
+    if before == (storage, dtype):
+        yield
+        return
+    try:
+        _thread.dtypes = storage, dtype
+        with _Upcasting(storage, dtype):
+            yield
+    finally:
+        _thread.dtypes = before
+
+
+class _Upcasting(TorchFunctionMode):
+    """Converts the stored parameters among the arguments of torch's functions."""
+
+    def __init__(self, storage: torch.dtype, dtype: torch.dtype) -> None:
+        super().__init__()
+        self._storage, self._dtype = storage, dtype
+
+    def __torch_function__(
+        self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        given = kwargs or {}
+        if not self._has_stored(args) and not self._has_stored([*given.values()]):
+            return function(*args, **given)
+        if getattr(function, "__self__", None) is Tensor.dtype:
+            return self._dtype
+        if _only_selects(function, given):
+            result = function(*args, **given)
+            is_part = isinstance(result, Tensor) and result.dtype == self._storage
+            return result.to(self._dtype) if is_part else result
+        if function is F.linear and not given and self._is_frozen_matrix(args[1]):
+            return self._apply_linear(*args)
+        if function is torch.addmm and not given and self._is_frozen_matrix(args[2]):
+            # The layers of GPT-2.
+            return self._apply_linear(args[1], args[2].T, args[0])
+        converted = {key: self._convert(value) for key, value in given.items()}
+        return function(*self._convert(args), **converted)
+
+    def _has_stored(self, value: Any) -> bool:
+        if type(value) in (list, tuple):
+            return any(map(self._has_stored, value))
+        return isinstance(value, nn.Parameter) and value.dtype == self._storage
+
+    def _is_frozen_matrix(self, value: Any) -> bool:
+        return self._has_stored(value) and value.dim() == 2 and not value.requires_grad
+
+    def _convert(self, value: Any) -> Any:
+        if type(value) in (list, tuple):
+            return type(value)(map(self._convert, value))
+        return value.to(self._dtype) if self._has_stored(value) else value
+
+    def _apply_linear(self, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+        device = x.device.type
+        if torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == weight.dtype:
+            return F.linear(x, weight, self._convert(bias))
+        rows = max(1, (_BLOCK_ON_CPU if x.is_cpu else _BLOCK_ON_GPU) // max(1, weight.shape[1]))
+        output: Tensor = _BlockwiseLinear.apply(self._convert(x), lambda: weight.split(rows))
+        return output if bias is None else output + bias.to(output.dtype)
+
+
+def _only_selects(function: Any, kwargs: dict[str, Any]) -> bool:
+    if function is F.embedding:
+        return kwargs.get("max_norm") is None
+    return getattr(function, "__name__", "") in _SELECTING
+
+
+class _BlockwiseLinear(torch.autograd.Function):
+    """The product of an input with a transposed constant matrix, given as blocks of its rows.
+
+    Both passes convert one block at a time. Autograd would keep the converted matrices of all
+    layers for the backward pass.
+    """
+
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(x: Tensor, get_blocks: Callable[[], tuple[Tensor, ...]]) -> Tensor:
+        blocks = get_blocks()
+        sizes, first = [*map(len, blocks)], F.linear(x, blocks[0].to(x.dtype))
+        if len(blocks) == 1:
+            return first
+        # Concatenation would hold a language model's logits twice.
+        output = first.new_empty((*first.shape[:-1], sum(sizes)))
+        for index, (part, block) in enumerate(zip(output.split(sizes, -1), blocks, strict=True)):
+            part.copy_(F.linear(x, block.to(x.dtype)) if index else first)
+        return output
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+        ctx.get_blocks = inputs[1]
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        blocks = ctx.get_blocks()
+        parts = gradients[0].split([len(block) for block in blocks], -1)
+        products = (part @ block.to(part.dtype) for part, block in zip(parts, blocks, strict=True))
+        return reduce(torch.add, products), None

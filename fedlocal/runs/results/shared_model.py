@@ -1,0 +1,69 @@
+"""Give users models with their own frozen parameters, only when they ask for a model.
+
+A run shares its frozen parameters with the model that it was given. Users change a trained model in
+place, for example by merging its adapters, and that must reach no other model.
+"""
+
+import logging
+from copy import deepcopy
+
+from torch import nn
+
+from fedlocal.objective.network.frozen import (
+    compute_checksums,
+    count_frozen_bytes,
+    find_changed,
+    find_frozen,
+    share_frozen,
+)
+from fedlocal.utils.device import device_memory
+from fedlocal.utils.memory import free_memory
+
+log = logging.getLogger(__name__)
+
+
+class SharedModel:
+    """A result's model while it still shares the frozen parameters of the run.
+
+    Attributes:
+        module: The model; it must not be written to.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self._checksums = compute_checksums(module)
+
+    def check(self) -> None:
+        """Raise RuntimeError if a frozen parameter has changed since the run."""
+        if name := find_changed(self.module, self._checksums):
+            raise RuntimeError(
+                f"the frozen parameter {name}, which this result shares with the initial model, has"
+                " changed since the run; read result.model before you change the initial model, or"
+                " give simulate a copy.deepcopy of it"
+            )
+
+
+def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
+    """Return the value of `Result.model`."""
+    if not isinstance(model, SharedModel):
+        return model
+    model.check()
+    return own_frozen(model.module)
+
+
+def own_frozen(model: nn.Module) -> nn.Module:
+    """Return a model like this one with frozen parameters of its own, if the memory allows."""
+    if not (frozen := find_frozen(model)):
+        return model
+    device, nbytes = next(iter(frozen.values())).device, count_frozen_bytes(model)
+    # The copy must leave as much again for the model's use.
+    free = free_memory() if device.type == "cpu" else device_memory(device) - nbytes
+    if 2 * nbytes <= free:
+        return deepcopy(model)
+    log.warning(
+        "the memory is too small for another %.3g GB of frozen parameters, so this model shares"
+        " them with the run's other models; a change in place, such as peft's merge_and_unload(),"
+        " changes all of these models",
+        nbytes / 1e9,
+    )
+    return share_frozen(model)
