@@ -25,6 +25,7 @@ from fedlocal.objective.checks.dry_run import (
 )
 from fedlocal.objective.checks.varying_sums import varies_by_rounding
 from fedlocal.objective.network.frozen import compute_checksums, find_changed, find_frozen
+from fedlocal.objective.network.upcasting import list_computing_dtypes
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.random_ops import is_keyed
 from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
@@ -152,7 +153,7 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
         (first.output.detach(), first.loss.detach()),
         lambda: tuple(one.detach() for one in _repeat_trial(dry_run, before)[:2]),
         lambda: _repeat_trial(other, before),
-        [one.dtype for one in dry_run.model.parameters()],
+        list_computing_dtypes(dry_run.model),
     ):
         raise ValueError(
             "two calls of the model and the loss on the same batch give different outcomes with"

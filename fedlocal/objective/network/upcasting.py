@@ -86,6 +86,18 @@ def list_stored(model: nn.Module) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
         yield from ((one, wrapper.dtype) for one in own if one.dtype == wrapper.storage)
 
 
+def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
+    """Return the dtype in which the model computes with each parameter.
+
+    >>> layer = nn.Linear(1, 1).bfloat16().requires_grad_(False)
+    >>> enable_upcasting(layer, torch.bfloat16)
+    >>> list_computing_dtypes(layer)
+    [torch.float32, torch.float32]
+    """
+    converted = {id(parameter): dtype for parameter, dtype in list_stored(model)}
+    return [converted.get(id(one), one.dtype) for one in model.parameters()]
+
+
 @contextmanager
 def upcasting(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None]:
     """Let parameters of the dtype `storage` act as parameters of `dtype` in this thread."""
