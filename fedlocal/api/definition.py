@@ -40,6 +40,8 @@ class Problem:
     Attributes:
         learnt: What was learned earlier from the clients' examples, apart from preprocessing.
         set_aside: See `fedlocal.rounds.privacy.leakage.learnt_by_choice`.
+        copies_frozen: Whether the caller may change the model later. The run then copies its frozen
+            parameters, unless they are stored in a `frozen_dtype` or the copy does not fit.
     """
 
     model: nn.Module | Callable[[int], nn.Module]
@@ -54,6 +56,7 @@ class Problem:
     public: Any = None
     stream: bool = False
     workers: int = 0
+    copies_frozen: bool = False
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid number of workers."""

@@ -101,8 +101,7 @@ def simulate(
 
     Args:
         model: The initial model, which is not modified. Local steps run it in train mode and
-            evaluations in eval mode. Parameters without `requires_grad` keep their values; the
-            run may share them with this model, so do not change them during the run. With a
+            evaluations in eval mode. Parameters without `requires_grad` keep their values. With a
             `Method`, it may be a function of the client's id that returns the client's model.
         clients: The training data. For each client, either a pair (x [n_i, ...], y [n_i, ...]) of
             tensors or numpy arrays, or a map-style Dataset of items (x, y). A prepared `Clients`
@@ -187,7 +186,9 @@ def simulate(
         workers: Number of processes that read streamed batches ahead; it changes no result. A
             `DataLoader` with a larger `num_workers` raises the number.
         frozen_dtype: "bfloat16" or "float16" stores the frozen parameters in that dtype, and
-            converts each to the dtype of the trained parameters while it is used.
+            converts each to the dtype of the trained parameters while it is used. With any
+            value, also "float32", the run shares large frozen parameters with `model` instead of
+            copying them once, so do not change them while you use the run or its result.
         gradient_checkpointing: Whether the layers of a Transformers model recompute their
             activations in the backward pass, which saves memory and gives the same gradients.
 
@@ -216,6 +217,7 @@ def simulate(
                 public=public,
                 stream=stream,
                 workers=workers,
+                copies_frozen=frozen_dtype is None,
             ),
             Algorithm(
                 *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),

@@ -48,7 +48,7 @@ from fedlocal.objective.loss_context import (
 )
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.evaluation_state import check_mode_switch, isolate_evaluations
-from fedlocal.objective.network.frozen import compute_checksums
+from fedlocal.objective.network.frozen import compute_checksums, unshare_frozen
 from fedlocal.objective.network.model import (
     as_dtype,
     check_model,
@@ -63,6 +63,7 @@ from fedlocal.objective.network.model import (
 from fedlocal.objective.network.model import (
     place_model as placed_model,
 )
+from fedlocal.objective.network.upcasting import list_stored
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers, ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
@@ -102,16 +103,20 @@ def objective_of(
     dtype: torch.dtype | str | None,
     exchanged: ClassMeans | None = None,
     adapters: Adapters | None = None,
+    copies_frozen: bool = False,
 ) -> BuiltObjective:
     """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
 
     If `loss` is None, it is chosen from the targets: see `default_loss`. If clients exchange class
-    prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal.
+    prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal. See
+    `Problem` for `copies_frozen`.
 
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
-    model, adapted = _prepare_model(model, options, device, dtype, adapters)
+    given, (model, adapted) = model, _prepare_model(model, options, device, dtype, adapters)
+    if copies_frozen and not any(True for _ in list_stored(model)):
+        unshare_frozen(model, given)
     checksums, count = compute_checksums(model), trial_size(steps.accumulate, model)
     shared, personal = split_parameters(model, options.personal)
     shared = replace(shared, adapters=adapted)

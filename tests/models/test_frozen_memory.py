@@ -96,7 +96,7 @@ def get_dtypes(model, is_trained):
 def test_trials_clients_and_evaluations_read_the_callers_frozen_tensors(tmp_path):
     model, addresses = make_network(), set()
     model[1][0].register_forward_pre_hook(lambda layer, _: addresses.add(layer.weight.data_ptr()))
-    result = train(model, frozen=["0"], personal=["2.bias"])
+    result = train(model, frozen=["0"], personal=["2.bias"], frozen_dtype="float32")
     result.save(tmp_path)
     assert addresses == {model[1][0].weight.data_ptr()}
     assert isinstance(vars(result)["model"], shared_model.SharedModel)
@@ -140,10 +140,10 @@ def test_a_client_model_does_not_overwrite_a_global_model_that_was_frozen_later(
 
 def test_a_result_notices_that_the_initial_model_has_changed(tmp_path, monkeypatch):
     model = make_network()
-    shared, read = train(model), train(model)
-    state = copy_state(read.model)
+    shared, read = (train(model, frozen_dtype="float32") for _ in "ab")
+    default, state = train(model), copy_state(read.model)
     monkeypatch.setattr(placement, "_COPIED_BYTES", 1 << 20)
-    small = train(model)
+    small = train(model, frozen_dtype="float32")
     model[1][0].weight.data[-1, -1] += 1
     for use in (
         lambda: shared.model,
@@ -156,10 +156,11 @@ def test_a_result_notices_that_the_initial_model_has_changed(tmp_path, monkeypat
             use()
     assert_state(read.model, state)
     assert_state(small.model, state)
+    assert_state(default.model, state)
 
 
 def test_a_model_whose_copy_does_not_fit_shares_with_a_warning(monkeypatch, caplog):
-    monkeypatch.setattr(shared_model, "free_memory", lambda: 0)
+    monkeypatch.setattr(frozen, "free_memory", lambda: 0)
     model = make_network()
     assert train(model).model[1][0].weight.data_ptr() == model[1][0].weight.data_ptr()
     assert "so this model shares them" in caplog.text

@@ -7,6 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedlocal.utils.device import device_memory
+from fedlocal.utils.memory import free_memory
 from fedlocal.utils.torch_private import OperationMode, writes
 
 # Largest number of elements that a check reads at once, which bounds its temporary tensors.
@@ -36,6 +38,25 @@ def share_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
     """Return a deep copy that shares the memory of the frozen parameters, except `written`."""
     shared = (one for name, one in find_frozen(model).items() if name not in written)
     return deepcopy(model, alias_parameters(shared))
+
+
+def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
+    """Give a model its own copy of the frozen parameters that it shares, if `can_copy` them."""
+    addresses = {one.data_ptr() for one in original.parameters() if _can_share(one)}
+    shared = [one for one in find_frozen(model).values() if one.data_ptr() in addresses]
+    for parameter in shared if can_copy(shared) else ():
+        parameter.data = parameter.data.clone()
+
+
+def can_copy(parameters: Collection[Tensor]) -> bool:
+    """Return whether a copy of parameters would leave as much memory again for their use."""
+    nbytes, device = (
+        sum(one.nbytes for one in parameters),
+        next((p.device for p in parameters), None),
+    )
+    if device is None:
+        return True
+    return 2 * nbytes <= (free_memory() if device.type == "cpu" else device_memory(device) - nbytes)
 
 
 def _can_share(parameter: nn.Parameter) -> bool:

@@ -1,7 +1,7 @@
 """Give users models with their own frozen parameters, only when they ask for a model.
 
-A run shares its frozen parameters with the model that it was given. Users change a trained model in
-place, for example by merging its adapters, and that must reach no other model.
+A run may share its frozen parameters with the model that it was given. Users change a trained model
+in place, for example by merging its adapters, and that must reach no other model.
 """
 
 import logging
@@ -10,14 +10,13 @@ from copy import deepcopy
 from torch import nn
 
 from fedlocal.objective.network.frozen import (
+    can_copy,
     compute_checksums,
     count_frozen_bytes,
     find_changed,
     find_frozen,
     share_frozen,
 )
-from fedlocal.utils.device import device_memory
-from fedlocal.utils.memory import free_memory
 
 log = logging.getLogger(__name__)
 
@@ -55,15 +54,12 @@ def own_frozen(model: nn.Module) -> nn.Module:
     """Return a model like this one with frozen parameters of its own, if the memory allows."""
     if not (frozen := find_frozen(model)):
         return model
-    device, nbytes = next(iter(frozen.values())).device, count_frozen_bytes(model)
-    # The copy must leave as much again for the model's use.
-    free = free_memory() if device.type == "cpu" else device_memory(device) - nbytes
-    if 2 * nbytes <= free:
+    if can_copy(frozen.values()):
         return deepcopy(model)
     log.warning(
         "the memory is too small for another %.3g GB of frozen parameters, so this model shares"
         " them with the run's other models; a change in place, such as peft's merge_and_unload(),"
         " changes all of these models",
-        nbytes / 1e9,
+        count_frozen_bytes(model) / 1e9,
     )
     return share_frozen(model)
