@@ -28,6 +28,8 @@ from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, PARTITION, SUMMARY
 from fedlocal.utils.source_code import identify_code
 
+_REPAIR = "; checkpoint.strict=false accepts replaced files, but no added or removed ones"
+
 
 def resume_job(folder: Path, job: Job, origin: Origin, unread: Collection[str]) -> ActiveRun | None:
     """Return the job's run at its start or at its checkpoint; None if it is finished.
@@ -70,13 +72,8 @@ class _JobRules(ResumeRules):
     unread: Collection[str]
 
     @property
-    def accepts_other_data(self) -> bool:
-        # A streamed run may meet a damaged file late, which then has to be replaced.
-        return self._is_streamed and not self.job.checkpoint.strict
-
-    @property
-    def _is_streamed(self) -> bool:
-        return isinstance(self.job.simulation.clients.x, StreamedInputs)
+    def accepts_repairs(self) -> bool:
+        return not self.job.checkpoint.strict
 
     def build_error(self, reason: str) -> ConfigError:
         return ConfigError(f"{self.folder}: {reason}")
@@ -87,10 +84,11 @@ class _JobRules(ResumeRules):
             reader = f", or fedlocal {saved.version} read it differently"
             if self.job.preparation is not None:
                 reader += f" (now {'; '.join(self.job.preparation.lines()[:2])})"
+        is_streamed = isinstance(self.job.simulation.clients.x, StreamedInputs)
         return ConfigError(
             f"{self.folder} holds another run: settings and code are the same, and {difference}"
             f" differ; an input file has changed{reader}. Restore that file, or run in another"
-            " folder" + "; after a repair, set checkpoint.strict=false" * self._is_streamed
+            " folder" + _REPAIR * is_streamed
         )
 
     def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:

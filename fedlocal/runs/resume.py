@@ -35,8 +35,8 @@ class ResumeRules(ABC):
     folder: Path
 
     @property
-    def accepts_other_data(self) -> bool:
-        """Whether changed data only warn."""
+    def accepts_repairs(self) -> bool:
+        """Whether replaced files only warn in a streamed run, which may find damage late."""
         return False
 
     @abstractmethod
@@ -114,8 +114,12 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
 def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> str:
     """Refuse the checkpoint of another run; return the notice of an upgrade, or ""."""
     now = trainer.identify(saved.identity)
-    if rules.accepts_other_data and now.data != saved.identity.data:
-        log.warning("%s is resumed with changed data", rules.folder)
+    if (
+        rules.accepts_repairs
+        and now.data != saved.identity.data
+        and now.has_same_split(saved.identity)
+    ):
+        log.warning("%s is resumed with changed inputs", rules.folder)
         now = now._replace(data=saved.identity.data)
     if difference := saved.identity.difference(now):
         raise rules.explain_difference(difference, saved.identity)

@@ -37,6 +37,7 @@ GUARDED = {
     "fedlocal/flower/deploy/watchdog.py": "fedlocal-deploy supernode is refused",
     "fedlocal/data/lazy/prefetch.py": "hasattr",
     "fedlocal/data/windows/token_stream.py": "hasattr",
+    "fedlocal/rounds/ranks/state_file.py": "hasattr",
     "fedlocal/tracking/mlflow.py": "hasattr",
     "fedlocal/utils/folder_lock.py": "ImportError",
     "fedlocal/utils/memory.py": "ImportError, and the test for glibc",

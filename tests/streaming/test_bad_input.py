@@ -50,6 +50,7 @@ def test_an_error_in_a_worker_has_the_users_frames():
     with pytest.raises(ZeroDivisionError) as raised:
         simulate(FEDAVG, [Damaged(lambda x, y: 1 / 0)], stream=True, workers=1)
     assert raised.traceback[-1].name == "<lambda>"
+    assert raised.value.__notes__[0] == "while reading example 1 of client 0"
 
 
 def test_invalid_settings():

@@ -80,13 +80,22 @@ def test_a_users_dataset_resumes_with_other_workers(cli, summary, here):
     assert "would change the resumed run" in cli("resume=run", "dataset.stream=false").refused
 
 
-def test_a_resume_notices_a_replaced_file(cli, summary, here):
-    summary(*FOLDER, "dataset.stream=true")
+@pytest.mark.parametrize(
+    "run",
+    [FOLDER, [*OWN, "dataset._target_=mine.load", "strategy=mine.Mine"]],
+    ids=["folder", "own"],
+)
+def test_a_resume_accepts_a_replaced_file_if_asked_and_never_a_removed_one(cli, summary, here, run):
+    summary(*run, "dataset.stream=true")
     write_images(here / "larger", size=(40, 40))
-    (here / "larger/dog/3.jpg").replace(here / "images/dog/3.jpg")
-    assert "after a repair, set checkpoint.strict=false" in cli("resume=run", "rounds=4").refused
+    (here / "larger/cat/2.jpg").replace(here / "images/cat/2.jpg")
+    assert "checkpoint.strict=false accepts replaced files" in cli("resume=run", "rounds=4").refused
     outcome = cli("resume=run", "rounds=4", "checkpoint.strict=false")
-    assert outcome.code == 0 and "is resumed with changed data" in outcome.out + outcome.err
+    assert outcome.code == 0 and "is resumed with changed inputs" in outcome.out + outcome.err
+    (here / "images/cat/2.jpg").unlink()
+    assert (
+        "no added or removed ones" in cli("resume=run", "rounds=6", "checkpoint.strict=false").err
+    )
 
 
 def test_a_report_averages_runs_with_different_workers(cli, here):
@@ -108,6 +117,7 @@ def test_settings_without_effect_and_invalid_ones(cli):
     assert "dataset.stream has no effect on digits" in outcome.out + outcome.err
     outcome = cli(*FOLDER, "dataset.workers=2")
     assert "dataset.workers has no effect without dataset.stream=true" in outcome.out + outcome.err
+    assert "did you mean workers?" in cli(*RUN, "dataset.num_workers=2").refused
     assert "dataset.stream must be true or false" in cli(*RUN, "dataset.stream=3").refused
     assert (
         "workers must be a whole number >= 0" in cli(*FOLDER, STREAM[0], "dataset.workers=-1").err
@@ -119,6 +129,13 @@ def test_a_damaged_file_is_named_when_it_is_read(cli, here):
     (here / "many/cat/1.jpg").write_bytes(b"no image")
     outcome = cli(*FOLDER, *STREAM, "dataset.path=many", "dataset.test_fraction=0")
     assert outcome.code == 2 and "cat/1.jpg" in outcome.err and "Traceback" not in outcome.err
+
+
+def test_a_truncated_file_of_a_users_image_folder_is_named(cli, here):
+    file = here / "images/dog/1.jpg"
+    file.write_bytes(file.read_bytes()[:-30])
+    outcome = cli(*OWN, "dataset._target_=mine.load", *STREAM)
+    assert outcome.code == 2 and "cannot read images/dog/1.jpg: image file is trunc" in outcome.err
 
 
 def test_images_that_will_not_fit_name_the_key(cli):

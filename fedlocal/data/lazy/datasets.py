@@ -4,16 +4,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
+from torch.utils.data import ConcatDataset, Dataset, TensorDataset
 
 from fedlocal.data.arrays import as_inputs, as_targets
 from fedlocal.data.examples import pair, read_example
-from fedlocal.data.hf_columns import column_of, columns_of, is_hugging_face
+from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.examples import LazySet, open_set
 from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.listings import digest_files, find_file, join_labels
 from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
 from fedlocal.utils.reading import FileRefused
 
@@ -37,20 +37,19 @@ def stream_sets(sets: Mapping[str, Any], workers: int) -> tuple[StreamedInputs, 
     opened = [_Items(name, given) for name, given in sets.items()]
     name = opened[0].name if len(opened) == 1 else f"{opened[0].name} to {opened[-1].name}"
     source = LazySet(name, ConcatDataset(opened), _collate)
-    stream = ExampleStream(source, workers, _join_labels([*sets.values()], {}))
+    files = (one.find_file(row) for one in opened if one.find_file(0) for row in range(len(one)))
+    labels = join_labels([*sets.values()], {})
+    stream = ExampleStream(source, workers, labels, digest_files(filter(None, files)))
     return StreamedInputs.of(stream), stream.targets, [*map(len, opened)]
 
 
 class _Item(NamedTuple):
-    """What a user's set has returned for an index."""
+    """What a user's set has returned for an index, and its name in messages."""
 
     value: Any
     owner: str
     row: int
-
-    @property
-    def name(self) -> str:
-        return f"example {self.row} of {self.owner}"
+    name: str
 
 
 class _Items(Dataset[_Item]):
@@ -64,16 +63,29 @@ class _Items(Dataset[_Item]):
         return len(self._set.items)
 
     def __getitem__(self, index: int) -> _Item:
+        name = self.find_file(index) or f"example {index} of {self.name}"
+        try:
+            return _Item(self._read(index, name), self.name, index, name)
+        except OSError as error:
+            raise FileRefused(f"cannot read {name}: {error}") from error
+        except Exception as error:
+            error.add_note(f"while reading {name}")
+            raise
+
+    def find_file(self, index: int) -> str | None:
+        return find_file(self._set.items, index)
+
+    def _read(self, index: int, name: str) -> Any:
         if not self._is_table:
-            return _Item(self._set.read_item(index), self.name, index)
-        x, y = pair(self._set.items.select([index]), f"example {index} of {self.name}")
-        return _Item((x[0], y[0]), self.name, index)
+            return self._set.read_item(index)
+        x, y = pair(self._set.items.select([index]), name)
+        return x[0], y[0]
 
 
 def _collate(items: Sequence[_Item]) -> Pairs:
     """Stack items that pass the checks of loaded examples; the error names the first other one."""
     try:
-        examples = [read_example(*item) for item in items]
+        examples = [read_example(*item[:3]) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
             with suppress(ValueError):
                 inputs, targets = map(torch.stack, zip(*examples, strict=True))
@@ -86,37 +98,3 @@ def _collate(items: Sequence[_Item]) -> Pairs:
 
 def _convert(x: Tensor, y: Tensor, name: str) -> Pairs:
     return Pairs(as_inputs(x, f"{name}: x").cpu(), as_targets(y, f"{name}: y").cpu(), name)
-
-
-def _join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor | None:
-    """Return the class labels that sets list, [n]; None unless all do.
-
-    Args:
-        sets: The sets.
-        known: The labels of the sets that were visited, by `id`; many clients may share one.
-    """
-    for given in sets:
-        if id(given) not in known:
-            known[id(given)] = _find_labels(given, known)
-    found = [labels for given in sets if (labels := known[id(given)]) is not None]
-    return torch.cat(found) if len(found) == len(sets) else None
-
-
-def _find_labels(given: Any, known: dict[int, Tensor | None]) -> Tensor | None:
-    if isinstance(given, ConcatDataset):
-        return _join_labels(given.datasets, known)
-    if isinstance(given, Subset):
-        whole = _join_labels([given.dataset], known)
-        return None if whole is None else whole[torch.as_tensor(given.indices, dtype=torch.int64)]
-    if is_hugging_face(given):
-        listed = column_of(given, columns_of(given, "dataset").target, "dataset")
-    else:
-        listed = getattr(given, "targets", getattr(given, "labels", None))
-    try:
-        labels = np.asarray(listed)
-    except (RuntimeError, TypeError, ValueError):
-        return None
-    is_transformed = getattr(given, "target_transform", None) is not None
-    if is_transformed or labels.dtype.kind not in "iu" or labels.shape != (len(given),):
-        return None
-    return torch.from_numpy(labels.astype(np.int64))

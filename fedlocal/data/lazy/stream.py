@@ -154,6 +154,8 @@ def _check_same_form(one: Pairs, other: Pairs) -> None:
             raise FileRefused(
                 f"{part} of {other.name} is {short(b.dtype)} {list(b.shape[1:])}, and of {one.name}"
                 f" {short(a.dtype)} {list(a.shape[1:])}; all examples must have one shape and dtype"
+                + ", so let the transform resize images and convert them to RGB"
+                * (a.dim() == 4)
             )
 
 

@@ -104,7 +104,8 @@ def _flat(made: Any, name: str, stream: bool, workers: int) -> Any:
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
     if len(sets) > 2 or not all(map(_is_set, sets)):
         return made
-    keys = (f"{name}: the {key} set" for key in ("train", "test"))
+    form = "the {key} set of {name}" if stream else "{name}: the {key} set"
+    keys = (form.format(name=name, key=key) for key in ("train", "test"))
     named = dict(zip(keys, sets, strict=False))
     compare_dataset_classes(named)
     pairs = (

@@ -58,6 +58,10 @@ class Identity(NamedTuple):
     threads: int
     version: str = "0.1.0"
 
+    def has_same_split(self, other: "Identity") -> bool:
+        """Return whether both runs stream their inputs, and have the same `digest_split`."""
+        return " " in self.data and self.data.split()[1:] == other.data.split()[1:]
+
     def difference(self, other: "Identity") -> str:
         """Return what differs in another run, apart from the threads; "" if nothing does."""
         if self.run != other.run and _describe_runs_alike(self.version, other.version):
@@ -126,7 +130,20 @@ def _data_digest(sim: Simulation, by_scans: bool) -> str:
     if sim.client_test is not None and clients.here is None:
         x, y, rows = sim.client_test
         arrays += [x, y, *rows]
-    return digest_with_partition(arrays, clients, by_scans)
+    sizes = [len(examples.y) for examples in sets if examples is not None]
+    return digest_with_partition(arrays, clients, by_scans) + digest_split(clients, sizes)
+
+
+def digest_split(clients: Clients, set_sizes: Sequence[int]) -> str:
+    """Return a last word for the digest of streamed data, which a repaired file leaves unchanged.
+
+    Args:
+        clients: The clients; the result is "" unless their inputs are streamed.
+        set_sizes: Number of examples in each other set.
+    """
+    if not isinstance(clients.x, StreamedInputs):
+        return ""
+    return f" {digest_with_partition([clients.y, np.array(set_sizes)], clients, by_scans=False)}"
 
 
 def digest_with_partition(

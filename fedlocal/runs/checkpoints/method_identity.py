@@ -14,6 +14,7 @@ from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.runs.checkpoints.fingerprint import (
     Identity,
     describe_loss,
+    digest_split,
     digest_with_partition,
     examples_digest,
     shared_digest,
@@ -36,7 +37,13 @@ def identify_method_run(sim: MethodSimulation) -> Identity:
         public,
     )
     settings = _sha256(describe_method_settings(sim))
-    return Identity(settings, _sha256(data), torch.get_num_threads(), identify_code())
+    sizes = [len(one.rows) for one in (sim.test, sim.validation) if one is not None]
+    return Identity(
+        settings,
+        _sha256(data) + digest_split(sim.clients, sizes),
+        torch.get_num_threads(),
+        identify_code(),
+    )
 
 
 def digest_shared_run(sim: AnySimulation) -> str:

@@ -1,6 +1,5 @@
 """Stream image files, which are decoded whenever a batch needs them."""
 
-import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +11,7 @@ from torch import Tensor
 
 from fedlocal.data.lazy.examples import LazySet
 from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.listings import digest_files
 from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
 from fedlocal.data.loaders.vision.image_cache import Colour, read_rgb
 from fedlocal.data.pixels import Pixels, standardise
@@ -58,13 +58,9 @@ class ImageFiles:
         """
         if not len(self):
             return torch.empty(0, 3, self.size or 0, self.size or 0)
-        # Times and folders change when the files are copied.
-        identity = hashlib.sha256()
-        for file in map(Path, self.files):
-            identity.update(f"{file.name!a} {file.stat().st_size}\n".encode())
         source = LazySet(f"dataset {name}", self, self._collate)
         labels = torch.tensor(self.labels)
-        return StreamedInputs.of(ExampleStream(source, workers, labels, identity.digest()))
+        return StreamedInputs.of(ExampleStream(source, workers, labels, digest_files(self.files)))
 
     def _collate(self, examples: list[Pairs]) -> Pairs:
         batch, scaling = stack_pairs(examples), self.scaling

@@ -1,0 +1,74 @@
+"""Find the labels and files that a `Dataset` lists, without reading its examples."""
+
+import hashlib
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import ConcatDataset, Subset
+
+from fedlocal.data.hf_columns import column_of, columns_of, is_hugging_face
+
+
+def join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor | None:
+    """Return the class labels that sets list, [n]; None unless all do.
+
+    Args:
+        sets: The sets.
+        known: The labels of the sets that were visited, by `id`; many clients may share one.
+    """
+    for given in sets:
+        if id(given) not in known:
+            known[id(given)] = _find_labels(given, known)
+    found = [labels for given in sets if (labels := known[id(given)]) is not None]
+    return torch.cat(found) if len(found) == len(sets) else None
+
+
+def _find_labels(given: Any, known: dict[int, Tensor | None]) -> Tensor | None:
+    if isinstance(given, ConcatDataset):
+        return join_labels(given.datasets, known)
+    if isinstance(given, Subset):
+        whole = join_labels([given.dataset], known)
+        return None if whole is None else whole[torch.as_tensor(given.indices, dtype=torch.int64)]
+    if is_hugging_face(given):
+        listed = column_of(given, columns_of(given, "dataset").target, "dataset")
+    else:
+        listed = getattr(given, "targets", getattr(given, "labels", None))
+    try:
+        labels = np.asarray(listed)
+    except (RuntimeError, TypeError, ValueError):
+        return None
+    is_transformed = getattr(given, "target_transform", None) is not None
+    if is_transformed or labels.dtype.kind not in "iu" or labels.shape != (len(given),):
+        return None
+    return torch.from_numpy(labels.astype(np.int64))
+
+
+def find_file(given: Any, index: int) -> str | None:
+    """Return the path of an example if its set lists `samples`, as an `ImageFolder` does."""
+    if isinstance(given, Subset):
+        return find_file(given.dataset, given.indices[index])
+    if isinstance(given, ConcatDataset):
+        part = bisect_right(given.cumulative_sizes, index)
+        return find_file(given.datasets[part], index - [0, *given.cumulative_sizes][part])
+    samples = getattr(given, "samples", None)
+    if not isinstance(samples, list) or len(samples) != len(given):
+        return None
+    path = next(iter(samples[index]), None) if isinstance(samples[index], tuple) else None
+    return str(path) if isinstance(path, str | PathLike) else None
+
+
+def digest_files(files: Iterable[str]) -> bytes:
+    """Return a digest of names and sizes; folders and times change when the files are copied."""
+    digest = hashlib.sha256()
+    for file in map(Path, files):
+        # A set may list names that are no paths.
+        with suppress(OSError, ValueError):
+            digest.update(f"{file.name!a} {file.stat().st_size}\n".encode())
+    return digest.digest()
