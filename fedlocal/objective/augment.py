@@ -17,7 +17,15 @@ import torch
 from torch import Tensor
 
 from fedlocal._compat.later_fields import LaterFields
-from fedlocal.objective.resampling import Fill, cropped, rotated, take_columns, take_rows, turns_of
+from fedlocal.objective.resampling import (
+    Fill,
+    cropped,
+    rotated,
+    take_columns,
+    take_pixels,
+    take_rows,
+    turns_of,
+)
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number
 from fedlocal.utils.stable_repr import stable_repr
@@ -287,7 +295,7 @@ class ResizedCrop(Augment, MovesTargets):
         height, width = y.shape[-2:]
         rows = _nearest(top, tall, torch.arange(height, device=y.device), height)
         columns = _nearest(left, wide, _order(width, mirrored), width)
-        return self.apply(x, draws), take_columns(take_rows(y, rows), columns)
+        return self.apply(x, draws), take_pixels(y, rows[:, :, None], columns[:, None, :])
 
 
 def _checked_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:

@@ -18,11 +18,12 @@ _ONE = 2**30
 
 def cropped(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fill) -> Tensor:
     """Gather rows [B, H] and columns [B, W] of images [B, C, H, W] after padding each side."""
-    if fill is not None:
-        return take_columns(take_rows(_padded(x, padding, fill), rows), columns)
-    height, width = x.shape[-2:]
-    rows, columns = _reflected(rows - padding, height), _reflected(columns - padding, width)
-    return take_columns(take_rows(x, rows), columns)
+    if fill is None:
+        height, width = x.shape[-2:]
+        rows, columns = _reflected(rows - padding, height), _reflected(columns - padding, width)
+    else:
+        x = _padded(x, padding, fill)
+    return take_pixels(x, rows[:, :, None], columns[:, None, :])
 
 
 def turns_of(degrees: FloatArray) -> IntArray:
@@ -41,21 +42,31 @@ def rotated(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
     rows = (sin * across + cos * down + height * _ONE) // (2 * _ONE)
     columns = (cos * across - sin * down + width * _ONE) // (2 * _ONE)
     if fill is None:
-        places = _reflected(rows, height) * width + _reflected(columns, width)
-    else:
-        places = (rows + 1).clamp(0, height + 1) * (width + 2) + (columns + 1).clamp(0, width + 1)
-        x = _padded(x, 1, fill)
-    return x.flatten(2).take_along_dim(places.flatten(1)[:, None], 2).unflatten(2, (height, width))
+        return take_pixels(x, _reflected(rows, height), _reflected(columns, width))
+    rows, columns = (rows + 1).clamp(0, height + 1), (columns + 1).clamp(0, width + 1)
+    return take_pixels(_padded(x, 1, fill), rows, columns)
+
+
+def take_pixels(x: Tensor, rows: Tensor, columns: Tensor) -> Tensor:
+    """Gather pixels of images [B, C, ., .] by indices that broadcast to [B, H, W]."""
+    places = rows * x.shape[-1] + columns
+    return _gather(x.flatten(2), 2, places.flatten(1)[:, None]).unflatten(2, places.shape[1:])
 
 
 def take_rows(x: Tensor, rows: Tensor) -> Tensor:
     """Gather the rows [B, H] of images [B, C, ., W]; return [B, C, H, W]."""
-    return x.take_along_dim(rows[:, None, :, None], 2)
+    return _gather(x, 2, rows[:, None, :, None])
 
 
 def take_columns(x: Tensor, columns: Tensor) -> Tensor:
     """Gather the columns [B, W] of images [B, C, H, .]; return [B, C, H, W]."""
-    return x.take_along_dim(columns[:, None, None, :], 3)
+    return _gather(x, 3, columns[:, None, None, :])
+
+
+def _gather(x: Tensor, axis: int, indices: Tensor) -> Tensor:
+    """Gather along an axis by indices >= 0, which broadcast along the other axes."""
+    # `take_along_dim` takes twice as long, since it wraps each index after the broadcast.
+    return x.gather(axis, indices.expand(*x.shape[:axis], -1, *x.shape[axis + 1 :]))
 
 
 def _padded(x: Tensor, padding: int, fill: float | Sequence[float]) -> Tensor:
