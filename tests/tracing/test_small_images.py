@@ -12,40 +12,15 @@ from torch.nn import functional as F
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends, small_images
-from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.trace import record
 from strategies import fedavg
+from tests.tracing.convolutions import DOUBLE, assert_equal, count_calls, optimize, with_gradients
 from tests.usercode import plain
-
-DOUBLE = {"dtype": torch.float64}
 
 
 def optimized(function, tensors):
     """Return the traced function, and its numbers of replaced convolutions and gradients."""
-    graph, _ = record(function, tuple(tensors))
-    step = BackendSelector("recorded", 1)(graph, list(tensors))
-    targets = [node.target for node in graph.graph.nodes]
-    return step, (targets.count(small_images._convolution), targets.count(small_images._gradients))
-
-
-def with_gradients(function, wanted=None):
-    """Return a function that also gives the gradients by the wanted arguments."""
-
-    def both(*tensors):
-        flags = wanted or [True] * len(tensors)
-        with torch.enable_grad():
-            at = [t.detach().requires_grad_(flag) for t, flag in zip(tensors, flags, strict=False)]
-            output = function(*at)
-            by = [t for t in at if t.requires_grad]
-            return output.detach(), *torch.autograd.grad(output.sin().sum(), by)
-
-    return both
-
-
-def assert_equal(ours, theirs, tolerance=1e-12):
-    for one, other in zip(ours, theirs, strict=True):
-        assert one.shape == other.shape
-        assert (one - other).abs().max() <= tolerance * other.abs().max().clamp(min=1)
+    step, nodes = optimize(function, tensors)
+    return step, count_calls(nodes, small_images._convolution, small_images._gradients)
 
 
 def pairs(least, most):

@@ -6,82 +6,41 @@ Results differ by rounding.
 """
 
 from collections.abc import Sequence
-from math import prod
-from typing import Any
 
 import torch
 from torch import Tensor
-from torch.fx import GraphModule, Node
+from torch.fx import GraphModule
 from torch.nn import functional as F
 
-from fedlocal.runtime.tracing.graph_passes import convolution_groups, depends_on_strides, writes
-
-aten = torch.ops.aten
+from fedlocal.runtime.tracing.convolution_nodes import (
+    ConvolutionGradients,
+    Geometry,
+    Pair,
+    replace_convolutions,
+)
 
 # Products are faster for at most this many output pixels, and more than this many weights for each.
 PIXELS = 16
 WEIGHTS_PER_PIXEL = 1 << 16
 
-Pair = tuple[int, ...]
-
 
 def convolve_by_products(graph: GraphModule) -> None:
-    """Replace these convolutions and their gradients; later passes do not recognize them.
-
-    A graph that writes into a tensor or depends on strides stays as it is.
-    """
-    if writes(graph) or depends_on_strides(graph):
-        return
-    for node in graph.graph.nodes:
-        if convolution_groups(node) != 1:
-            continue
-        arguments: Any = node.args
-        if node.target is aten.convolution.default:
-            x, weight, bias, *geometry = arguments
-            if _is_small(node, weight, *geometry[:4]):
-                node.target = _convolution
-                node.args = x, weight, bias, *geometry[:2], _layout(x, node)
-        else:
-            grad, x, weight, _, *geometry, wanted = arguments
-            if _is_small(grad, weight, *geometry[:4]):
-                by_x = next((user for user in node.users if user.args[1] == 0), x)
-                node.target = _gradients
-                node.args = grad, x, weight, wanted, *geometry[:2], _layout(x, by_x)
-    graph.recompile()
+    """Replace these convolutions and their gradients."""
+    replace_convolutions(graph, _is_small, _convolution, _gradients)
 
 
-def _is_small(
-    output: Node, weight: Node, stride: Pair, padding: Pair, dilation: Pair, transposed: bool
-) -> bool:
-    """Return whether a convolution is an ordinary one of images, and faster as a product."""
-    images: Tensor = output.meta["val"]
-    pixels = prod(images.shape[2:])
-    return (
-        images.dim() == 4
-        and images.dtype in (torch.float32, torch.float64)
-        and len(stride) == len(padding) == 2
-        and {*dilation} == {1}
-        and not transposed
-        and pixels <= PIXELS
-        and weight.meta["val"].numel() > WEIGHTS_PER_PIXEL * pixels
-    )
-
-
-def _layout(x: Node, result: Node) -> torch.memory_format:
-    """Return the layout of torch's own result, on which group normalization relies."""
-    # The traced values do not show the layout that `lay_out` has chosen.
-    is_last = x.kwargs.get("memory_format") == torch.channels_last
-    is_last = is_last or not result.meta["val"].is_contiguous()
-    return torch.channels_last if is_last else torch.contiguous_format
+def _is_small(geometry: Geometry) -> bool:
+    pixels = geometry.output[2:].numel()
+    return pixels <= PIXELS and geometry.weight.numel() > WEIGHTS_PER_PIXEL * pixels
 
 
 def _convolution(
     x: Tensor,
     weight: Tensor,
     bias: Tensor | None,
+    layout: torch.memory_format,
     stride: Pair,
     padding: Pair,
-    layout: torch.memory_format,
 ) -> Tensor:
     """Return the convolution of images [B, C, H, W] with a weight [O, C, h, w]."""
     kernel, padding = _without_padding(x, weight, padding)
@@ -95,10 +54,10 @@ def _gradients(
     x: Tensor,
     weight: Tensor,
     wanted: Sequence[bool],
+    layout: torch.memory_format,
     stride: Pair,
     padding: Pair,
-    layout: torch.memory_format,
-) -> tuple[Tensor | None, Tensor | None, Tensor | None]:
+) -> ConvolutionGradients:
     """Return the gradients of `_convolution` by x, weight and bias; None where not wanted."""
     kernel, remaining = _without_padding(x, weight, padding)
     rows = grad.permute(0, 2, 3, 1).flatten(0, 2)

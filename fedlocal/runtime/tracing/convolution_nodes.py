@@ -1,0 +1,84 @@
+"""Replacement of a traced graph's convolutions, and of their gradients, by another algorithm."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.fx import GraphModule, Node
+
+from fedlocal.runtime.tracing.graph_passes import convolution_groups, depends_on_strides, writes
+
+aten = torch.ops.aten
+
+Pair = tuple[int, ...]
+# Gradients by the images, the weight and the bias; None where one is not wanted.
+ConvolutionGradients = tuple[Tensor | None, Tensor | None, Tensor | None]
+
+
+class Geometry(NamedTuple):
+    """Shapes of a convolution's output [B, O, H, W] and weight [O, C, h, w], and its options."""
+
+    output: torch.Size
+    weight: torch.Size
+    stride: Pair
+    padding: Pair
+
+
+def replace_convolutions(
+    graph: GraphModule,
+    is_faster: Callable[[Geometry], bool],
+    convolve: Callable[..., Tensor],
+    differentiate: Callable[..., ConvolutionGradients],
+) -> None:
+    """Replace ordinary convolutions of images; later passes do not recognize them.
+
+    Args:
+        graph: It stays as it is if it writes into a tensor or depends on strides.
+        is_faster: Returns whether to replace a convolution.
+        convolve: Takes (x, weight, bias, layout, stride, padding).
+        differentiate: Takes (grad, x, weight, wanted, layout, stride, padding). Both functions
+            return images in the memory format `layout`.
+    """
+    if writes(graph) or depends_on_strides(graph):
+        return
+    for node in graph.graph.nodes:
+        if convolution_groups(node) != 1:
+            continue
+        arguments: Any = node.args
+        if node.target is aten.convolution.default:
+            x, weight, bias, *options = arguments
+            if (geometry := _read_geometry(node, weight, *options[:4])) and is_faster(geometry):
+                node.target = convolve
+                node.args = x, weight, bias, _choose_layout(x, node), *options[:2]
+        else:
+            grad, x, weight, _, *options, wanted = arguments
+            if (geometry := _read_geometry(grad, weight, *options[:4])) and is_faster(geometry):
+                by_x = next((user for user in node.users if user.args[1] == 0), x)
+                node.target = differentiate
+                node.args = grad, x, weight, wanted, _choose_layout(x, by_x), *options[:2]
+    graph.recompile()
+
+
+def _read_geometry(
+    output: Node, weight: Node, stride: Pair, padding: Pair, dilation: Pair, transposed: bool
+) -> Geometry | None:
+    """Return the geometry of an ordinary convolution of images; None for any other."""
+    images: Tensor = output.meta["val"]
+    is_ordinary = (
+        images.dim() == 4
+        and images.dtype in (torch.float32, torch.float64)
+        and len(stride) == len(padding) == 2
+        and {*dilation} == {1}
+        and not transposed
+    )
+    shapes = images.shape, weight.meta["val"].shape
+    return Geometry(*shapes, tuple(stride), tuple(padding)) if is_ordinary else None
+
+
+def _choose_layout(x: Node, result: Node) -> torch.memory_format:
+    """Return the layout of torch's own result, on which group normalization relies."""
+    # The traced values do not show the layout that `lay_out` has chosen.
+    is_last = x.kwargs.get("memory_format") == torch.channels_last
+    is_last = is_last or not result.meta["val"].is_contiguous()
+    return torch.channels_last if is_last else torch.contiguous_format

@@ -1,0 +1,153 @@
+"""3x3 convolutions of many channels, computed by Winograd's algorithm F(2x2, 3x3).
+
+A tile of 2x2 output pixels takes 16 multiplications in place of 36 for each pair of channels. Tiles
+and kernels are transformed, multiplied as 16 matrices, and transformed back. Results differ by
+rounding.
+
+Reference: Lavin, Gray. Fast Algorithms for Convolutional Neural Networks. 2016.
+https://arxiv.org/abs/1509.09308
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.fx import GraphModule
+
+from fedlocal.runtime.tracing.convolution_nodes import (
+    ConvolutionGradients,
+    Geometry,
+    Pair,
+    replace_convolutions,
+)
+
+# With fewer input or output channels, transforming the tiles costs more than the products save.
+FEWEST_CHANNELS = 128
+# The same holds for transforming the kernels, with fewer tiles in a batch.
+FEWEST_TILES = 64
+# Tiles that are transformed at once, so that they stay in the cache; at least those of one image.
+BLOCK = 512
+
+# The paper's matrices G and A: the transforms of 3 weights and of 2 pixels along one axis.
+_KERNEL = ((1, 0, 0), (0.5, 0.5, 0.5), (0.5, -0.5, 0.5), (0, 0, 1))
+_TILE = ((1, 0), (1, 1), (1, -1), (0, -1))
+
+
+def convolve_by_winograd(graph: GraphModule) -> None:
+    """Replace these convolutions and their gradients, where they keep an even image size."""
+    replace_convolutions(graph, _is_faster, _convolve, _differentiate)
+
+
+def _is_faster(geometry: Geometry) -> bool:
+    batch, _, height, width = geometry.output
+    return (
+        geometry.weight[2:] == (3, 3)
+        and geometry.stride == geometry.padding == (1, 1)
+        and height % 2 == width % 2 == 0
+        and min(geometry.weight[:2]) >= FEWEST_CHANNELS
+        and batch * height * width >= 4 * FEWEST_TILES
+    )
+
+
+def _convolve(
+    x: Tensor, weight: Tensor, bias: Tensor | None, layout: torch.memory_format, *_: Pair
+) -> Tensor:
+    """Return the convolution of images [B, C, H, W] with a weight [O, C, 3, 3]."""
+    kernels = _transform_kernels(weight, _on_both_axes(_KERNEL, x)).mT
+    output = _allocate_images(x, len(weight))
+    for block in _divide_batch(x):
+        _write_tiles(output[block], torch.bmm(_transform_patches(x[block]), kernels))
+    if bias is not None:
+        output += bias[:, None, None]
+    return output.contiguous(memory_format=layout)
+
+
+def _differentiate(
+    grad: Tensor,
+    x: Tensor,
+    weight: Tensor,
+    wanted: Sequence[bool],
+    layout: torch.memory_format,
+    *_: Pair,
+) -> ConvolutionGradients:
+    """Return the gradients of `_convolve` by x, weight and bias; None where not wanted.
+
+    The gradient by x convolves `grad` with the mirrored kernels. The gradient by the weight is that
+    of this second convolution, with x as the gradient of its output. So both read the same patches.
+    """
+    mirroring = _on_both_axes(_KERNEL, x).flip(1)
+    kernels = _transform_kernels(weight, mirroring) if wanted[0] else None
+    by_x = _allocate_images(x, x.shape[1]) if wanted[0] else None
+    sums = x.new_empty(16, *weight.shape[:2]) if wanted[1] else None
+    for block in _divide_batch(x):
+        patches = _transform_patches(grad[block])
+        if by_x is not None and kernels is not None:
+            _write_tiles(by_x[block], torch.bmm(patches, kernels))
+        if sums is not None:
+            # With beta=0, the undefined values of `sums` are not read.
+            sums.baddbmm_(patches.mT, _transform_tiles(x[block]), beta=min(block.start, 1))
+    by_weight = None
+    if sums is not None:
+        by_weight = (mirroring.T @ sums.flatten(1)).T.contiguous().view(weight.shape)
+    return (
+        None if by_x is None else by_x.contiguous(memory_format=layout),
+        by_weight,
+        grad.sum((0, 2, 3)) if wanted[2] else None,
+    )
+
+
+def _on_both_axes(transform: Sequence[Sequence[float]], like: Tensor) -> Tensor:
+    """Return the matrix [16, n^2] that applies a transform [4, n] to rows and to columns."""
+    matrix = like.new_tensor(transform)
+    return torch.kron(matrix, matrix)
+
+
+def _allocate_images(like: Tensor, channels: int) -> Tensor:
+    """Return images of the same number and size, with the channels last and undefined values."""
+    return like.new_empty(len(like), *like.shape[2:], channels).permute(0, 3, 1, 2)
+
+
+def _divide_batch(images: Tensor) -> list[slice]:
+    size = max(1, 4 * BLOCK // images.shape[2:].numel())
+    return [slice(start, start + size) for start in range(0, len(images), size)]
+
+
+def _transform_kernels(weight: Tensor, transform: Tensor) -> Tensor:
+    """Map a weight [O, C, 3, 3] to [16, O, C]."""
+    return (transform @ weight.reshape(-1, 9).T).view(16, *weight.shape[:2])
+
+
+def _transform_patches(images: Tensor) -> Tensor:
+    """Map the 4x4 pixels around each of the T tiles of images [B, C, H, W] to [16, T, C]."""
+    batch, channels, height, width = images.shape
+    padded = images.new_zeros(batch, height + 2, width + 2, channels)
+    padded[:, 1:-1, 1:-1] = images.permute(0, 2, 3, 1)
+    return _transform_axis(_transform_axis(padded, -2), -3).view(16, -1, channels)
+
+
+def _transform_axis(images: Tensor, axis: int) -> Tensor:
+    """Apply the paper's matrix B^T to overlapping runs of 4 pixels, along a new first axis."""
+    first, second, third, fourth = images.unfold(axis, 4, 2).unbind(-1)
+    results = images.new_empty(4, *first.shape)
+    torch.sub(first, third, out=results[0])
+    torch.add(second, third, out=results[1])
+    torch.sub(third, second, out=results[2])
+    torch.sub(second, fourth, out=results[3])
+    return results
+
+
+def _view_tiles(images: Tensor) -> Tensor:
+    """View images [B, C, H, W] as [2, 2, B, H / 2, W / 2, C]."""
+    return images.unflatten(3, (-1, 2)).unflatten(2, (-1, 2)).permute(3, 5, 0, 2, 4, 1)
+
+
+def _transform_tiles(images: Tensor) -> Tensor:
+    """Map the T tiles of images [B, C, H, W] to [16, T, C]."""
+    tiles = _view_tiles(images).reshape(4, -1)
+    return (_on_both_axes(_TILE, images) @ tiles).view(16, -1, images.shape[1])
+
+
+def _write_tiles(images: Tensor, products: Tensor) -> None:
+    """Transform products [16, T, C] back, and write them to the tiles of images [B, C, H, W]."""
+    tiles = _view_tiles(images)
+    tiles.copy_((_on_both_axes(_TILE, images).T @ products.flatten(1)).view(tiles.shape))
