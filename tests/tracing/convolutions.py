@@ -2,8 +2,12 @@
 
 import torch
 
+from fedlocal import simulate
+from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.trace import record
+from strategies import fedavg
+from tests.usercode import plain
 
 DOUBLE = {"dtype": torch.float64}
 
@@ -43,3 +47,15 @@ def assert_equal(ours, theirs, tolerance=1e-12):
     for one, other in zip(ours, theirs, strict=True):
         assert one.shape == other.shape
         assert (one - other).abs().max() <= tolerance * other.abs().max().clamp(min=1)
+
+
+def assert_run_equals_loop(model):
+    """Train `model()` on images [2, 4, 4] of three classes, with traced steps and without."""
+    clients = [(torch.randn(12, 2, 4, 4, **DOUBLE), torch.arange(12) % 3) for _ in range(2)]
+    loop, recorded = (
+        simulate(
+            plain.seeded(model), clients, fedavg(0.1, 3), 2, 4, runtime=runtime, device="cpu"
+        ).params
+        for runtime in (Loop(), Vmapped(1, program="recorded"))
+    )
+    assert_equal([recorded], [loop])

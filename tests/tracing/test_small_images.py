@@ -9,12 +9,15 @@ from torch import nn
 from torch.func import functional_call
 from torch.nn import functional as F
 
-from fedlocal import simulate
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends, small_images
-from strategies import fedavg
-from tests.tracing.convolutions import DOUBLE, assert_equal, count_calls, optimize, with_gradients
-from tests.usercode import plain
+from tests.tracing.convolutions import (
+    DOUBLE,
+    assert_equal,
+    assert_run_equals_loop,
+    count_calls,
+    optimize,
+    with_gradients,
+)
 
 
 def optimized(function, tensors):
@@ -135,12 +138,5 @@ def test_a_run_with_products_equals_the_plain_runtime(monkeypatch):
         first = nn.Conv2d(2, 4, 3, 2, 1), nn.BatchNorm2d(4), nn.ReLU(inplace=True)
         return nn.Sequential(*first, nn.Conv2d(4, 3, 2), nn.Flatten())
 
-    clients = [(torch.randn(12, 2, 4, 4, **DOUBLE), torch.arange(12) % 3) for _ in range(2)]
-    loop, recorded = (
-        simulate(
-            plain.seeded(model), clients, fedavg(0.1, 3), 2, 4, runtime=runtime, device="cpu"
-        ).params
-        for runtime in (Loop(), Vmapped(1, program="recorded"))
-    )
+    assert_run_equals_loop(model)
     assert [graph.code.count("small_images") for graph in graphs] == [4]
-    assert_equal([recorded], [loop])

@@ -7,19 +7,16 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import simulate
-from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends, winograd
-from strategies import fedavg
 from tests.tracing.convolutions import (
     DOUBLE,
     assert_equal,
+    assert_run_equals_loop,
     count_calls,
     measure_errors,
     optimize,
     with_gradients,
 )
-from tests.usercode import plain
 
 LAYOUTS = [torch.contiguous_format, torch.channels_last]
 
@@ -131,12 +128,5 @@ def test_a_run_equals_the_plain_runtime(monkeypatch):
         first = nn.Conv2d(2, 4, 3, 1, 1), nn.BatchNorm2d(4), nn.ReLU(inplace=True), nn.MaxPool2d(2)
         return nn.Sequential(*first, nn.Conv2d(4, 3, 3, 1, 1), nn.Flatten(), nn.Linear(12, 3))
 
-    clients = [(torch.randn(12, 2, 4, 4, **DOUBLE), torch.arange(12) % 3) for _ in range(2)]
-    loop, recorded = (
-        simulate(
-            plain.seeded(model), clients, fedavg(0.1, 3), 2, 4, runtime=runtime, device="cpu"
-        ).params
-        for runtime in (Loop(), Vmapped(1, program="recorded"))
-    )
+    assert_run_equals_loop(model)
     assert [graph.code.count("winograd") for graph in graphs] == [4]
-    assert_equal([recorded], [loop])
