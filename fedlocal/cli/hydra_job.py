@@ -79,7 +79,7 @@ def prepare_job(
     """
     from fedlocal.cli.joblib_gpus import assign_joblib_gpu
     from fedlocal.cli.stacked_sweep import join_stack
-    from fedlocal.jobs.run import run_without_files
+    from fedlocal.jobs.run import check_ranks, run_without_files
 
     add_import_path(HydraConfig.get().runtime.cwd)
     for handler in logging.root.handlers if _get_sweep_name() is not None else ():
@@ -96,6 +96,8 @@ def prepare_job(
         )
     if get_rank():
         return partial(run_without_files, job)
+    if "TORCHELASTIC_RUN_ID" in os.environ and count_ranks() > 1:
+        check_ranks(job)
     # After the build, so that no warning precedes the single line of a refusal.
     tell_unread(*_read_composition(cfg))
     description = describe_run(_read_composition(cfg))

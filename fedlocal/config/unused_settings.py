@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import OURS
-from fedlocal.config.type_checks import takes
 from fedlocal.utils.flat_config import flatten
 
 if TYPE_CHECKING:
@@ -157,6 +156,9 @@ def used(cfg: DictConfig) -> dict[str, Any]:
 
 def _has_our_workers(cfg: DictConfig) -> bool:
     """Return False if `dataset.workers` is an argument of a user's loader."""
+    # That module imports torch.
+    from fedlocal.config.type_checks import takes
+
     return str(cfg.dataset._target_).startswith(OURS) or not takes(
         "dataset", cfg.dataset, "workers"
     )

@@ -168,6 +168,15 @@ def _write_start(job: Job, origin: Origin, folder: Path, is_alone: bool) -> None
             )
 
 
+def check_ranks(job: Job) -> None:
+    """Raise ConfigError in one of several processes, unless the run divides its work among them."""
+    if not has_ranks(job.simulation):
+        raise ConfigError(
+            "torchrun started several processes; they need runtime=distributed, with which a"
+            " resumed run must have begun"
+        )
+
+
 def run_without_files(job: Job) -> None:
     """Take part in a multi-process run; rank 0 owns the folder and sends the starting point.
 
@@ -175,8 +184,7 @@ def run_without_files(job: Job) -> None:
         ConfigError: The run has one process, or rank 0 cannot start it.
         Interrupted: A signal arrived on some rank, and rank 0 has ended.
     """
-    if not has_ranks(job.simulation):
-        raise ConfigError("torchrun started several processes; they need runtime=distributed")
+    check_ranks(job)
     choose_threads(job.simulation)
     # Every process must leave tracing at the same moment.
     checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]

@@ -1,5 +1,6 @@
 """Build a run's objective from a user's model and loss, and check both in a dry run."""
 
+import logging
 import warnings
 from collections.abc import Callable
 from copy import deepcopy
@@ -74,8 +75,12 @@ from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.lora import Adapter
 from fedlocal.vectors.trees import BufferSpec
 
+log = logging.getLogger(__name__)
+
 # Fewest copies of the trained parameters that a run holds; most runs hold 15 to 30.
 FEWEST_COPIES = 6
+# Parameters from which the dry runs on a CPU are announced.
+_SLOW_TO_CHECK = 200_000_000
 
 
 class BuiltObjective(NamedTuple):
@@ -123,6 +128,8 @@ def objective_of(
     named = dict(model.named_parameters())
     like = named[shared.names[0]]
     check_parameter_dtype(like.dtype)
+    if like.is_cpu and (total := sum(map(Tensor.numel, named.values()))) >= _SLOW_TO_CHECK:
+        log.warning("checking a model of %s parameters, which may take minutes", f"{total:,}")
     with explain_full_device(clients.x.nbytes + clients.y.nbytes):
         x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)

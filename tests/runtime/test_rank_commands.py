@@ -173,3 +173,12 @@ def test_the_variables_of_a_step_on_several_nodes():
     assert join(MASTER_ADDR="ib0", MASTER_PORT="1")[3:] == ["ib0", "1"]
     # torchrun inside srun has decided already.
     assert join(RANK="2", WORLD_SIZE="3") == ["2", "3", None, None, None]
+
+
+def test_every_rank_of_torchrun_refuses_a_run_of_one_process(tmp_path):
+    def torchrun(rank, size):
+        return {"RANK": str(rank), "WORLD_SIZE": str(size), "TORCHELASTIC_RUN_ID": "test"}
+
+    outputs = srun(2, tmp_path, *JOB, "hydra.run.dir=run", codes=[2, 2], variables=torchrun)
+    assert all("they need runtime=distributed" in output for output in outputs)
+    assert not [*tmp_path.rglob("metrics.csv")]
