@@ -35,6 +35,8 @@ from fedlocal.api.preparation import prepare
 from fedlocal.data.lazy.prefetch import stop_workers_after
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runtime import Vmapped
+from fedlocal.runtime.tracing.backends import Program
 
 CLASSES, CLIENTS, STEPS, BATCH, RATE = 10, 4, 4, 16, 0.01
 RUN = (
@@ -138,7 +140,7 @@ def read_clocks() -> np.ndarray:
 
 
 def compare_rounds(
-    model: nn.Module, images: datasets.ImageFolder, workers: int, rounds: int
+    model: nn.Module, images: datasets.ImageFolder, workers: int, rounds: int, program: Program
 ) -> list[str]:
     """Run a round of the plain loop after each round of fedlocal; return the cells of a row."""
     plain, marks = iterate_plain_rounds(deepcopy(model), images, workers), list[np.ndarray]()
@@ -153,7 +155,7 @@ def compare_rounds(
     sim = prepare(
         Problem(model, clients, stream=True, workers=workers),
         Algorithm(strategies.fedavg(lr=RATE, period=STEPS), rounds + 3, BATCH),
-        Environment(device="cpu"),
+        Environment(Vmapped(program=program), device="cpu"),
         Observation(Evaluate(every=10**6, train_examples=BATCH)),
     )
     with stop_workers_after():
@@ -178,6 +180,7 @@ def main() -> None:
     parser.add_argument("--workers", type=parse_counts, default="0,2")
     parser.add_argument("--models", nargs="*", choices=MODELS, default=[*MODELS])
     parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--program", default="auto", help="runtime.program")
     options = parser.parse_args()
     print(about("cpu"), "\n")
     with TemporaryDirectory() as name:
@@ -186,7 +189,9 @@ def main() -> None:
         print("\n" + heading(("model", "workers", "the loop's round, s", "wall time", "CPU time")))
         for model in options.models:
             for workers in options.workers:
-                cells = compare_rounds(MODELS[model](), images, workers, options.rounds)
+                cells = compare_rounds(
+                    MODELS[model](), images, workers, options.rounds, options.program
+                )
                 print(line([model, workers, *cells]), flush=True)
 
 

@@ -25,7 +25,7 @@ from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.slot_trainer import run
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.flower.test_own_data import COMMON, machines  # noqa: F401 - fixture
-from tests.gpu.test_named_devices import engine_in_process  # noqa: F401 - fixture
+from tests.gpu.conftest import engine_in_process  # noqa: F401 - fixture
 from tests.privacy.test_restarts import STORED, is_epsilon_of
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_ON_NODES, PRIVATE_RUNS
 

@@ -88,6 +88,16 @@ def test_clients_with_large_images_run_one_at_a_time():
     assert result.executor.startswith("sequential")
 
 
+@pytest.mark.parametrize("name", ["fedavg", "fedsam"])
+def test_a_model_may_overwrite_its_inputs_and_a_batch_is_read_once(name):
+    model = nn.Sequential(nn.Hardswish(inplace=True), nn.Linear(5, 3)).double()
+    strategy, given = getattr(strategies, name)(lr=0.2, period=50), {"runtime": "loop"}
+    assert_same_runs(strategy, draw_clients()[:1], model=model, **given)
+    examples = Noisy(*draw_clients()[0], lists_labels=True)
+    simulate(strategy, [examples], model, stream=True, **given)
+    assert 600 < examples.reads < 800
+
+
 def test_numeric_targets():
     pairs = [(x, x.sum(1)) for x, _ in draw_clients()]
     assert_same_runs(strategies.fedavg(lr=0.05), pairs, pairs[0], model=nn.Linear(5, 1).double())

@@ -4,9 +4,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, Dataset, TensorDataset
+from torch.utils.data import ConcatDataset, Dataset, TensorDataset, default_collate
 
 from fedlocal.data.arrays import as_inputs, as_targets
 from fedlocal.data.examples import pair, read_example
@@ -88,7 +87,8 @@ def _collate(items: Sequence[_Item]) -> Pairs:
         examples = [read_example(*item[:3]) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
             with suppress(ValueError):
-                inputs, targets = map(torch.stack, zip(*examples, strict=True))
+                # In a worker, this stacks directly into shared memory.
+                inputs, targets = map(default_collate, zip(*examples, strict=True))
                 return _convert(inputs, targets, items[0].name)
         each = zip(examples, items, strict=True)
         return stack_pairs([_convert(x[None], y[None], item.name) for (x, y), item in each])

@@ -69,7 +69,8 @@ class LazySet:
 
     def read_item(self, index: int) -> Any:
         """Return an example; the set's generators follow the seed of torch's global one."""
-        seed_generators(self.generators, torch.initial_seed())
+        if self.generators:
+            seed_generators(self.generators, torch.initial_seed())
         return self.items[index]
 
 

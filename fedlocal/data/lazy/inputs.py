@@ -119,7 +119,7 @@ class StreamedInputs(TensorWithoutMemory):
         requests = [
             Request(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1) for g in real
         ]
-        batches = dict(zip(real, self.stream.read_step(requests), strict=True))
+        batches = dict(zip(real, self.stream.read_step(requests, not targets), strict=True))
         for client, (line, size) in enumerate(zip(values, counts, strict=True)):
             for part, batch in (
                 (line[:size], batches.get(client)),
@@ -214,6 +214,9 @@ def _read_examples(
     if draws is None:
         return inputs.read(ids, rows.device)
     ids, seeds = (one.reshape(-1, ids.shape[-1]) for one in (ids, draws.numpy(force=True)))
+    if len(ids) == 1 and not targets and seeds.all():
+        taken = inputs.stream.take_inputs(Request(inputs.rows[ids[0]], seeds[0] - 1))
+        return taken.to(rows.device, dtype).contiguous().view(*rows.shape, *shape)
     values = inputs._allocate(ids.size, shape, dtype, rows.device)
     inputs._read_step(ids, seeds, targets, values.view(*ids.shape, *shape))
     return values.view(*rows.shape, *shape)

@@ -34,6 +34,19 @@ class Pairs(NamedTuple):
     name: str
 
 
+class _LastStep(threading.local):
+    """What a thread has read last.
+
+    Attributes:
+        batches: The batches by their requests; one whose inputs were taken has only its targets.
+        is_repeat: Whether the last inputs that were taken had been read before.
+    """
+
+    def __init__(self) -> None:
+        self.batches: dict[bytes, Pairs] = {}
+        self.is_repeat = False
+
+
 class ExampleStream:
     """A set whose collation returns `Pairs`.
 
@@ -55,7 +68,7 @@ class ExampleStream:
         """
         self.name, self._prefetcher = source.name, Prefetcher(LazyExamples([source]), workers)
         self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
-        self._recent = threading.local()
+        self._step = _LastStep()
         rows = np.unique(np.linspace(0, len(source.items) - 1, _SAMPLE).astype(np.int64))
         sample = next(self._prefetcher.iterate([Request(np.tile(rows, 2))]))
         inputs, targets = (_check_repeated(self.name, part) for part in sample[:2])
@@ -87,14 +100,27 @@ class ExampleStream:
             for index, request in enumerate(queue.requests)
         }
 
-    def read_step(self, requests: Sequence[Request]) -> list[Pairs]:
+    def take_inputs(self, request: Request) -> Tensor:
+        """Return the inputs of one client's step, which the caller may overwrite.
+
+        They are copied only while steps read their batches more than once.
+        """
+        step, key = self._step, _identify(request)
+        is_repeat, was_repeat = key in step.batches, step.is_repeat
+        step.is_repeat, batch = is_repeat, self.read_step([request])[0]
+        if is_repeat or was_repeat:
+            return batch.x.clone()
+        step.batches[key] = batch._replace(x=self.first.x[:0])
+        return batch.x
+
+    def read_step(self, requests: Sequence[Request], needs_inputs: bool = True) -> list[Pairs]:
         """Return the batches of several clients' step, for reading only.
 
         They are kept until this thread's next step, since a step may compute several gradients.
         """
-        keys = [*map(_identify, requests)]
-        recent: dict[bytes, Pairs] = getattr(self._recent, "batches", {})
-        self._recent.batches = recent = {key: recent[key] for key in keys if key in recent}
+        keys, kept = [*map(_identify, requests)], self._step.batches
+        usable = (key for key in keys if key in kept and (len(kept[key].x) or not needs_inputs))
+        self._step.batches = recent = {key: kept[key] for key in usable}
         due = {
             key: self._expected.get(key) or (self._prefetcher.open_queue([request]), 0)
             for key, request in zip(keys, requests, strict=True)
