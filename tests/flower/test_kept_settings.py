@@ -11,7 +11,7 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.provenance import load_origin, save_origin
 from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
-from tests.gpu.test_named_devices import engine_in_process  # noqa: F401 - fixture
+from tests.gpu.conftest import engine_in_process  # noqa: F401 - fixture
 from tests.released.stored import end_of
 from tests.released.stored_named_clients import KEYS, RUN
 from tests.released.test_named_clients import ends  # noqa: F401 - fixture
