@@ -85,6 +85,11 @@ def free_memory() -> int:
     return max(min(free), 0)
 
 
+def free_swap() -> int:
+    """Return the bytes of swap space that are not in use."""
+    return psutil.swap_memory().free
+
+
 def _within_ulimit() -> Iterator[int]:
     try:
         import resource
