@@ -59,11 +59,11 @@ def drive_run(
     # After the recorders, so that a kill in between repeats a round and does not lose it.
     schedule = checkpointing or Checkpointing()
     if isinstance(trainer, RankTrainer):
-        ordered.append(RankCheckpoints(trainer, folder, schedule, held))
-    else:
-        if folder is not None:
-            ordered.append(Checkpoints(folder / CHECKPOINT, schedule, trainer, held))
-        ordered.append(StopAtSignal(held, folder))
+        ordered.append(of_ranks := RankCheckpoints(trainer, folder, schedule, held))
+        held = of_ranks.signals
+    elif folder is not None:
+        ordered.append(Checkpoints(folder / CHECKPOINT, schedule, trainer, held))
+    ordered.append(StopAtSignal(held, folder))
     with Callbacks(trainer, run.progress, ordered) as active:
         run_rounds(run, active.after_round, release=not snapshot_keepers(callbacks))
         run.progress = trainer.conclude(run.progress)

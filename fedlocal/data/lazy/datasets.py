@@ -43,7 +43,7 @@ def stream_sets(sets: Mapping[str, Any], workers: int) -> tuple[StreamedInputs, 
 
 
 class _Item(NamedTuple):
-    """What a user's set has returned for an index, and its name in messages."""
+    """An item of a user's set, with its origin and its name in messages."""
 
     value: Any
     owner: str

@@ -35,7 +35,7 @@ class Pairs(NamedTuple):
 
 
 class _LastStep(threading.local):
-    """What a thread has read last.
+    """The batches that a thread has read last.
 
     Attributes:
         batches: The batches by their requests; one whose inputs were taken has only its targets.

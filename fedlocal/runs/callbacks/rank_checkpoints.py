@@ -4,17 +4,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.runs.callbacks.base import Callback, Snapshot, stored_progress
-from fedlocal.runs.callbacks.checkpoints import StopAtSignal
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.utils.run_layout import CHECKPOINT
 
 
 class RankCheckpoints(Callback):
-    """Replaces `Checkpoints` and `StopAtSignal` on every rank.
+    """Replaces `Checkpoints` on every rank.
 
     A checkpoint needs the states of all ranks, so a signal to any rank stops all of them after the
     same round.
+
+    Attributes:
+        signals: The signal that any rank has received, for `StopAtSignal`; empty if none has.
     """
 
     def __init__(
@@ -26,12 +28,14 @@ class RankCheckpoints(Callback):
     ) -> None:
         """Save to the run's `folder`, which is None on all ranks but rank 0."""
         self._trainer, self._folder, self._schedule, self._held = trainer, folder, schedule, held
+        self.signals: list[int] = []
 
     def on_round(self, run: Snapshot) -> None:
-        """Save a checkpoint if one is due, and raise Interrupted if any rank had a signal."""
+        """Save a checkpoint if one is due, or if any rank had a signal."""
         saves = self._folder is not None
         own = self._held[0] if self._held else 0, saves, saves and self._schedule.due(run.round)
         signal, saves, is_due = self._trainer.ranks.find_largest(own)
         if is_due or (signal and saves):
             self._trainer.save(stored_progress(run), self._folder and self._folder / CHECKPOINT)
-        StopAtSignal([signal] if signal else [], self._folder).on_round(run)
+        if signal:
+            self.signals.append(signal)
