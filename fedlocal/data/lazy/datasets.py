@@ -88,7 +88,7 @@ def _collate(items: Sequence[_Item]) -> Pairs:
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
             with suppress(ValueError):
                 # In a worker, this stacks directly into shared memory.
-                inputs, targets = map(default_collate, zip(*examples, strict=True))
+                inputs, targets = default_collate(examples)
                 return _convert(inputs, targets, items[0].name)
         each = zip(examples, items, strict=True)
         return stack_pairs([_convert(x[None], y[None], item.name) for (x, y), item in each])
