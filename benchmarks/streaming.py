@@ -151,7 +151,7 @@ def compare_rounds(
         marks.append(read_clocks())
 
     clients = [Subset(images, range(k, len(images), CLIENTS)) for k in range(CLIENTS)]
-    # As `simulate` does, whose callbacks would add a check of the gradient to every round.
+    # Run without `simulate`, whose callbacks would add a check of the gradient to every round.
     sim = prepare(
         Problem(model, clients, stream=True, workers=workers),
         Algorithm(strategies.fedavg(lr=RATE, period=STEPS), rounds + 3, BATCH),

@@ -19,7 +19,7 @@ IMPORTED = [
 
 
 class Task(NamedTuple):
-    """What a process has returned, its exit code, and its output."""
+    """The return value, exit code and output of a process."""
 
     value: Any
     code: int | None

@@ -156,7 +156,7 @@ def used(cfg: DictConfig) -> dict[str, Any]:
 
 def _has_our_workers(cfg: DictConfig) -> bool:
     """Return False if `dataset.workers` is an argument of a user's loader."""
-    # That module imports torch.
+    # Import late: `type_checks` imports torch, which `--help` must not wait for.
     from fedlocal.config.type_checks import takes
 
     return str(cfg.dataset._target_).startswith(OURS) or not takes(

@@ -87,7 +87,7 @@ _SETTINGS = (
     *("model.batch_norm=true", "model.personal=[last_layer]", "model.frozen=[last_layer]"),
     *("runtime.executor=sequential", "runtime.program=direct", "spill=. strategy=scaffold"),
 )
-# What runs other kernels or processes on a GPU than the cases above, with the settings it needs.
+# Cases that run further kernels or processes on a GPU, with the settings that they need.
 _GPU_PATHS = {
     # Long steps, so that a wrong gradient exceeds the wide tolerance.
     **dict.fromkeys(("precision=bf16", "precision=tf32"), f"{_OWN}.smooth dtype=float32 lr=0.5"),

@@ -13,7 +13,7 @@ from torch import Tensor
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import Tree, leaves, like, tree_map
 
-# As torch aligns its tensors: the rounding of a product may depend on where its memory begins.
+# Alignment of torch's tensors; the rounding of a product may depend on where its memory begins.
 ALIGNMENT = 64
 
 
