@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fedlocal.utils.memory import free_memory, free_swap, is_out_of_memory
+from fedlocal.utils.memory import free_memory_with_swap, is_out_of_memory
 
 _REMEDY = "read them batch by batch with dataset.stream=true, or in Python with stream=True"
 # Bytes below which the free memory is not looked up.
@@ -18,7 +18,7 @@ def check_data_fit(name: str, count: int, bytes_each: int) -> None:
     """Raise DataTooLarge unless `count` examples fit, at the bytes that loading takes for each."""
     if (needed := count * bytes_each) <= _SMALL:
         return
-    if needed > (available := free_memory() + free_swap()):
+    if needed > (available := free_memory_with_swap()):
         raise DataTooLarge(
             f"{name}: loading {count:,} examples takes {needed / 1e9:.3g} GB of memory, and"
             f" {available / 1e9:.3g} GB are available; {_REMEDY}"

@@ -85,9 +85,9 @@ def free_memory() -> int:
     return max(min(free), 0)
 
 
-def free_swap() -> int:
-    """Return the bytes of swap space that are not in use."""
-    return psutil.swap_memory().free
+def free_memory_with_swap() -> int:
+    """Return `free_memory` plus the unused swap space, which does not lift a `ulimit`."""
+    return max(min([free_memory() + psutil.swap_memory().free, *_within_ulimit()]), 0)
 
 
 def _within_ulimit() -> Iterator[int]:

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from weakref import WeakValueDictionary
 
-import psutil
+from rich.filesize import decimal
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from fedlocal.utils.memory import free_memory
+from fedlocal.utils.memory import free_memory_with_swap, is_out_of_memory
 
 # Bytes of parameters below which the free memory is not looked up.
 _SMALL = 1 << 26
@@ -17,7 +17,7 @@ _SMALL = 1 << 26
 def check_model_fits(nbytes: int, copies: int = 1) -> None:
     """Raise MemoryError unless this many further copies of the parameters fit into memory."""
     if nbytes > _SMALL:
-        _check(nbytes, copies, _available())
+        _check(nbytes, copies, free_memory_with_swap())
 
 
 @contextmanager
@@ -26,7 +26,7 @@ def refusing_huge_models() -> Iterator[None]:
 
     A layer registers a parameter before it writes to it, so the memory is not yet in use.
     """
-    available, total = _available(), 0
+    available, total = free_memory_with_swap(), 0
     alive: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 
     def count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
@@ -39,20 +39,24 @@ def refusing_huge_models() -> Iterator[None]:
             total = sum(each.nbytes for each in alive.values())
             _check(total, 1, available)
 
-    with register_module_parameter_registration_hook(count):
-        yield
+    try:
+        with register_module_parameter_registration_hook(count):
+            yield
+    except RuntimeError as error:
+        # Under a `ulimit`, the allocation fails before its parameter is registered.
+        if is_out_of_memory(error) and total > _SMALL:
+            raise MemoryError(
+                f"{_describe_size(sum(each.nbytes for each in alive.values()))}, and its next"
+                " tensor does not fit"
+            ) from error
+        raise
 
 
-def _available() -> int:
-    return free_memory() + psutil.swap_memory().free
+def _describe_size(nbytes: int) -> str:
+    return f"the model's parameters take at least {decimal(nbytes)}"
 
 
 def _check(nbytes: int, copies: int, available: int) -> None:
-    from rich.filesize import decimal
-
     if copies * nbytes > available:
         more = f", a run needs memory for {copies} copies of them" if copies > 1 else ""
-        raise MemoryError(
-            f"the model's parameters take at least {decimal(nbytes)}{more}, and"
-            f" {decimal(available)} are available"
-        )
+        raise MemoryError(f"{_describe_size(nbytes)}{more}, and {decimal(available)} are available")

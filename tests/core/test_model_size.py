@@ -12,7 +12,7 @@ from strategies import fedavg
 
 @pytest.fixture
 def four_megabytes(monkeypatch):
-    monkeypatch.setattr(model_size, "_available", lambda: 4_000_000)
+    monkeypatch.setattr(model_size, "free_memory_with_swap", lambda: 4_000_000)
     monkeypatch.setattr(model_size, "_SMALL", 0)
 
 
@@ -28,6 +28,13 @@ def test_construction_stops_at_the_layer_that_does_not_fit(four_megabytes):
         layers.extend(nn.Linear(500, 500, bias=False) for _ in range(100))
     assert len(layers) == 4
     assert nn.Linear(2000, 2000).weight.nbytes > 4e6
+
+
+def test_a_failed_allocation_names_the_parameters_so_far(four_megabytes):
+    layers = []
+    with pytest.raises(MemoryError, match=r"at least 1\.0 MB, and its next tensor does not fit"):
+        with model_size.refusing_huge_models():
+            layers.extend(nn.Linear(n, n, bias=False) for n in (500, 10**9))
 
 
 def test_tied_replaced_and_lazy_parameters_count_once_at_most(four_megabytes):
