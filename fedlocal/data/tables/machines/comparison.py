@@ -6,8 +6,9 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.differences import apart, mismatch_warnings
-from fedlocal.data.tables.machines.description import CLASSES
+from fedlocal.data.tables.machines.description import CLASSES, is_withheld
 from fedlocal.data.tables.overview import (
     CLASS,
     COUNT,
@@ -51,7 +52,22 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]
     ]
-    return [*rare, *mismatch_warnings(ranges, lone)]
+    return [*rare, *mismatch_warnings(ranges, lone), *_explain_withheld(columns)]
+
+
+def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
+    """Return the warning about columns whose statistics some machines withhold, if any do."""
+    named = [
+        f"{name} ({', '.join(files)})"
+        for name, parts in columns.items()
+        if (files := [file for file, part in parts.items() if is_withheld(part)])
+    ]
+    line = (
+        f"statistics are withheld for {listed(named)}: scaling, categories and classes ignore any"
+        " rare values there, and a column without other values is left out; a smaller --least at"
+        " these machines reveals them"
+    )
+    return [line] if named else []
 
 
 def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
@@ -61,7 +77,7 @@ def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
     if made.group is not None:
         counts[COUNT, GROUPS + made.group] = [e.get("groups") or e["rows"] for e in told]
-    if all("mean" in goal for goal in goals):
+    if all("mean" in goal and not is_withheld(goal) for goal in goals):
         counts[SUM, f"mean of {target.name}"] = rows * [goal["mean"] for goal in goals]
     elif target.classes and all("counts" in goal for goal in goals):
         sizes = [dict(zip(goal["values"], goal["counts"], strict=True)) for goal in goals]

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Column, numbers_of, texts_of
 from fedlocal.data.tables.differences import span_of
@@ -40,6 +41,8 @@ TOLD = {
     CLASSES: ("values", "unnamed"),
     FEW: (),
 }
+# Marks a column that is described as if all of its rows had the most common value.
+WITHHELD = "withheld"
 
 
 def describe(path: str | Path, *given: Any, **named: Any) -> dict[str, Any]:
@@ -62,8 +65,8 @@ def described(
 ) -> tuple[dict[str, Any], Overview]:
     """Return the description of a table, and its overview, which stays where the rows are.
 
-    `least` rows, or groups, must share a text or class before the description lists it. See
-    `fedlocal.data.csv`.
+    `least` rows, or groups, must share a text or class before the description lists it, and must
+    differ from a column's most common value before it has statistics. See `fedlocal.data.csv`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
@@ -94,8 +97,8 @@ def described(
             f" no text that fewer than {least} {'rows' if ties is None else 'groups'} have",
             "source": path.name,
             "rows": len(frame),
-            "target": _described(goal, who, least, here.classes is not None),
-            "columns": [_described(frame[name], who, least) for name in inputs],
+            "target": _describe_column(goal, who, least, here.classes is not None),
+            "columns": [_describe_column(frame[name], who, least) for name in inputs],
             "left_out": {**rows.lost, **left_out},
             "notation": vars(notation),
             "group": rows.roles.group,
@@ -120,12 +123,45 @@ def _names_rows(column: Column) -> str:
     return "may identify persons" if PERSONS.fullmatch(name) or ID.fullmatch(name) else ""
 
 
-def _described(column: Column, who: Column, least: int, classes: bool = False) -> dict[str, Any]:
+def _describe_column(
+    column: Column, who: Column, least: int, classes: bool = False
+) -> dict[str, Any]:
+    """Describe a column, by its most common value alone if fewer than `least` persons differ.
+
+    A constant column gets the same description, or withholding would show that somebody differs.
+    """
+    known, holders = column.dropna(), who[column.notna()]
+    is_common = _mark_common(known, holders)
+    if least <= 1 or holders[~is_common].nunique() >= least:
+        return _compute_statistics(column, who, least, classes)
+    if not classes and holders[is_common].nunique() < least:
+        count = len(column) if 2 * len(known) > len(column) else 0
+        return {"name": str(column.name), "known": count, "kind": FEW}
+    # Where few persons lack the common value, the number of missing values would count them.
+    rows = who if who.drop(known.index[is_common]).nunique() < least else holders
+    constant = known[is_common].iloc[:1].repeat(len(rows)).set_axis(rows.index)
+    about = _compute_statistics(constant, rows, least, classes)
+    about.pop("counts", None)
+    if holders[is_common].nunique() < least:
+        about |= {"values": [], "unnamed": 1}
+    return about | {WITHHELD: True}
+
+
+def _mark_common(known: Column, who: Column) -> NDArray[np.bool_]:
+    """Mark the rows with the value from which the fewest persons differ in any of their rows."""
+    import pandas as pd
+
+    codes = known.factorize()[0]
+    ends = pd.Series(codes).groupby(who.to_numpy()).agg(["min", "max"]).to_numpy()
+    return codes == np.bincount(ends[ends[:, 0] == ends[:, 1], 0], minlength=1).argmax()
+
+
+def _compute_statistics(column: Column, who: Column, least: int, classes: bool) -> dict[str, Any]:
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
     known, who = column.dropna(), who[column.notna()]
     about: dict[str, Any] = {"name": str(column.name), "known": len(known)}
-    if not classes and who.nunique() < max(least, 1):
+    if not classes and known.empty:
         return {**about, "kind": FEW}
     if classes or not is_numeric_dtype(column):
         counts = texts_of(known).value_counts()
@@ -152,6 +188,11 @@ def _described(column: Column, who: Column, least: int, classes: bool = False) -
     }
 
 
+def is_withheld(part: Mapping[str, Any]) -> bool:
+    """Return whether the description of a column lacks its statistics."""
+    return part["kind"] == FEW or part.get(WITHHELD, False)
+
+
 def lines(description: Mapping[str, Any]) -> list[str]:
     """Return log lines that summarize what a description contains and what it leaves out."""
     parts = [description["target"], *description["columns"]]
@@ -162,6 +203,9 @@ def lines(description: Mapping[str, Any]) -> list[str]:
     said = {
         "the description lists these text values; review them before you send it": texts,
         "text values and classes with too few rows, which the description does not list": rare,
+        "statistics withheld, as fewer than --least rows differ from the most common value": [
+            part["name"] for part in parts if is_withheld(part)
+        ],
     } | Notation.of(**description["notation"]).lines()
     about = f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
     told = [f"{what}: {', '.join(names)}" for what, names in said.items() if names]

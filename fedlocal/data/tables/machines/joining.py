@@ -15,7 +15,7 @@ from fedlocal.data.tables.columns import find_columns, listed, other_case
 from fedlocal.data.tables.fitting import MOST_CATEGORIES, Fitted, split_fitted
 from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.machines.comparison import Parts, differences, texts_in
-from fedlocal.data.tables.machines.description import FEW, NUMBERS, TEXTS
+from fedlocal.data.tables.machines.description import CLASSES, FEW, NUMBERS, TEXTS, is_withheld
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation, learnt_for
 from fedlocal.data.tables.target import Target, check_different
@@ -146,8 +146,14 @@ def _kind(name: str, parts: Parts) -> str:
 
 
 def _joined_target(name: str, parts: Parts) -> Target:
-    if _kind(name, parts) == NUMBERS:
-        mean, std, _ = _pooled(parts)
+    if (kind := _kind(name, parts)) not in (CLASSES, TEXTS):
+        mean, std, _ = _pooled(parts) if kind else (0.0, 0.0, 0.0)
+        if not std and any(map(is_withheld, parts.values())):
+            raise ValueError(
+                f"the target {name} cannot be scaled: too few rows differ from its most common"
+                " value; describe a table with a smaller --least, or give the run public bounds"
+                " with dataset.preparation"
+            )
         return Target(name, None, mean, std or 1.0)
     classes = texts_in(parts)
     if len(classes) < 2:
