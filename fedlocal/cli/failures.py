@@ -19,7 +19,8 @@ from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.launchers import get_rank
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.rank_error import RankError
-from fedlocal.utils.run_layout import ERROR, FAILED, HYDRA_RECORDS, SUMMARY, SWEEP
+from fedlocal.utils.run_layout import ERROR, FAILED, HYDRA_RECORDS, ORIGIN, SUMMARY, SWEEP
+from fedlocal.utils.secret_files import inherit_mode
 
 # Files that Hydra writes before a job starts.
 RECORDS = (HYDRA_RECORDS, SWEEP, FAILED)
@@ -96,6 +97,8 @@ def _note(folder: Path, reason: str) -> None:
     """Write the error into an unfinished run's folder, to distinguish it from a killed run."""
     if not (folder / SUMMARY).exists() and not is_in_use(folder):
         with suppress(OSError):
+            records = folder / ORIGIN, folder / HYDRA_RECORDS / "config.yaml"
+            (folder / ERROR).touch(inherit_mode(*records) or 0o666)
             (folder / ERROR).write_text(f"{visible(reason)}\n", encoding="utf-8")
 
 
@@ -104,6 +107,7 @@ def drop_job(sweep: str, number: int, overrides: Sequence[str], code: int, reaso
     own = own_settings(sweep, overrides)
     line = visible(f"job {number}{f' ({own})' if own else ''}: {reason}")
     tell(line)
+    (Path(sweep) / FAILED).touch(inherit_mode(Path(sweep) / SWEEP) or 0o666)
     with (Path(sweep) / FAILED).open("a", encoding="utf-8") as file:
         file.write(f"{code} in {line}\n")
 

@@ -33,7 +33,8 @@ from fedlocal.config.unused_settings import tell_unread
 from fedlocal.utils.interrupt import defer_signals
 from fedlocal.utils.launchers import count_ranks, find_tasks, get_rank, join_tasks
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.run_layout import ORIGIN, SUMMARY
+from fedlocal.utils.run_layout import FAILED, ORIGIN, SUMMARY, SWEEP
+from fedlocal.utils.secret_files import hide_seed, is_private
 
 if TYPE_CHECKING:
     from fedlocal.config.build import Job
@@ -77,6 +78,8 @@ def prepare_job(
         held: Deferred signals of jobs that run together; None if the job defers them itself.
         stacked: Whether the job is one of a stack.
     """
+    # Before the slow imports: Hydra has just written its records.
+    _hide_records(cfg)
     from fedlocal.cli.joblib_gpus import assign_joblib_gpu
     from fedlocal.cli.stacked_sweep import join_stack
     from fedlocal.jobs.run import check_ranks, run_without_files
@@ -117,6 +120,14 @@ def prepare_job(
             *folders,
         ]
     return partial(_run, job, folder, description, _get_sweep_name(), held)
+
+
+def _hide_records(cfg: DictConfig) -> None:
+    """Keep Hydra's records of a private job, and of its sweep, from other users."""
+    if is_private(cfg) and not get_rank():
+        hide_seed(Path(HydraConfig.get().runtime.output_dir))
+        if _get_sweep_name() is not None:
+            hide_seed(Path(HydraConfig.get().sweep.dir), (SWEEP, FAILED))
 
 
 def _build_job(cfg: DictConfig, folder: Path) -> "Job":

@@ -22,6 +22,7 @@ from fedlocal.utils.flat_config import chooses_gpu, flatten
 from fedlocal.utils.formats import FORMAT, check_format, with_former_settings, writing_version
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import ORIGIN
+from fedlocal.utils.secret_files import SECRET, is_private
 from fedlocal.utils.source_code import (
     OWN_PACKAGES,
     hash_own_sources,
@@ -85,7 +86,7 @@ def save_origin(folder: Path, origin: Origin) -> None:
     """Write the origin into a run's folder, with a checksum."""
     content = {"format": FORMAT} | origin._asdict()
     text = json.dumps({CHECKSUM: _digest(content)} | content, indent=1)
-    write_atomically(folder / ORIGIN, text + "\n")
+    write_atomically(folder / ORIGIN, text + "\n", SECRET if is_private(origin.config) else None)
 
 
 def load_origin(folder: Path) -> Origin:

@@ -40,6 +40,7 @@ from fedlocal.utils.run_layout import (
     TABLE_1,
     VOCABULARY,
 )
+from fedlocal.utils.secret_files import SECRET
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +99,8 @@ def write_outcome(
         summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)
     if alone:
         run = FinishedRun(folder, summary["name"], result.history, summary)
-        write_atomically(folder / CURVES, partial(draw, [Group(run.label, {}, (run,))]))
+        mode = None if sim.account is None else SECRET
+        write_atomically(folder / CURVES, partial(draw, [Group(run.label, {}, (run,))]), mode)
     write_summary(folder, summary)
     return summary
 

@@ -65,7 +65,7 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.selection.unfinished import read_all_runs
     from fedlocal.report.show import show, show_published, show_table
     from fedlocal.report.tabular.for_paper import build_paper_tables
-    from fedlocal.report.write import outdated_notes, write_report
+    from fedlocal.report.write import hide_private_report, outdated_notes, write_report
 
     try:
         clock = {
@@ -98,13 +98,14 @@ def main(arguments: list[str] | None = None) -> None:
         _tell([*notes, *report.notes])
         paper = build_paper_tables(report, options.columns, options.across, options.against)
         table = options.table and _inside(options.out, options.table)
-        write_report(report, into, options.html)
-        paper.write(into, table)
-        _tell(outdated_notes(report, into))
-        if options.figure is not None:
-            design = report.design._replace(panels=options.panel, width=_inches(options.width))
-            figure = _inside(options.out, options.figure)
-            _tell(draw_groups(report.shown, figure, options.y, options.x, design))
+        with hide_private_report(report, into):
+            write_report(report, into, options.html)
+            paper.write(into, table)
+            _tell(outdated_notes(report, into))
+            if options.figure is not None:
+                design = report.design._replace(panels=options.panel, width=_inches(options.width))
+                figure = _inside(options.out, options.figure)
+                _tell(draw_groups(report.shown, figure, options.y, options.x, design))
     except (ValueError, OSError) as error:
         _tell([str(error)])
         sys.exit(2)

@@ -1,15 +1,17 @@
 """Report at the end of a sweep, in its folder and on the terminal."""
 
+import re
 import sys
 from pathlib import Path
 from typing import Any, ClassVar
 
 from hydra.experimental.callback import Callback
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.search import allow_failed_grid_trials
 from fedlocal.utils.formats import FORMAT
-from fedlocal.utils.run_layout import FAILED, SUMMARY
+from fedlocal.utils.run_layout import FAILED, SUMMARY, SWEEP
+from fedlocal.utils.secret_files import SUBMITIT, hide_seed, is_private
 
 
 class SweepReport(Callback):
@@ -34,6 +36,8 @@ class SweepReport(Callback):
         SweepReport.untold = "submitit_folder" in config.hydra.launcher
         (SweepReport.folder / FAILED).unlink(missing_ok=True)
         allow_failed_grid_trials(config.hydra.sweeper)
+        if _has_private_jobs(config):
+            _prepare_secret_records(SweepReport.folder, SweepReport.untold)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
@@ -41,7 +45,7 @@ class SweepReport(Callback):
         from fedlocal.report.report import ReportOptions, report_on
         from fedlocal.report.runs import read_runs
         from fedlocal.report.show import show
-        from fedlocal.report.write import outdated_notes, write_report
+        from fedlocal.report.write import hide_private_report, outdated_notes, write_report
         from fedlocal.utils.escaping import visible
 
         folder = Path(config.hydra.sweep.dir)
@@ -53,7 +57,23 @@ class SweepReport(Callback):
             show(report, folder)
             show_failed(folder / FAILED)
             SweepReport.untold = False
-            write_report(report, folder)
+            with hide_private_report(report, folder):
+                write_report(report, folder)
+
+
+def _has_private_jobs(config: DictConfig) -> bool:
+    """Return whether a sweep selects privacy for all jobs, or sweeps over its options."""
+    given: Any = OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
+    is_swept = any(re.match(r"privacy=(?!none$)", one) for one in given)
+    return is_swept or is_private(config) or "privacy" in (config.hydra.sweeper.get("params") or {})
+
+
+def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
+    """Create and hide the records that Hydra will fill; the first job may start hours later."""
+    (folder / SUBMITIT if has_submitit else folder).mkdir(parents=True, exist_ok=True)
+    if not (folder / SWEEP).exists():
+        (folder / SWEEP).touch()
+    hide_seed(folder)
 
 
 def show_failed(file: Path) -> None:

@@ -1,5 +1,6 @@
 """Files of a report: tables, curves, heat map and, on request, a page."""
 
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from fedlocal.report.analysis.by_client import predicted_metrics, split_by_client
@@ -26,6 +27,7 @@ from fedlocal.report.tabular.tables import (
 )
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.run_layout import CURVES, SUMMARY
+from fedlocal.utils.secret_files import hide_new_files, hide_seed, is_private
 
 KINDS = ("csv", "md", "tex")
 TABLES = {f"{name}.{kind}" for name in ("summary", "groups") for kind in KINDS}
@@ -36,6 +38,17 @@ SOMETIMES = {
 }
 FILES = TABLES | SOMETIMES | {CURVES, "report.html"}
 FILES |= {*(f"{name}.png" for name in OF_CLASSIFIER), *(f"by_client.{kind}" for kind in KINDS)}
+
+
+def hide_private_report(report: Report, into: Path) -> AbstractContextManager[None]:
+    """Return the context for writing a report, whose files may show the seeds of private runs."""
+    summaries = (run.summary for run in report.runs)
+    if not any(one.get("privacy") or is_private(one.get("config") or {}) for one in summaries):
+        return nullcontext()
+    into.mkdir(parents=True, exist_ok=True)
+    # Files that are written again keep their modes.
+    hide_seed(into, FILES | {f"comparison.{kind}" for kind in KINDS})
+    return hide_new_files()
 
 
 def write_report(report: Report, into: Path, html: bool = False) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
+from fedlocal.utils.secret_files import hide_seed, is_private
 
 
 class TrackerGroup(Tracker):
@@ -84,9 +85,16 @@ class Tracking(Callback):
 
     def on_start(self, run: Snapshot) -> None:
         self._trackers.start(*self._about, resumed=run.round)
+        self._hide_files()
 
     def on_round(self, run: Snapshot) -> None:
         self._trackers.log(run.row)
 
     def on_end(self, run: Snapshot) -> None:
         self._trackers.finish(self.summary)
+        self._hide_files()
+
+    def _hide_files(self) -> None:
+        folder, config, *_ = self._about
+        if is_private(config):
+            hide_seed(folder)

@@ -19,6 +19,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.utils.secret_files import SECRET
 
 SUBMITTED, FILE = "submitted", "submission.json"
 
@@ -65,9 +66,9 @@ def place_of(superlink: Path, folder: str) -> Path:
 
 
 def save_submission(superlink: Path, submission: Submission) -> None:
-    """Store a submission; its place exists."""
+    """Store a submission, whose overrides may have a secret seed; its place exists."""
     text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
-    write_atomically(place_of(superlink, submission.folder) / FILE, text)
+    write_atomically(place_of(superlink, submission.folder) / FILE, text, SECRET)
 
 
 def load_submission(superlink: Path, folder: str) -> Submission | None:

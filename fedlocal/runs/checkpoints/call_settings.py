@@ -20,6 +20,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import CALL_SETTINGS
+from fedlocal.utils.secret_files import SECRET
 from fedlocal.utils.stable_repr import get_stored_name
 
 
@@ -27,7 +28,8 @@ def save_settings(place: Path, sim: AnySimulation) -> None:
     """Write the settings of a run into the folder of its checkpoint."""
     place.mkdir(exist_ok=True)
     content = {"format": FORMAT, "settings": _describe_settings(sim)}
-    write_atomically(place / CALL_SETTINGS, json.dumps(content, indent=1) + "\n")
+    mode = None if sim.account is None else SECRET
+    write_atomically(place / CALL_SETTINGS, json.dumps(content, indent=1) + "\n", mode)
 
 
 def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:

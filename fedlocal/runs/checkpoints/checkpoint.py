@@ -30,7 +30,8 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
 from fedlocal.utils.reading import parsing
-from fedlocal.utils.run_layout import STATE
+from fedlocal.utils.run_layout import CALL_SETTINGS, ORIGIN, STATE
+from fedlocal.utils.secret_files import inherit_mode
 from fedlocal.utils.systems import is_windows
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map
@@ -119,7 +120,8 @@ def save_checkpoint(
         ):
             torch.save(plain, to)
 
-    write_atomically(folder / STATE, write)
+    mode = inherit_mode(folder.parent / ORIGIN, folder / CALL_SETTINGS)
+    write_atomically(folder / STATE, write, mode)
 
 
 class _NotifyingFile(BufferedWriter):

@@ -1,0 +1,60 @@
+"""Keep the files with a private run's seed from other users, who could subtract the noise."""
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from stat import S_IMODE
+from typing import Any
+
+from fedlocal.utils.run_layout import (
+    CHECKPOINT,
+    CURVES,
+    ERROR,
+    FAILED,
+    HYDRA_RECORDS,
+    ORIGIN,
+    SUMMARY,
+    SWEEP,
+    TENSORBOARD,
+)
+
+SECRET = 0o600
+SUBMITIT = ".submitit"
+# What may hold the seed in the folder of a run or a sweep; the curves show the run's name.
+WITH_SEED = (
+    *(HYDRA_RECORDS, ORIGIN, SUMMARY, CURVES, ERROR, CHECKPOINT, TENSORBOARD, "wandb"),
+    *(SWEEP, FAILED, SUBMITIT),
+)
+
+
+def is_private(config: Mapping[Any, Any]) -> bool:
+    """Return whether a configuration, of any version, selects differential privacy."""
+    privacy = config.get("privacy")
+    return isinstance(privacy, Mapping) and not str(privacy.get("_target_")).endswith(".nothing")
+
+
+def hide_seed(folder: Path, names: Iterable[str] = WITH_SEED) -> None:
+    """Give these files mode 600; a subfolder gets 700, which also hides its later files."""
+    for place in (folder / name for name in names):
+        for path in (place, *place.rglob("*")):
+            # It may be absent, and file systems without permissions may refuse chmod.
+            with suppress(OSError):
+                if not path.is_symlink():
+                    path.chmod(0o700 if path.is_dir() else SECRET)
+
+
+def inherit_mode(*records: Path) -> int | None:
+    """Return `SECRET` if one of these files has that mode; else None, for the usual mode."""
+    modes = (S_IMODE(path.stat().st_mode) for path in records if path.exists())
+    return SECRET if SECRET in modes else None
+
+
+@contextmanager
+def hide_new_files() -> Iterator[None]:
+    """Create files with mode 600. This affects all threads, so it suits commands alone."""
+    before = os.umask(0o077)
+    try:
+        yield
+    finally:
+        os.umask(before)
