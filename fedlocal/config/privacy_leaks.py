@@ -1,7 +1,6 @@
 """Find private examples that preprocessing or initial weights use, for the privacy accounting."""
 
 from collections.abc import Iterator, Mapping
-from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +11,11 @@ from fedlocal.config.data import VALIDATION
 from fedlocal.data.dataset import Dataset
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.leakage import non_private_cost
-from fedlocal.utils.reading import read_json
-from fedlocal.utils.run_layout import SUMMARY
+from fedlocal.runs.results.model_privacy import UNPROTECTED, get_guarantee, read_guarantee
+from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.reading import FileRefused, read_json
+from fedlocal.utils.run_layout import CHECKSUMS, SUMMARY
+from fedlocal.utils.secret_files import is_private
 
 OURS = "fedlocal.data."
 # Keys that locate the files of built-in datasets.
@@ -37,24 +39,33 @@ def find_preprocessing_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
 
 
 def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
-    """Yield the privacy cost of the run behind the initial weights, if it had the same examples."""
-    if cfg.model.initial_weights is None:
+    """Yield the privacy cost of the run behind the initial weights, unless it had other data."""
+    if cfg.model.initial_weights is None or not is_private(cfg):
         return
-    folder = Path(cfg.model.initial_weights).parent
-    if not (folder / SUMMARY).is_file():
-        return
-    summary = read_json(folder / SUMMARY)
-    before = (summary.get("config") or {}).get("dataset")
-    if not isinstance(before, Mapping) or _identify_source(before) != _identify_source(cfg.dataset):
-        return
-    report = summary.get("privacy") or {}
-    epsilon = report.get("epsilon")
-    yield PrivacyCost(
-        f"the initial weights, by the run on the same data in {folder}",
-        inf if epsilon is None else float(epsilon),
-        "weights trained on other data have no privacy cost",
-        report.get("delta", 0.0),
-    )
+    weights = Path(cfg.model.initial_weights)
+    folder, guarantee = weights.parent, read_guarantee(weights)
+    summary = read_json(folder / SUMMARY) if (folder / SUMMARY).is_file() else {}
+    what = f"the initial weights, by the private run that wrote {weights}"
+    if isinstance(before := (summary.get("config") or {}).get("dataset"), Mapping):
+        if _identify_source(before) == _identify_source(cfg.dataset):
+            what = f"the initial weights, by the run on the same data in {folder}"
+            guarantee = guarantee or get_guarantee(summary.get("privacy") or {}) or UNPROTECTED
+        elif _is_from_folder(weights):
+            return
+    remedy = "weights trained on other data have no privacy cost"
+    if guarantee is None:
+        yield PrivacyCost(f"the initial weights {weights}, whose origin is unknown", None, remedy)
+    else:
+        yield PrivacyCost(what, guarantee.epsilon, remedy, guarantee.delta)
+
+
+def _is_from_folder(weights: Path) -> bool:
+    """Return whether a checksum shows that the run in the file's folder wrote the file."""
+    try:
+        check_unchanged(weights)
+    except FileRefused:
+        return False
+    return weights.with_name(CHECKSUMS).exists()
 
 
 def _identify_source(dataset: Mapping[str, Any]) -> dict[str, str]:

@@ -14,6 +14,7 @@ from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
 from fedlocal.rounds.messages.payload import pack_model, unpack_model
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
 from fedlocal.runs.results.own_models import fill_model, own_models
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.run_result import copy_initial_model
@@ -28,14 +29,16 @@ CLOSING, GLOBAL_MODEL = "closing", "global-model"
 LONGEST_NAME = 60
 
 
-def closing_records(name: str, is_finished: bool) -> RecordDict:
+def closing_records(name: str, is_finished: bool, guarantee: Guarantee | None = None) -> RecordDict:
     """Return the records that make a request the closing message.
 
     Args:
         name: Name of the run, for the folder at the sites.
         is_finished: False if the run was stopped.
+        guarantee: Epsilon and delta of a private run.
     """
-    return RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished})})
+    privacy = {} if guarantee is None else guarantee._asdict()
+    return RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished, **privacy})})
 
 
 def write_global_model(sim: Simulation, params: Tensor, round_index: int) -> RecordDict:
@@ -86,6 +89,9 @@ def write_models(
     plan, closing = request.delivery.plan, content.config_records[CLOSING]
     folder = _folder(home / MODELS, str(closing["name"]), request.run)
     config = _for_predictions(describe_run(compose(request.run_spec.overrides))["config"])
+    guarantee = None
+    if "epsilon" in closing:
+        guarantee = UNPROTECTED if is_personalized else get_guarantee(closing)
     members = plan.members.tolist()
     is_shared = not is_personalized or len(members) == 1
     for client, model in zip(members, models, strict=True):
@@ -99,7 +105,7 @@ def write_models(
             config=config,
         )
         place = folder if is_shared else folder / str(client)
-        write_site_model(place, *model, preparation, about_model)
+        write_site_model(place, *model, preparation, about_model, guarantee)
         if is_shared:
             break
     print(visible(f"the model after round {plan.round_index} is in {folder}"), flush=True)

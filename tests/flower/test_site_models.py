@@ -12,6 +12,7 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.runs.results.model_privacy import UNPROTECTED, read_guarantee
 from fedlocal.utils.run_layout import STOP
 from tests.chats import TURNS, chat, save_tokenizer, write
 from tests.flower.lab import NAMES
@@ -164,6 +165,17 @@ def test_a_node_with_several_personalized_clients_has_a_folder_for_each(lab):
     found = [sorted(path.name for path in lab.model_at(name).iterdir()) for name in NAMES]
     assert found[:2] == [["0", "1"], ["2", "3"]] and "model.safetensors" in found[2]
     assert weights_at(lab.model_at("north") / "0") != weights_at(lab.model_at("north") / "1")
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "fedper"])
+def test_the_models_of_a_stopped_private_run_state_their_privacy(lab, strategy):
+    lab.share_data("dataset=digits K=3")
+    lab.events[2] = (lab.folder / STOP).touch
+    lab.run(f"strategy={strategy} privacy=client privacy.noise=2 evaluate.clients=false")
+    spent = pytest.approx((pd.read_csv(lab.folder / "metrics.csv")["epsilon"].iloc[-1], 1e-5))
+    assert read_guarantee(lab.folder / "model.safetensors") == spent
+    at_site = read_guarantee(lab.model_at("west") / "model.safetensors")
+    assert at_site == (spent if strategy == "fedavg" else UNPROTECTED)
 
 
 def test_the_model_of_a_private_run_comes_without_the_seed(lab):

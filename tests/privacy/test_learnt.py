@@ -22,6 +22,7 @@ from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy
 from fedlocal.rounds.privacy.accounting import Account
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.slots import Period
+from fedlocal.utils.checksums import write_checksums
 from strategies.local_sgd import local_sgd
 from tests.privacy.closed_forms import gaussian_epsilon
 
@@ -221,6 +222,7 @@ def test_the_run_that_made_the_initial_weights_counts(tmp_path, caplog):
     def price(dataset: dict[str, Any], **report: Any) -> float | None:
         summary = {"config": {"dataset": dataset}, **report}
         (tmp_path / "summary.json").write_text(json.dumps(summary))
+        write_checksums(tmp_path, {})
         return account_of("K=20", f"model.initial_weights={weights}").epsilon(3)
 
     weights = tmp_path / "model.safetensors"

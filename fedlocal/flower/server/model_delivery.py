@@ -27,6 +27,7 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.model_privacy import get_guarantee
 from fedlocal.runs.trainer import State
 from fedlocal.utils.run_layout import MODEL
 
@@ -60,7 +61,9 @@ def deliver_models(
     clients = {partition: ids for partition, ids in clients.items() if len(ids)}
     if not clients:
         return True
-    ids, closing = np.concatenate([*clients.values()]), closing_records(name, is_finished)
+    guarantee = None if sim.account is None else get_guarantee(sim.account.report(done))
+    ids = np.concatenate([*clients.values()])
+    closing = closing_records(name, is_finished, guarantee)
     if isinstance(sim, MethodSimulation):
         is_personal = sim.keeps_models
         requests, write_requests = _prepare_method_requests(sim, state, ids.tolist())

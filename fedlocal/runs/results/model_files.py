@@ -4,6 +4,7 @@ import logging
 import shutil
 from pathlib import Path
 
+from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee
 from fedlocal.runs.results.own_models import (
     with_tied_names,
 )
@@ -20,34 +21,40 @@ from fedlocal.vectors.running_sums import consecutive_blocks
 log = logging.getLogger(__name__)
 
 
-def save_models(models: TrainedModels, folder: Path, suffix: str) -> None:
+def save_models(
+    models: TrainedModels, folder: Path, suffix: str, guarantee: Guarantee | None = None
+) -> None:
     """Write the global model or its adapters, and the clients' personal tensors.
 
     `suffix` is added to the file names: "" or ".best".
     """
     if has_stored_base(models.model):
-        export_pretrained(models, folder / f"{ADAPTER}{suffix}")
+        export_pretrained(models, folder / f"{ADAPTER}{suffix}", guarantee)
         (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
     else:
         path, tensors = folder / insert_suffix(MODEL, suffix), models.model.state_dict()
-        save_tensors(tensors, path)
+        save_tensors(tensors, path, guarantee)
         warn_of_lost_buffers(models.layout.buffers.names, tensors, path)
     # Personal tensors of remote clients stay on their machines.
     if models.are_local:
         count = len(models.clients)
         blocks = map(models.personal_tensors, consecutive_blocks(count, len(models.params)))
         named = (with_tied_names(block, models.model) for block in blocks)
-        save_rows(named, count, folder / insert_suffix(PERSONAL, suffix))
+        save_rows(named, count, folder / insert_suffix(PERSONAL, suffix), guarantee and UNPROTECTED)
 
 
-def export_pretrained(models: TrainedModels, folder: Path) -> Path:
+def export_pretrained(
+    models: TrainedModels, folder: Path, guarantee: Guarantee | None = None
+) -> Path:
     """Write the global model and the clients' adapters; see `Result.save_pretrained`."""
     trained = {name for spec in models.layout for name in spec.names} - models.layout.shared.held
-    save_pretrained(models.model, sorted(trained), models.merged, folder)
+    save_pretrained(models.model, sorted(trained), models.merged, folder, guarantee)
     if has_adapters(models.model):
         shutil.rmtree(folder / CLIENTS, ignore_errors=True)
         for client, model in enumerate(models.load_each()):
-            save_pretrained(model, (), models.merged, folder / CLIENTS / str(client))
+            save_pretrained(
+                model, (), models.merged, folder / CLIENTS / str(client), guarantee and UNPROTECTED
+            )
     if models.kind in ("parts", "instead"):
         where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
         log.warning("%s has no client's trained model; the personalized models %s", folder, where)

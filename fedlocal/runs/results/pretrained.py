@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from fedlocal.models.causal import CausalLM
 from fedlocal.objective.network.model import share_tensors
+from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
 from fedlocal.utils.atomic import DRAFT, apply_umask
 from fedlocal.vectors.trees import ParamSpec
 
@@ -40,7 +41,11 @@ def merged_changes(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Ten
 
 
 def save_pretrained(
-    model: nn.Module, trained: Collection[str], changes: Mapping[str, Tensor], folder: Path
+    model: nn.Module,
+    trained: Collection[str],
+    changes: Mapping[str, Tensor],
+    folder: Path,
+    guarantee: Guarantee | None = None,
 ) -> None:
     """Save a model's adapters or, if it has no adapters, the Transformers model in it.
 
@@ -49,6 +54,7 @@ def save_pretrained(
         trained: Names of the tensors that the run has changed.
         changes: See `merged_changes`.
         folder: The output directory, which is created if needed.
+        guarantee: Epsilon and delta of a private run's model.
 
     Raises:
         ValueError: The model contains no such model, or several.
@@ -61,6 +67,8 @@ def save_pretrained(
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder, prefix=DRAFT) as draft:
         inner.save_pretrained(draft, **options)
+        for path in sorted(Path(draft).rglob("*.safetensors")):
+            write_guarantee(path, guarantee)
         apply_umask(Path(draft))
         for path in Path(draft).iterdir():
             if path.is_dir():

@@ -19,6 +19,7 @@ from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.results.model_files import export_pretrained, save_models
+from fedlocal.runs.results.model_privacy import get_guarantee
 from fedlocal.runs.results.own_models import (
     adapt_model,
     fill_model,
@@ -248,7 +249,7 @@ class Result:
         """Write models, `ledger.npz`, and `clients.csv` where clients were evaluated."""
         for result, suffix in ((self, ""), (self.best, ".best")):
             if result is not None:
-                save_models(result._check_models(), folder, suffix)
+                save_models(result._check_models(), folder, suffix, get_guarantee(self.privacy))
         save_tables(self.ledger, self.client_scores, folder)
         warn_of_earlier_scores(self.history)
         if self.companion is not None and self._models.keeps_parts:
@@ -271,7 +272,7 @@ class Result:
             ValueError: The model is not a peft or Transformers model, and does not contain exactly
                 one such model.
         """
-        return export_pretrained(self._check_models(), Path(folder))
+        return export_pretrained(self._check_models(), Path(folder), get_guarantee(self.privacy))
 
     def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
         """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.

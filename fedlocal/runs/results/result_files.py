@@ -5,7 +5,6 @@ import json
 import logging
 import re
 from collections.abc import Mapping, Sequence
-from functools import partial
 from io import StringIO
 from math import isfinite
 from pathlib import Path
@@ -16,11 +15,13 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from fedlocal.rounds.metrics import EPSILON, Row
+from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import check_unchanged, write_checksums
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import CLIENT_SCORES, MODEL, ORIGIN, PERSONAL, SUMMARY, insert_suffix
+from fedlocal.utils.secret_files import SECRET
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     # JSON has no literal for infinity, but parsers read 1e999 as infinity.
     text = re.sub(r"\bInfinity(?=,?$)", "1e999", json.dumps(summary, indent=2), flags=re.M) + "\n"
     write_checksums(folder, {SUMMARY: text.encode()})
-    write_atomically(folder / SUMMARY, text)
+    write_atomically(folder / SUMMARY, text, SECRET if summary.get("privacy") else None)
 
 
 def read_divergence(folder: Path) -> str:
@@ -96,9 +97,16 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     return text.getvalue()
 
 
-def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
+def save_tensors(
+    tensors: Mapping[str, Tensor], path: Path, guarantee: Guarantee | None = None
+) -> None:
     """Save tensors by name; tied tensors under each name, and complex128 as complex64."""
-    write_atomically(path, partial(save_file, prepare_for_safetensors(tensors, path)))
+
+    def write(draft: Path) -> None:
+        save_file(prepare_for_safetensors(tensors, path), draft)
+        write_guarantee(draft, guarantee)
+
+    write_atomically(path, write)
 
 
 def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:

@@ -13,11 +13,17 @@ from typing import BinaryIO
 from safetensors.torch import save
 from torch import Tensor
 
+from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
 from fedlocal.runs.results.result_files import prepare_for_safetensors
 from fedlocal.utils.atomic import write_atomically
 
 
-def save_rows(parts: Iterable[Mapping[str, Tensor]], count: int, path: Path) -> None:
+def save_rows(
+    parts: Iterable[Mapping[str, Tensor]],
+    count: int,
+    path: Path,
+    guarantee: Guarantee | None = None,
+) -> None:
     """Write tensors [count, ...] as `save_tensors` does, given their consecutive rows in parts."""
 
     def write(draft: Path) -> None:
@@ -29,6 +35,7 @@ def save_rows(parts: Iterable[Mapping[str, Tensor]], count: int, path: Path) -> 
                     file, memoryview(save(prepare_for_safetensors(part, path))), done, rows, count
                 )
                 done += rows
+        write_guarantee(draft, guarantee)
 
     write_atomically(path, write)
 

@@ -14,6 +14,7 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.model_privacy import EPSILON_OF_RUN
 from fedlocal.runs.results.own_models import strip_simulation
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.result import Result
@@ -102,7 +103,10 @@ def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) 
         state=state, history=progress.history[:done], records=progress.records[:done], best=None
     )
     # Clients are not evaluated again, because the nodes of a deployment keep no earlier state.
-    return result_of(sim, before, evaluate=False)
+    result = result_of(sim, before, evaluate=False)
+    if sim.account is not None:
+        result.privacy[EPSILON_OF_RUN] = sim.account.epsilon(progress.state.round_index)
+    return result
 
 
 def _client_scores(

@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedlocal.data.tables.preparation import Preparation
+from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.runs.results.pretrained import has_stored_base, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.atomic import write_atomically
@@ -48,6 +49,7 @@ def write_site_model(
     merged: Mapping[str, Tensor],
     preparation: Preparation | None,
     about: SiteModel,
+    guarantee: Guarantee | None = None,
 ) -> None:
     """Write a complete model or its adapters, with the preprocessing of its inputs.
 
@@ -58,14 +60,15 @@ def write_site_model(
         merged: See `Result.merged`.
         preparation: Preprocessing of the site's table; None for other data.
         about: Description of the model.
+        guarantee: Epsilon and delta of a private run's model.
     """
     folder.mkdir(parents=True, exist_ok=True)
     if has_stored_base(model):
-        save_pretrained(model, trained, merged, folder / ADAPTER)
+        save_pretrained(model, trained, merged, folder / ADAPTER, guarantee)
     else:
         # `get_extra_state` adds other values.
         tensors = {k: one for k, one in model.state_dict().items() if isinstance(one, Tensor)}
-        save_tensors(tensors, folder / MODEL)
+        save_tensors(tensors, folder / MODEL, guarantee)
     if preparation is not None:
         write_atomically(folder / PREPARATION, preparation.to_json())
     text = json.dumps({"format": FORMAT} | asdict(about), indent=1) + "\n"

@@ -1,0 +1,73 @@
+"""Store a private run's epsilon and delta in the metadata of its model files."""
+
+import json
+import shutil
+from collections.abc import Mapping
+from math import inf
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from safetensors import safe_open
+
+from fedlocal.utils.reading import parsing
+
+KEYS = ("fedlocal.epsilon", "fedlocal.delta")
+# Key in the privacy report of the best round, whose choice depends on the later rounds too.
+EPSILON_OF_RUN = "epsilon_of_run"
+
+
+class Guarantee(NamedTuple):
+    """The differential privacy of a model."""
+
+    epsilon: float
+    delta: float
+
+
+# Also that of personalized models: the accounting covers only what clients send.
+UNPROTECTED = Guarantee(inf, 0.0)
+
+
+def get_guarantee(report: Mapping[str, Any]) -> Guarantee | None:
+    """Return the guarantee in a privacy report; None for the empty report of a non-private run."""
+    if not report:
+        return None
+    epsilon = report.get(EPSILON_OF_RUN, report.get("epsilon"))
+    return Guarantee(inf if epsilon is None else float(epsilon), float(report.get("delta", 0.0)))
+
+
+def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
+    """Add the guarantee, if there is one, to a safetensors file in a folder of drafts.
+
+    The header is written here because safetensors orders its metadata at random.
+    """
+    if guarantee is None:
+        return
+    marked = draft.with_suffix(".marked")
+    with draft.open("rb") as source, marked.open("wb") as file:
+        tensors = json.loads(source.read(int.from_bytes(source.read(8), "little")))
+        # Transformers refuses metadata without a format.
+        metadata = {"format": "pt"} | tensors.pop("__metadata__", {})
+        metadata |= zip(KEYS, map(str, guarantee), strict=True)
+        header = json.dumps({"__metadata__": dict(sorted(metadata.items()))} | tensors).encode()
+        header += b" " * (-len(header) % 8)
+        file.write(len(header).to_bytes(8, "little") + header)
+        shutil.copyfileobj(source, file)
+    marked.replace(draft)
+
+
+def read_guarantee(path: Path) -> Guarantee | None:
+    """Return the guarantee that a file of weights states; None if it states none.
+
+    Raises:
+        FileRefused: The file or its guarantee is damaged.
+    """
+    if path.suffix != ".safetensors":
+        return None
+    with parsing(path, "a model with its epsilon and delta"), safe_open(path, "pt") as file:
+        metadata = file.metadata() or {}
+        if metadata.keys().isdisjoint(KEYS):
+            return None
+        guarantee = Guarantee(*(float(metadata[key]) for key in KEYS))
+        if not all(value >= 0 for value in guarantee):
+            raise ValueError(f"both must be at least 0, got {tuple(guarantee)}")
+        return guarantee
