@@ -75,7 +75,9 @@ class ExampleStream:
         self.first = Pairs(sample.x[:1].clone(), sample.y[:1].clone(), sample.name)
         self.has_labels = labels is not None and _are_equal(labels[rows], targets)
         self.targets = (
-            self._scan(len(source.items)) if labels is None or not self.has_labels else labels
+            self._read_targets(len(source.items))
+            if labels is None or not self.has_labels
+            else labels
         )
         digest = hashlib.sha256(identity)
         for part in (inputs, self.targets):
@@ -88,8 +90,8 @@ class ExampleStream:
 
     def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
         """Yield examples under their fixed transforms in blocks, each with its place in `rows`."""
-        places = self._cut(len(rows))
-        return zip(places, self.iterate([Request(rows[at]) for at in places]), strict=True)
+        blocks = self._read_blocks(rows)
+        return ((at, self._check(Request(rows[at]), batch)) for at, batch in blocks)
 
     def expect(self, clients: Sequence[Sequence[Request]]) -> None:
         """Let the workers read the batches of each client, in place of those expected before."""
@@ -132,11 +134,14 @@ class ExampleStream:
             recent[key] = self._check(queue.requests[index], self._prefetcher.take(queue, index))
         return [recent[key] for key in keys]
 
-    def _cut(self, count: int) -> list[slice]:
-        size = min(_BLOCK, max(1, -(-count // max(1, self._prefetcher.workers))))
-        return [slice(start, start + size) for start in range(0, count, size)]
+    def _read_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
+        """See `iterate_blocks`; these blocks are not checked."""
+        size = min(_BLOCK, max(1, -(-len(rows) // max(1, self._prefetcher.workers))))
+        places = [slice(start, start + size) for start in range(0, len(rows), size)]
+        batches = self._prefetcher.iterate([Request(rows[at]) for at in places])
+        return zip(places, batches, strict=True)
 
-    def _scan(self, count: int) -> Tensor:
+    def _read_targets(self, count: int) -> Tensor:
         """Read all examples for their targets."""
         if count >= _LONG_PASS:
             log.warning(
@@ -144,10 +149,8 @@ class ExampleStream:
                 " labels in an attribute `targets` starts at once",
                 *(self.name, count),
             )
-        targets, rows = self.first.y.new_empty(count, *self.first.y.shape[1:]), np.arange(count)
-        places = self._cut(count)
-        batches = self._prefetcher.iterate([Request(rows[at]) for at in places])
-        for at, batch in zip(places, batches, strict=True):
+        targets = self.first.y.new_empty(count, *self.first.y.shape[1:])
+        for at, batch in self._read_blocks(np.arange(count)):
             _check_same_form(self.first, batch)
             targets[at] = batch.y
         return targets
