@@ -26,7 +26,7 @@ from fedlocal.vectors.trees import leaves
 def try_once() -> None:
     """Keep the outcomes of successful trials of known models."""
     for owner, name, key in (
-        (construction, "_tried", _of_traits),
+        (construction, "inspect_training", _of_traits),
         (construction, "is_rowwise", lambda model, inputs: (_model(model), inputs.shape[1:])),
         (construction, "check_gradient", lambda objective, *_: _objective(objective)),
         (cohort_runner, "padding_is_exact", _of_padding),

@@ -2,8 +2,6 @@
 
 import logging
 import warnings
-from collections.abc import Callable
-from copy import deepcopy
 from dataclasses import replace
 from numbers import Real
 from typing import Any, NamedTuple
@@ -18,17 +16,20 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.memory_check import explain_full_device
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.checks.accumulation_check import check_accumulation
+from fedlocal.objective.checks.batch_checks import (
+    check_real_buffers,
+    check_test_examples,
+    inspect_context_loss,
+    inspect_training,
+)
 from fedlocal.objective.checks.default_loss import default_loss, loss_of_masks
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.gradient_check import check_gradient
 from fedlocal.objective.checks.layer_keywords import check_keywords
-from fedlocal.objective.checks.model_traits import Traits, check_frozen_unchanged, inspect
+from fedlocal.objective.checks.model_traits import check_frozen_unchanged
 from fedlocal.objective.checks.rowwise_check import is_rowwise
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
-    NUM_TRIAL_EXAMPLES,
-    draw_stand_ins,
-    first_examples,
     limit_probe,
     probe_inputs,
     spread_examples,
@@ -38,15 +39,10 @@ from fedlocal.objective.checks.trial_examples import (
 from fedlocal.objective.checks.trimming_check import trimming_of
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
-from fedlocal.objective.criteria import Criterion
-from fedlocal.objective.criteria import place_loss as on_device
+from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import Layout
-from fedlocal.objective.loss_context import (
-    layers_of,
-    loss_in_trials,
-)
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.evaluation_state import check_mode_switch, isolate_evaluations
 from fedlocal.objective.network.frozen import compute_checksums, unshare_frozen
@@ -56,17 +52,15 @@ from fedlocal.objective.network.model import (
     check_parameter_dtype,
     check_parameters,
     freeze,
+    place_model,
     separate_parameters,
     set_train_mode,
     share_tensors,
     split_parameters,
 )
-from fedlocal.objective.network.model import (
-    place_model as placed_model,
-)
 from fedlocal.objective.network.upcasting import list_stored
 from fedlocal.objective.objective import Loss, Objective
-from fedlocal.objective.options import Buffers, ModelOptions, StepOptions
+from fedlocal.objective.options import ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.custom import find_custom
 from fedlocal.slots.mixing import ClassMeans
@@ -133,7 +127,7 @@ def objective_of(
     with explain_full_device(clients.x.nbytes + clients.y.nbytes):
         x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
-    placed: Any = None if loss is None else on_device(loss, like)
+    placed: Any = None if loss is None else place_loss(loss, like)
     is_plain = exchanged is None and steps.augment == NoAugment()
     is_plain = is_plain and not isinstance(x, StreamedInputs)
     trimming = trimming_of(model, placed, x, y) if is_plain else None
@@ -157,10 +151,10 @@ def objective_of(
     first = DryRun(deep_copy(model).eval(), criterion, *examples(few))
     with torch.no_grad():
         check_all_targets(criterion, first, y)
-    traits, still = _tried(model, criterion, clients, batch_size, tried, options.buffers)
+    traits, still = inspect_training(model, criterion, clients, batch_size, tried, options.buffers)
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, checksums)
-    _check_real(traits.changed, model)
+    check_real_buffers(traits.changed, model)
     check_keywords(replace(first, model=model), options)
     # Random outputs count as depending on the batch.
     rowwise = not traits.random[1] and is_rowwise(
@@ -213,7 +207,9 @@ def objective_of(
         check_accumulation(
             *start, torch.from_numpy(spread_examples(clients, len(few))).to(x.device)
         )
-    return start if objective.in_context is None else _tried_in_context(start, *examples(few))
+    if objective.in_context is None:
+        return start
+    return start._replace(objective=inspect_context_loss(*start, *examples(few)))
 
 
 def _prepare_model(
@@ -227,7 +223,7 @@ def _prepare_model(
     check_model(model)
     # A user's `prepare` may write to any parameter.
     shared = () if adapters is not None and find_custom(adapters) else model.parameters()
-    model = placed_model(model, device, as_dtype(dtype), shared)
+    model = place_model(model, device, as_dtype(dtype), shared)
     freeze(model, options.frozen)
     check_parameters(model)
     adapted = () if adapters is None else adapters.prepare(model)
@@ -236,24 +232,6 @@ def _prepare_model(
     model = separate_parameters(model)
     check_mode_switch(model)
     return model, adapted
-
-
-def _tried_in_context(start: BuiltObjective, inputs: Tensor, targets: Tensor) -> BuiltObjective:
-    """Call the loss with a `LossContext`, and record whether it draws random numbers.
-
-    Raises:
-        ValueError: The loss fails, or is not reproducible.
-    """
-    objective, x, own = start
-    assert objective.in_context is not None
-    known = objective.known_in_trials(x, x, own)
-    with layers_of(objective.model) as layers:
-        parameters = objective.layout.trained(x, own.personal)
-        loss = loss_in_trials(objective.in_context, known, layers, parameters)
-        traits = inspect(objective.model, loss, inputs, targets)
-    random = objective.random[0] or traits.random[0], objective.random[1]
-    unkeyed = objective.unkeyed or traits.unkeyed
-    return start._replace(objective=replace(objective, random=random, unkeyed=unkeyed))
 
 
 def _own_l2(model: nn.Module) -> float:
@@ -272,16 +250,6 @@ def _own_l2(model: nn.Module) -> float:
     return number
 
 
-def _check_real(changed: tuple[str, ...], model: nn.Module) -> None:
-    for name in changed:
-        if model.get_buffer(name).is_complex():
-            raise ValueError(
-                f"forward changes the buffer {name}, which is complex, but buffers that change"
-                " must be real; keep it as [..., 2] and use torch.view_as_complex, or set"
-                " buffers='frozen'"
-            )
-
-
 def check_test(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "test") -> None:
     """Check all test targets against the model's output, and try the loss on the first examples.
 
@@ -294,60 +262,4 @@ def check_test(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "test") 
     Raises:
         ValueError: The model or the loss does not accept the test examples.
     """
-    objective, loss = start.objective, start.objective.loss
-    model = deep_copy(objective.evaluated)
-    count = trial_size(objective.accumulate, model)
-    first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])
-    dry_run = DryRun(model, loss, *first)
-    try:
-        with torch.no_grad():
-            # Use a copy: balanced class weights must stay those of the training examples.
-            check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
-        dry_run.trial()
-    except ValueError as error:
-        raise ValueError(f"{name}: {error}") from error
-
-
-def _tried(
-    model: nn.Module,
-    loss: Loss,
-    clients: Clients,
-    batch_size: int | None,
-    pool: Callable[[IntArray], tuple[Tensor, Tensor]],
-    buffers: Buffers,
-) -> tuple[Traits, tuple[str, ...]]:
-    """Return the traits of the model, and the names of its modules that stay in eval mode."""
-    here = clients.present
-    widths = clients.widths(batch_size)[here]
-    rows = (
-        first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
-        if len(here)
-        else np.zeros(NUM_TRIAL_EXAMPLES, int)
-    )
-    given, still = pool(rows) if len(here) else draw_stand_ins(*pool(rows)), ()
-    traits = inspect(set_train_mode(model, still), loss, *given)
-    if buffers == "frozen" and traits.changed:
-        still = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
-        traits = inspect(set_train_mode(model, still), loss, *given)
-    if len(here) and widths.min() < len(rows):
-        smallest = here[widths.argmin()]
-        rows = first_examples(clients, smallest, widths.min())
-        _check_smallest(set_train_mode(model, still), loss, smallest, pool(rows))
-    return traits, still
-
-
-def _check_smallest(
-    model: nn.Module, loss: Loss, client: int, given: tuple[Tensor, Tensor]
-) -> None:
-    """Raise ValueError, with the client's number, if its batch is too small for the model."""
-    try:
-        DryRun(deep_copy(model), loss, *given).trial()
-    except ValueError as error:
-        advice = (
-            "; give every client more examples, or use a model and a loss that accept such small"
-            " batches"
-        )
-        known = "; " in str(error)
-        raise ValueError(
-            f"client {client} has batches of {len(given[0])}: {error}{'' if known else advice}"
-        ) from error
+    check_test_examples(start.objective, x, y, name)

@@ -1,0 +1,118 @@
+"""Dry runs of a model and its loss on the clients' batches and on a test set."""
+
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.data.clients import Clients
+from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.checks.model_traits import Traits, inspect
+from fedlocal.objective.checks.target_checks import check_all_targets
+from fedlocal.objective.checks.trial_examples import (
+    NUM_TRIAL_EXAMPLES,
+    draw_stand_ins,
+    first_examples,
+    trial_size,
+    trim_examples,
+)
+from fedlocal.objective.criteria import Criterion
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.loss_context import layers_of, loss_in_trials
+from fedlocal.objective.network.model import set_train_mode
+from fedlocal.objective.objective import Loss, Objective
+from fedlocal.objective.options import Buffers
+from fedlocal.utils.arrays import IntArray
+
+
+def inspect_training(
+    model: nn.Module,
+    loss: Loss,
+    clients: Clients,
+    batch_size: int | None,
+    pool: Callable[[IntArray], tuple[Tensor, Tensor]],
+    buffers: Buffers,
+) -> tuple[Traits, tuple[str, ...]]:
+    """Return the traits of the model, and the names of its modules that stay in eval mode."""
+    here = clients.present
+    widths = clients.widths(batch_size)[here]
+    rows = (
+        first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
+        if len(here)
+        else np.zeros(NUM_TRIAL_EXAMPLES, int)
+    )
+    given, still = pool(rows) if len(here) else draw_stand_ins(*pool(rows)), ()
+    traits = inspect(set_train_mode(model, still), loss, *given)
+    if buffers == "frozen" and traits.changed:
+        still = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
+        traits = inspect(set_train_mode(model, still), loss, *given)
+    if len(here) and widths.min() < len(rows):
+        smallest = here[widths.argmin()]
+        rows = first_examples(clients, smallest, widths.min())
+        _check_smallest_batch(set_train_mode(model, still), loss, smallest, pool(rows))
+    return traits, still
+
+
+def _check_smallest_batch(
+    model: nn.Module, loss: Loss, client: int, given: tuple[Tensor, Tensor]
+) -> None:
+    """Raise ValueError, with the client's number, if its batch is too small for the model."""
+    try:
+        DryRun(deep_copy(model), loss, *given).trial()
+    except ValueError as error:
+        advice = (
+            "; give every client more examples, or use a model and a loss that accept such small"
+            " batches"
+        )
+        known = "; " in str(error)
+        raise ValueError(
+            f"client {client} has batches of {len(given[0])}: {error}{'' if known else advice}"
+        ) from error
+
+
+def check_real_buffers(changed: tuple[str, ...], model: nn.Module) -> None:
+    """Raise ValueError if one of the buffers that `forward` changes is complex."""
+    for name in changed:
+        if model.get_buffer(name).is_complex():
+            raise ValueError(
+                f"forward changes the buffer {name}, which is complex, but buffers that change"
+                " must be real; keep it as [..., 2] and use torch.view_as_complex, or set"
+                " buffers='frozen'"
+            )
+
+
+def inspect_context_loss(
+    objective: Objective, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor
+) -> Objective:
+    """Call the loss with a `LossContext`, and record whether it draws random numbers.
+
+    Raises:
+        ValueError: The loss fails, or is not reproducible.
+    """
+    assert objective.in_context is not None
+    known = objective.known_in_trials(x, x, own)
+    with layers_of(objective.model) as layers:
+        parameters = objective.layout.trained(x, own.personal)
+        loss = loss_in_trials(objective.in_context, known, layers, parameters)
+        traits = inspect(objective.model, loss, inputs, targets)
+    random = objective.random[0] or traits.random[0], objective.random[1]
+    unkeyed = objective.unkeyed or traits.unkeyed
+    return replace(objective, random=random, unkeyed=unkeyed)
+
+
+def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -> None:
+    """Raise ValueError, with the set's name, unless the model and the loss accept its examples."""
+    loss, model = objective.loss, deep_copy(objective.evaluated)
+    count = trial_size(objective.accumulate, model)
+    first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])
+    dry_run = DryRun(model, loss, *first)
+    try:
+        with torch.no_grad():
+            # Use a copy: balanced class weights must stay those of the training examples.
+            check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
+        dry_run.trial()
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from error
