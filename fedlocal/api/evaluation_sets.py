@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from fedlocal.api.definition import Observation, Problem
 from fedlocal.data.clients import Clients
-from fedlocal.data.examples import check_single, examples, placed
+from fedlocal.data.examples import check_single, examples, place_examples
 from fedlocal.data.held_out import HeldOut, hold_out
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.objective import BuiltObjective, check_test
@@ -99,7 +99,7 @@ def _place_client_test(held_out: HeldOut, pool: Clients, built: BuiltObjective) 
     if held_out.x is pool.x and pool.here is not None:
         # The examples are on other machines.
         return held_out._replace(x=objective.x, y=objective.y)
-    x, y = placed(held_out.x, held_out.y, objective.x, objective.y, "client_test")
+    x, y = place_examples(held_out.x, held_out.y, objective.x, objective.y, "client_test")
     check_test(built, x, y, "client_test")
     return held_out._replace(x=x, y=y)
 
@@ -109,6 +109,6 @@ def _place_set(test: Any, pool: Clients, built: BuiltObjective, name: str) -> Ex
         return None
     x, y = built.objective.x, built.objective.y
     check_single(test, x, name)
-    inputs, targets = placed(*examples(test, name, pool.pixels), x, y, name)
+    inputs, targets = place_examples(*examples(test, name, pool.pixels), x, y, name)
     check_test(built, inputs, targets, name)
     return Examples(inputs, targets)

@@ -124,7 +124,7 @@ def check_alike(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) ->
                 )
 
 
-def placed(
+def place_examples(
     inputs: Tensor, targets: Tensor, x: Tensor, y: Tensor, name: str
 ) -> tuple[Tensor, Tensor]:
     """Move examples to the device and dtype of the clients' examples."""

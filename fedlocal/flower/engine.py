@@ -84,7 +84,7 @@ class Engine:
 
 @dataclass(frozen=True)
 class PlacedEngine(Engine):
-    """Engine whose actors are assigned to this machine's GPUs; see `gpu_shares.placed`.
+    """Engine whose actors are assigned to this machine's GPUs; see `gpu_shares.assign_gpus`.
 
     Attributes:
         actors: Number of actors.

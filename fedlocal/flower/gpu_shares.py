@@ -26,7 +26,7 @@ ALL_VISIBLE = {
 }
 
 
-def placed(
+def assign_gpus(
     engine: Engine, setting: str, device: torch.device, needs: GpuNeeds | None = None
 ) -> PlacedEngine:
     """Return the engine with the share of a GPU for each actor.

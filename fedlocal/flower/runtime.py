@@ -16,7 +16,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.engine import Engine, EngineError, TooBusy, check_system, run_app
 from fedlocal.flower.gpu_needs import estimate_needs
-from fedlocal.flower.gpu_shares import placed
+from fedlocal.flower.gpu_shares import assign_gpus
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.methods.simulation import MethodSimulation, get_device
@@ -89,7 +89,7 @@ class FlowerEngine(Engine, PlansDevices):
             check_maskable(job.slots)
             check_sites(job.slots, self.supernodes, self.min_nodes)
         needs = estimate_needs(job.simulation, self.supernodes)
-        engine = placed(self, about["config"]["device"], get_device(job.simulation), needs)
+        engine = assign_gpus(self, about["config"]["device"], get_device(job.simulation), needs)
         config = {
             "overrides": shlex.join(about["overrides"]),
             "folder": str(folder.absolute()),

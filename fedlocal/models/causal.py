@@ -74,7 +74,7 @@ def causal_lm(
         log.warning("frozen_dtype has no effect with lora=None, which freezes no parameters")
         storage = None
     with _quietly():
-        model = _loaded(str(name), storage or torch.float32)
+        model = _load_pretrained(str(name), storage or torch.float32)
         if storage is not None:
             enable_upcasting(model.requires_grad_(False), storage)
             cast(model, torch.float32)
@@ -127,7 +127,7 @@ def _quietly() -> Iterator[None]:
             own.enable_progress_bar()
 
 
-def _loaded(name: str, dtype: torch.dtype = torch.float32) -> Any:
+def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM
 
     folder = Path(name).expanduser()

@@ -76,12 +76,12 @@ def test_initial_weights(name, tmp_path):
 
 def test_a_folder_of_transformers(tmp_path):
     transformers = pytest.importorskip("transformers")
-    from fedlocal.models.causal import _loaded
+    from fedlocal.models.causal import _load_pretrained
 
     transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1).save_pretrained(tmp_path)
     write_pointer(tmp_path / "model.safetensors")
     with pytest.raises(ValueError, match=f"model.safetensors {ADVICE}"):
-        _loaded(str(tmp_path))
+        _load_pretrained(str(tmp_path))
 
 
 def test_a_folder_of_timm(tmp_path):

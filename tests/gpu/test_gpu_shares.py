@@ -18,7 +18,7 @@ from fedlocal.flower import engine as engines
 from fedlocal.flower import gpu_needs, runtime
 from fedlocal.flower.engine import Engine
 from fedlocal.flower.gpu_needs import GpuNeeds
-from fedlocal.flower.gpu_shares import ALL_VISIBLE, placed
+from fedlocal.flower.gpu_shares import ALL_VISIBLE, assign_gpus
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs import rank_start
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -62,7 +62,7 @@ def started_and_placed(engine):
 def test_every_node_gets_a_share(machine, cards):
     machine(cards)
     for nodes in range(1, 65):
-        engine = placed(Engine(nodes), "auto", CUDA)
+        engine = assign_gpus(Engine(nodes), "auto", CUDA)
         started, room = started_and_placed(engine)
         # No GPU has more actors than an equal division gives it.
         assert started == nodes <= room < nodes + cards
@@ -72,7 +72,7 @@ def test_every_node_gets_a_share(machine, cards):
 
 def test_shares_are_for_the_actors_that_the_cores_allow(machine):
     machine(1)
-    assert placed(Engine(100, cpus=16), "cuda", CUDA).gpus == 0.25
+    assert assign_gpus(Engine(100, cpus=16), "cuda", CUDA).gpus == 0.25
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_shares_are_for_the_actors_that_the_cores_allow(machine):
 )
 def test_a_given_share_stays_and_no_actor_waits(machine, gpus, actors, memory, caplog):
     machine(2)
-    engine = placed(Engine(8, gpus=gpus), "auto", CUDA)
+    engine = assign_gpus(Engine(8, gpus=gpus), "auto", CUDA)
     started, room = started_and_placed(engine)
     assert engine.gpus == gpus and started == actors <= room
     assert float(engine.environment[MEMORY_SHARE]) == memory and not caplog.text
@@ -88,10 +88,10 @@ def test_a_given_share_stays_and_no_actor_waits(machine, gpus, actors, memory, c
 
 def test_an_index_names_the_same_gpu_in_every_process(machine, caplog):
     machine(4)
-    engine = placed(Engine(4), "cuda:1", torch.device("cuda:1"))
+    engine = assign_gpus(Engine(4), "cuda:1", torch.device("cuda:1"))
     assert (engine.gpus, told(engine)["init gpus"]) == (0.25, 1)
     assert engine.environment == {MEMORY_SHARE: "0.2"} | ALL_VISIBLE
-    assert placed(Engine(4, gpus=2), "cuda:1", torch.device("cuda:1")).gpus == 1
+    assert assign_gpus(Engine(4, gpus=2), "cuda:1", torch.device("cuda:1")).gpus == 1
     assert caplog.messages == ["runtime.gpus=2 counts as 1: all nodes use device=cuda:1"]
 
 
@@ -104,10 +104,10 @@ def test_ray_reads_the_variable_that_keeps_gpus_visible():
 @pytest.mark.parametrize(("name", "environment"), [("cpu", {}), ("mps", {MEMORY_SHARE: "0.25"})])
 def test_devices_that_ray_does_not_count(machine, name, environment, caplog):
     machine(2)
-    engine = placed(Engine(3), name, torch.device(name))
+    engine = assign_gpus(Engine(3), name, torch.device(name))
     assert engine.federation_config() == Engine(3, gpus=0.0).federation_config()
     assert engine.environment == environment and not caplog.text
-    assert placed(Engine(3, gpus=0.5), "auto", torch.device(name)) == engine
+    assert assign_gpus(Engine(3, gpus=0.5), "auto", torch.device(name)) == engine
     assert caplog.messages == [
         f"runtime.gpus=0.5 has no effect: with device=auto the nodes train on {name}"
     ]
@@ -115,17 +115,17 @@ def test_devices_that_ray_does_not_count(machine, name, environment, caplog):
 
 def test_nodes_without_a_gpu_warn_or_are_refused(machine, caplog):
     machine(1)
-    assert placed(Engine(gpus=0), "auto", CUDA).gpus == 0
+    assert assign_gpus(Engine(gpus=0), "auto", CUDA).gpus == 0
     assert "hides the GPUs from the nodes, which train on the CPU" in caplog.text
     with pytest.raises(ConfigError, match=r"device=cuda needs one; use runtime\.gpus=null"):
-        placed(Engine(gpus=0), "cuda", CUDA)
+        assign_gpus(Engine(gpus=0), "cuda", CUDA)
 
 
 @pytest.mark.parametrize("gpus", [3, 1.5, 1e-5])
 def test_a_share_that_ray_cannot_give_is_refused(machine, gpus):
     machine(2)
     with pytest.raises(ConfigError, match=f"up to this machine's 2, got {gpus}"):
-        placed(Engine(gpus=gpus), "auto", CUDA)
+        assign_gpus(Engine(gpus=gpus), "auto", CUDA)
 
 
 def test_the_command_passes_the_share_to_the_engines_processes(gpu, cli, monkeypatch, tmp_path):
@@ -211,7 +211,7 @@ GB = 1 << 30
 @pytest.mark.parametrize(("worker", "per_card"), [(2 * GB, 10), (7 * GB, 3), (30 * GB, 1)])
 def test_a_gpu_gets_the_workers_that_fit(setting, cards, worker, per_card, caplog):
     with fake_cuda.present(devices=4):
-        engine = placed(Engine(100), setting, torch.device("gpu:2"), GpuNeeds(worker, 3 * GB))
+        engine = assign_gpus(Engine(100), setting, torch.device("gpu:2"), GpuNeeds(worker, 3 * GB))
     assert started_and_placed(engine) == (cards * per_card, cards * per_card)
     assert engine.supernodes == 100 and f"starts {per_card} worker" in caplog.text
     # A batch of clients and its CUDA graph take only what the worker's data leave.
@@ -221,19 +221,21 @@ def test_a_gpu_gets_the_workers_that_fit(setting, cards, worker, per_card, caplo
 
 def test_workers_that_fit_keep_their_equal_shares(gpu, caplog):
     device = torch.device("gpu:0")
-    assert placed(Engine(3), "gpu", device, GpuNeeds(GB, GB)) == placed(Engine(3), "gpu", device)
+    assert assign_gpus(Engine(3), "gpu", device, GpuNeeds(GB, GB)) == assign_gpus(
+        Engine(3), "gpu", device
+    )
     assert not caplog.text
 
 
 def test_a_given_share_that_does_not_fit_warns(gpu, caplog):
-    engine = placed(Engine(8, gpus=0.125), "gpu", torch.device("gpu:0"), GpuNeeds(5 * GB, GB))
+    engine = assign_gpus(Engine(8, gpus=0.125), "gpu", torch.device("gpu:0"), GpuNeeds(5 * GB, GB))
     assert engine.actors == 8 and "8 workers on a GPU whose memory may hold only 4" in caplog.text
 
 
 def test_the_engine_of_a_parallel_job_stays_within_its_share(monkeypatch):
     monkeypatch.setenv(ASSIGNED_GPU, "2 0.5")
     with fake_cuda.present(devices=4):
-        engine = placed(Engine(9), "gpu", pick_device("gpu"), GpuNeeds(3 * GB, GB))
+        engine = assign_gpus(Engine(9), "gpu", pick_device("gpu"), GpuNeeds(3 * GB, GB))
         assert (engine.actors, engine.cards) == (3, 1)
         assert engine.environment.items() >= ALL_VISIBLE.items()
         for name, value in engine.environment.items():

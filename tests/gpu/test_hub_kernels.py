@@ -45,7 +45,7 @@ def downloaded(x):
 
 
 def test_a_model_that_fedlocal_loads(folder, downloads):
-    model = causal._loaded(folder)
+    model = causal._load_pretrained(folder)
     model.train().eval()
     assert not downloads and not model.use_kernels
 

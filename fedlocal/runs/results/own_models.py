@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedlocal.data.examples import examples, placed
+from fedlocal.data.examples import examples, place_examples
 from fedlocal.objective import BuiltObjective, Layout, check_test
 from fedlocal.objective.class_means import NAME as CLASS_MEANS
 from fedlocal.objective.gradients import LocalParts
@@ -92,7 +92,7 @@ def adapt_model(
     """
     check_whole("steps", steps, 1)
     objective, pixels = replace(sim.objective, in_context=None), sim.clients.pixels
-    x, y = placed(*examples(given, NEW, pixels), objective.x, objective.y, NEW)
+    x, y = place_examples(*examples(given, NEW, pixels), objective.x, objective.y, NEW)
     check_test(BuiltObjective(objective, sim.start, sim.own), x, y, NEW)
     tuning = replace(sim, objective=objective).alone_on(Examples(x, y), ConstantPeriod(steps))
     if lr is not None:
