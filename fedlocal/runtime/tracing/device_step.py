@@ -18,6 +18,7 @@ from fedlocal.runtime.tracing.graph_passes import (
     keep_layout_of_convolutions,
     writes,
 )
+from fedlocal.runtime.tracing.kernel_needs import pin_layouts
 from fedlocal.runtime.tracing.large_updates import WITH_OUT
 from fedlocal.runtime.tracing.layer_updates import update_by_layer
 from fedlocal.runtime.tracing.split_parts import merge_parts
@@ -67,6 +68,7 @@ def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
 
 
 def _pure_and_in_place(graph: GraphModule) -> tuple[Flat, Flat]:
+    pin_layouts(graph)
     keep_layout_of_convolutions(graph)
     merge_parts(graph)
     fold(graph)

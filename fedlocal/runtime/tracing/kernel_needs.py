@@ -1,0 +1,76 @@
+"""Graph passes for kernels that rely on conditions which a trace does not record.
+
+torch checks a tensor's strides before it calls such a kernel, and a trace has only the call. Given
+another layout, attention and oneDNN's LSTM read the wrong memory without an error.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.fx import GraphModule, Node
+
+from fedlocal.runtime.tracing.graph_passes import convolution_groups, depends_on_strides, writes
+from fedlocal.runtime.tracing.poolings import POOLINGS
+
+aten = torch.ops.aten
+
+# Parts of the names of kernels that need contiguous tensors, or only a last axis without gaps.
+_CONTIGUOUS = ("rnn_layer", "nll_loss2d", "pdist", "cdist", "weight_norm")
+_DENSE_ROWS = ("scaled_dot_product", "view_as_complex")
+# These factorize the transpose of a contiguous matrix, and their traced gradients rely on that.
+_DETERMINANTS = ("linalg_det", "linalg_slogdet")
+
+
+def pin_layouts(graph: GraphModule) -> None:
+    """Keep the inputs of these kernels valid, before other passes change the layout of images."""
+    nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
+    has_images = any(convolution_groups(node) or node.target in POOLINGS for node in nodes)
+    if not has_images or writes(graph) or depends_on_strides(graph):
+        return
+    for node in nodes:
+        for source in node.all_input_nodes:
+            if (restore := _choose_restorer(node, source.meta.get("val"))) is not None:
+                with graph.graph.inserting_before(node):
+                    pinned = graph.graph.call_function(restore, (source,))
+                pinned.meta["val"] = source.meta["val"]
+                node.replace_input_with(source, pinned)
+    graph.recompile()
+
+
+def _choose_restorer(node: Node, traced: Tensor | None) -> Callable[[Tensor], Tensor] | None:
+    """Return the function that gives an input the traced layout, if the node relies on that."""
+    if traced is None or traced.dim() == 0:
+        return None
+    name = str(node.target)
+    if any(part in name for part in _DETERMINANTS):
+        return aten.contiguous.default if traced.is_contiguous() else _pack_columns
+    if any(part in name for part in _CONTIGUOUS) and traced.is_contiguous():
+        return aten.contiguous.default
+    if any(part in name for part in _DENSE_ROWS) and traced.stride(-1) == 1:
+        return _pack_rows
+    return None
+
+
+def _pack_rows(tensor: Tensor) -> Tensor:
+    return tensor if tensor.stride(-1) == 1 else tensor.contiguous()
+
+
+def _pack_columns(tensor: Tensor) -> Tensor:
+    return tensor.mT.contiguous().mT
+
+
+def keep_lstm_workspaces(graph: GraphModule) -> None:
+    """Run oneDNN's LSTM in grad mode where its gradient reads the workspace, its fourth result."""
+    layers = graph.graph.find_nodes(op="call_function", target=aten.mkldnn_rnn_layer.default)
+    for node in layers:
+        if any(user.args[1] == 3 for user in node.users):
+            node.target = _run_rnn_layer
+    if layers:
+        graph.recompile()
+
+
+def _run_rnn_layer(*arguments: Any) -> tuple[Tensor, ...]:
+    with torch.enable_grad():
+        return aten.mkldnn_rnn_layer.default(*arguments)
