@@ -196,6 +196,36 @@ def test_a_forward_that_writes_once_to_a_frozen_parameter_is_refused():
         train(model)
 
 
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda weight: weight.clamp_(min=0),
+        lambda weight: weight.data.mul_(0.5),
+        lambda weight: weight.detach().__setitem__(0, 1),
+        lambda weight: weight[0].zero_(),
+        lambda weight: nn.functional.embedding(torch.arange(2), weight, max_norm=0.1),
+    ],
+)
+def test_a_write_to_a_parameter_in_16_bits_is_refused_and_not_lost(write):
+    model = make_network()
+    model[1][0].register_forward_pre_hook(lambda layer, x: (write(layer.weight), x)[1])
+    with pytest.raises(ValueError, match="forward writes to a frozen parameter"):
+        train(model, frozen_dtype="bfloat16")
+
+
+def test_a_model_may_write_to_rows_that_it_has_gathered():
+    model = make_network()
+    model[1][0].register_forward_pre_hook(lambda layer, x: x[0] + layer.weight[[0]].mul_(2))
+    torch.testing.assert_close(train(model, frozen_dtype="bfloat16").params, train(model).params)
+
+
+def test_a_parameter_that_overflows_float16_is_refused():
+    model = make_network()
+    model[1][1].weight[0] = 1e5
+    with pytest.raises(ValueError, match=r"up to 65504, .* use frozen_dtype=bfloat16"):
+        train(model, frozen_dtype="float16")
+
+
 def test_digests_and_checks_read_all_blocks(monkeypatch):
     tensor, model = torch.randn(7, 5).T, make_network()
     whole = params_sha256(tensor)

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from fedlocal.objective.checks.dry_run import deep_copy
-from fedlocal.objective.network.frozen import alias_parameters, find_frozen
+from fedlocal.objective.network.frozen import alias_parameters, find_frozen, split_into_blocks
 from fedlocal.objective.network.model import check_model, freeze
 from fedlocal.objective.network.recomputation import (
     RecomputingForward,
@@ -86,7 +86,19 @@ def _store_frozen(model: nn.Module, storage: torch.dtype) -> nn.Module:
             " model.frozen (frozen= in simulate), or use LoRA adapters"
         )
         return model
-    stored = {id(one): nn.Parameter(one.detach().to(storage), False) for one in frozen}
+    stored = {id(one): _convert_parameter(one, storage) for one in frozen}
     model = deepcopy(model, alias_parameters(model.parameters()) | stored)
     enable_upcasting(model, storage)
     return model
+
+
+def _convert_parameter(parameter: nn.Parameter, storage: torch.dtype) -> nn.Parameter:
+    """Return a frozen parameter in a dtype; raise ValueError if it overflows float16."""
+    stored = parameter.detach().to(storage)
+    blocks = zip(split_into_blocks(parameter), split_into_blocks(stored), strict=True)
+    if storage is torch.float16 and any((a.isfinite() & b.isinf()).any() for a, b in blocks):
+        raise ValueError(
+            "frozen_dtype=float16 holds magnitudes up to 65504, and a frozen parameter has larger"
+            " ones; use frozen_dtype=bfloat16"
+        )
+    return nn.Parameter(stored, False)

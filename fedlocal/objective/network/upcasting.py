@@ -23,9 +23,15 @@ _BLOCK_ON_CPU = 1 << 21
 _BLOCK_ON_GPU = 1 << 25
 # Functions that read a tensor's attributes or some of its elements, and so need no converted copy.
 _SELECTING = {
-    "__get__", "__set__", "__getitem__", "__hash__", "__len__", "data_ptr", "dim", "is_contiguous",
-    "is_floating_point", "numel", "requires_grad_", "size", "stride",
+    "__get__", "__set__", "__getitem__", "__hash__", "__len__", "data_ptr", "detach", "dim",
+    "is_contiguous", "is_floating_point", "numel", "requires_grad_", "size", "stride",
 }  # fmt: skip
+# Functions that write to their first argument, in addition to those with names such as `mul_`.
+_WRITING = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__idiv__", "__itruediv__"}
+# Functions with such names that change no value.
+_KEEPING = {"detach_", "requires_grad_", "squeeze_", "t_", "transpose_", "unsqueeze_"}
+# Attribute of a converted tensor that the model takes for a view of a stored parameter.
+_IS_VIEW = "stands_for_stored_view"
 _thread = threading.local()
 
 
@@ -124,6 +130,12 @@ class _Upcasting(TorchFunctionMode):
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         given = kwargs or {}
+        target = _find_written(function, args, given)
+        if self._has_stored(target) or hasattr(target, _IS_VIEW):
+            raise ValueError(
+                "forward writes to a frozen parameter, and frozen_dtype would lose that change;"
+                " compute a new tensor instead, or keep the values in a buffer"
+            )
         if not self._has_stored(args) and not self._has_stored([*given.values()]):
             return function(*args, **given)
         if getattr(function, "__self__", None) is Tensor.dtype:
@@ -131,7 +143,7 @@ class _Upcasting(TorchFunctionMode):
         if _only_selects(function, given):
             result = function(*args, **given)
             is_part = isinstance(result, Tensor) and result.dtype == self._storage
-            return result.to(self._dtype) if is_part else result
+            return self._convert_part(result, _is_view(function, args)) if is_part else result
         if function is F.linear and not given and self._is_frozen_matrix(args[1]):
             return self._apply_linear(*args)
         if function is torch.addmm and not given and self._is_frozen_matrix(args[2]):
@@ -153,6 +165,12 @@ class _Upcasting(TorchFunctionMode):
             return type(value)(map(self._convert, value))
         return value.to(self._dtype) if self._has_stored(value) else value
 
+    def _convert_part(self, part: Tensor, is_view: bool) -> Tensor:
+        converted = part.to(self._dtype)
+        if is_view:
+            setattr(converted, _IS_VIEW, True)
+        return converted
+
     def _apply_linear(self, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
         device = x.device.type
         if torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == weight.dtype:
@@ -160,6 +178,21 @@ class _Upcasting(TorchFunctionMode):
         rows = max(1, (_BLOCK_ON_CPU if x.is_cpu else _BLOCK_ON_GPU) // max(1, weight.shape[1]))
         output: Tensor = _BlockwiseLinear.apply(self._convert(x), lambda: weight.split(rows))
         return output if bias is None else output + bias.to(output.dtype)
+
+
+def _find_written(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Return the argument whose values a function changes; None if it changes none."""
+    if function is F.embedding and kwargs.get("max_norm") is not None:
+        return args[1]
+    name = getattr(function, "__name__", "")
+    is_in_place = name.endswith("_") and not name.endswith("__") and name not in _KEEPING
+    return args[0] if args and (is_in_place or name in _WRITING) else kwargs.get("out")
+
+
+def _is_view(function: Any, args: Any) -> bool:
+    """Return whether a function that `_only_selects` returns the memory of its argument."""
+    index = args[1] if len(args) > 1 and isinstance(args[1], tuple) else args[1:]
+    return function is not F.embedding and not any(isinstance(one, Tensor | list) for one in index)
 
 
 def _only_selects(function: Any, kwargs: dict[str, Any]) -> bool:
