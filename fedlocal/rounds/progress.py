@@ -76,11 +76,13 @@ def with_whole_stacks(progress: Progress) -> Progress:
 def map_tables(progress: Progress, function: Callable[[ClientTable], ClientTable]) -> Progress:
     """Return the progress with a function applied to the client states of its last and best round.
 
-    The function is called once if both rounds have the same table.
+    The function is called once if the last round is the best, and so equally often on all ranks.
+    Whether two rounds have the same table differs between ranks: an idle rank keeps its table.
     """
     state, best = progress.state, progress.best
     clients = function(state.clients)
     if best is not None:
-        kept = clients if best.state.clients is state.clients else function(best.state.clients)
+        is_last = best.state.round_index == state.round_index
+        kept = clients if is_last else function(best.state.clients)
         best = best._replace(state=best.state._replace(clients=kept))
     return progress._replace(state=state._replace(clients=clients), best=best)

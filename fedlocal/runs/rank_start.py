@@ -1,11 +1,13 @@
 """Start or resume a run on several ranks, of which only rank 0 has the run's folder."""
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import torch
 
+from fedlocal.objective.network.frozen import sum_bits
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.progress import Progress, map_tables
 from fedlocal.rounds.ranks.group import from_first, gather_values
@@ -13,6 +15,7 @@ from fedlocal.rounds.ranks.tables import distribute_states, list_stored
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
 from fedlocal.runs.checkpoints.checkpoint import copy_progress
+from fedlocal.runs.checkpoints.fingerprint import digest_data
 from fedlocal.runs.checkpoints.private_resume import as_resumed
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -20,6 +23,9 @@ from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import has_ranks, reduces_sums
 from fedlocal.runtime.rendezvous import find_ranks
 from fedlocal.utils.rank_error import RankError
+from fedlocal.vectors.trees import leaves
+
+log = logging.getLogger(__name__)
 
 # Key in `RunState.extensions` for the ranks' numbers of threads, where they differ.
 THREADS = "threads of ranks"
@@ -104,6 +110,7 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
     assert isinstance(run.trainer, SlotTrainer)
     sim = run.trainer.sim
     ranks = find_ranks(sim.start.device)
+    _compare_inputs(sim, ranks.rank)
     keeps_snapshots = any(gather_values(bool(snapshot_keepers(callbacks))))
     run.trainer = trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
     divides = reduces_sums(sim) and not keeps_snapshots
@@ -113,11 +120,28 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
         return distribute_states(table, stored, ranks, divides, trainer.spill)
 
     progress = _keep_threads(run.progress, ranks.rank, ranks.size)
-    if progress.best is not None and progress.best.state.round_index == progress.state.round_index:
-        # A copy of a progress has two tables for one, and all ranks must send equally many.
-        state = progress.best.state._replace(clients=progress.state.clients)
-        progress = progress._replace(best=progress.best._replace(state=state))
     run.progress = map_tables(progress, distribute)
+
+
+def _compare_inputs(sim: Simulation, rank: int) -> None:
+    """Warn on rank 0 if the ranks differ in inputs that `Ranks.check_agreement` cannot notice.
+
+    The run continues, because two machines may only have rounded their preprocessing differently.
+    """
+    tensors = *sim.objective.constants.values(), *leaves(sim.own)
+    dense = (one for one in tensors if one.layout == torch.strided and not one.is_quantized)
+    own = {
+        "examples, or another partition,": digest_data(sim, by_scans=True),
+        "frozen parameters, personal parameters or buffers": [*map(sum_bits, dense)],
+    }
+    every = gather_values(own)
+    for name in own if rank == 0 else ():
+        if others := [index for index, theirs in enumerate(every) if theirs[name] != own[name]]:
+            log.warning(
+                "rank %d has other %s than rank 0, so the results mix different runs; give all"
+                " processes the same files, and the same seed before they build data and model",
+                *(others[0], name),
+            )
 
 
 def _keep_threads(progress: Progress, rank: int, size: int) -> Progress:

@@ -11,7 +11,7 @@ from fedlocal.rounds.metrics import Row, model_metrics
 from fedlocal.rounds.plain_runs import without_ranks
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.progress import Progress, map_tables
-from fedlocal.rounds.ranks.group import Ranks
+from fedlocal.rounds.ranks.group import Ranks, from_first
 from fedlocal.rounds.ranks.population import OnRanks
 from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.ranks.tables import PartialTable, collect_states
@@ -49,7 +49,11 @@ class RankTrainer(SlotTrainer):
         self._shared_runner: Runner | None = None
 
     def step(self, progress: Progress, release: bool) -> Step:
-        return super().step(progress, not self.keeps_snapshots and release)
+        step = super().step(progress, not self.keeps_snapshots and release)
+        if self.sim.keep_best is None and not self.sim.goal.is_set:
+            return step
+        # Metrics may differ between ranks, and all must choose the same best and last round.
+        return step._replace(row=from_first(step.row))
 
     def evaluate(self, state: RunState) -> Row:
         assert self.running is not None, "an evaluation follows a round"

@@ -27,6 +27,7 @@ from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.ranks.tables import PartialTable, list_stored
+from fedlocal.runs import rank_start
 from fedlocal.runs.callbacks import Callback
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.runs.rank_trainer import RankTrainer
@@ -324,6 +325,38 @@ def test_two_ranks(tmp_path):
         assert_same(found, describe(run.result), 1e-11)
     saved = load_checkpoint(tmp_path / "host0/equal threads/checkpoint", CPU)
     assert type(saved.progress.state.clients) is ClientTable
+
+
+def compare_unequal_ranks():
+    # A rank that has been idle since the best round has one table for two rounds.
+    worst = Checkpointing(every=1, best="test_loss", mode="max")
+    idle = {"strategy": SCAFFOLD, "participation": 0.2, "rounds": 6, "checkpoint": worst}
+    with patch.object(rank_start.log, "warning") as warn:
+        assert_same(describe(simulate(idle, resume="idle")), describe(simulate(idle, False)), 1e-11)
+        rank = dist.get_rank()
+        shifted = [(x + rank, y) for x, y in ragged.ragged_clients()]
+        simulate({"strategy": FEDAVG}, clients=shifted)
+        (model := ragged.model_for(FEDAVG))[0].weight.data += rank
+        simulate({"strategy": FEDAVG}, model=lambda: model, frozen=["0"])
+
+    def choose_best(sign, is_shared):
+        metrics = {"mean": lambda output, _: sign * output.mean()}
+        case = {"strategy": SCAFFOLD, "checkpoint": replace(worst, best="test_mean")}
+        return describe(simulate(case, is_shared, metrics=metrics))
+
+    assert_same(choose_best((-1) ** rank, True), choose_best(1, False), 1e-11)
+    torch.set_num_threads(1 + rank)
+    wide = {"strategy": FEDAVG, "model": lambda: torch.manual_seed(0) and nn.Linear(5, 20_000)}
+    assert_same(describe(simulate(wide)), describe(simulate(wide, False)), 1e-11)
+    with pytest.raises(RuntimeError, match="a different model") if rank else nullcontext():
+        Ranks(rank, 2, CPU).check_agreement(torch.ones(1, 3) + rank, np.arange(2))
+    return [call.args[0] % call.args[1:] for call in warn.call_args_list]
+
+
+def test_ranks_with_unequal_work_inputs_metrics_and_threads(tmp_path):
+    (of_data, of_model), of_second = on_ranks(2, tmp_path, compare_unequal_ranks)
+    assert of_data.startswith("rank 1 has other examples, or another partition, than rank 0")
+    assert of_model.startswith("rank 1 has other frozen parameters") and of_second == []
 
 
 def test_a_partial_table_refuses_the_states_of_other_ranks():

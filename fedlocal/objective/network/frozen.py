@@ -75,7 +75,7 @@ def split_into_blocks(tensor: Tensor) -> tuple[Tensor, ...]:
 
 def compute_checksums(model: nn.Module) -> dict[str, int]:
     """Return a sum over the bits of each frozen parameter, by name."""
-    return {name: _sum_bits(parameter.detach()) for name, parameter in find_frozen(model).items()}
+    return {name: sum_bits(parameter.detach()) for name, parameter in find_frozen(model).items()}
 
 
 def find_changed(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
@@ -84,7 +84,8 @@ def find_changed(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
     return next((name for name in checksums if now.get(name) != checksums[name]), None)
 
 
-def _sum_bits(tensor: Tensor) -> int:
+def sum_bits(tensor: Tensor) -> int:
+    """Return a checksum that, unlike a sum of floats, is the same for any number of threads."""
     values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
     for block in split_into_blocks(values.view(_INTEGERS[values.element_size()])):

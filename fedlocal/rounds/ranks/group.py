@@ -15,8 +15,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from fedlocal.objective.network.frozen import sum_bits
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.device import has_float64
 from fedlocal.utils.rank_error import RankError
 from fedlocal.vectors.trees import Tree, leaves, like, take
 
@@ -159,14 +159,11 @@ class Ranks:
 
     def check_agreement(self, models: Tensor, clients: IntArray) -> None:
         """Raise RuntimeError if the ranks are about to train from different models or clients."""
-        models = models if has_float64(models.device) else models.cpu()
-        total = float(models.sum(dtype=torch.float64))
-        ours = torch.tensor([total, clients.sum(), len(clients)], dtype=torch.float64)
+        ours = torch.tensor([sum_bits(models), int(clients.sum()), len(clients)])
         first = ours.clone()
         with explain_lost_ranks():
             dist.broadcast(first, 0)
-        # A model that diverged is the same NaN on all of them.
-        if not torch.allclose(first, ours, rtol=0, atol=0, equal_nan=True):
+        if not torch.equal(first, ours):
             raise RuntimeError(
                 f"rank {self.rank} computes a different model from rank 0; all processes need"
                 " the same configuration, versions and kind of processor"

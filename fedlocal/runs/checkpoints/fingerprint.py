@@ -92,7 +92,7 @@ def identity_of(sim: Simulation, saved: Identity | None = None) -> Identity:
         saved: The identity that it will be compared with. If that has a digest of all windows, as
             fedlocal 0.4 wrote it, the result has one too.
     """
-    data = _data_digest(sim, by_scans=saved is None or saved.data.startswith(_SCANNED))
+    data = digest_data(sim, by_scans=saved is None or saved.data.startswith(_SCANNED))
     return Identity(settings_digest(sim), data, torch.get_num_threads(), identify_code())
 
 
@@ -120,7 +120,8 @@ def shared_digest(sim: Simulation) -> str:
     return hashlib.sha256(f"{run_digest(sim)} {data}".encode()).hexdigest()
 
 
-def _data_digest(sim: Simulation, by_scans: bool) -> str:
+def digest_data(sim: Simulation, by_scans: bool) -> str:
+    """Return `Identity.data`; see `digest_with_partition` for `by_scans`."""
     clients = sim.clients
     server = sim.find(ServerTrains)
     sets = [sim.test, sim.validation, None if server is None else server.root]
