@@ -101,6 +101,7 @@ nav:
       - deployment.md
       - site-keys.md
       - site-rules.md
+      - site-privacy.md
       - secure-aggregation.md
   - Reference:
       - settings.md

@@ -5,6 +5,7 @@ from flwr.clientapp import ClientApp
 
 from fedlocal.flower.client.node_request import node_request, own_site, worker_folder
 from fedlocal.flower.client.worker import call, log_shown
+from fedlocal.flower.limits.settings import read_limits
 from fedlocal.flower.refusals import BROKEN, Refused, with_sender, write_refusal
 
 app = ClientApp()
@@ -39,6 +40,6 @@ def _reply(kind: str, message: Message, context: Context) -> Message:
         return Message(with_sender(write_refusal(BROKEN, str(error)), site.name), reply_to=message)
     # The worker reports on the node's data and on the models that it has written.
     with log_shown(folder):
-        content, kept = call(folder, ANSWER, asked, site)
+        content, kept = call(folder, ANSWER, asked, site, read_limits(context.node_config))
     context.state = RecordDict(dict(kept))
     return Message(content, reply_to=message)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
 
 from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.flower.noise_reports import read_noise_report
 from fedlocal.flower.records import RunSpec, run_token, write_run_spec
 from fedlocal.flower.refusals import DIFFERENT, read_refusal
 from fedlocal.flower.sites import UNKNOWN_DEVICE
@@ -111,6 +112,7 @@ def _machine(node: int, about: Mapping[str, Any]) -> Machine:
         raise ValueError(f"partition {partition} of {count} with {examples} examples is invalid")
     outline = str(about.get("outline", ""))
     read_outline(outline)
+    read_noise_report(outline)
     return Machine(node, partition, count, examples, outline)
 
 

@@ -10,11 +10,15 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import FileRefused, parsing
 
 # Members of the archive besides arrays: the other records, and among them two entries of our own.
 CONFIGS, ARRAYS, NUMBER = "configs", "arrays", "format"
 KEPT_SECONDS = 30 * 24 * 3600
+
+
+class DamagedState(FileRefused):
+    """The file with a node's records cannot be read."""
 
 
 def save_records(records: RecordDict, path: Path) -> None:
@@ -44,10 +48,15 @@ def load_records(path: Path) -> RecordDict:
     """Load records saved by `save_records`; no records if there is no file.
 
     Raises:
-        FileRefused: The file is damaged.
+        DamagedState: The file is damaged.
     """
-    if not path.exists():
-        return RecordDict()
+    try:
+        return _read_records(path) if path.exists() else RecordDict()
+    except FileRefused as error:
+        raise DamagedState(str(error)) from error
+
+
+def _read_records(path: Path) -> RecordDict:
     with (
         parsing(path, "the state of a node"),
         path.open("rb") as file,

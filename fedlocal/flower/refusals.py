@@ -9,6 +9,10 @@ from fedlocal.utils.version import __version__
 # Causes of refusals.
 STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
 OTHER_DATA, OUT_OF_RANGE, HOOK_FAILED = "other data", "out of range", "hook failed"
+# Causes that end a run, because asking again is useless.
+DECLINED, SPENT = "declined", "budget spent"
+# Causes that a site gives before it computes anything from its data.
+NOT_COMPUTED = (STALE, LOST, DIFFERENT, OTHER_DATA, DECLINED, SPENT)
 # Causes after which a new handshake tells what has changed at the site.
 CHANGES = (DIFFERENT, OTHER_DATA)
 # Characters of a refusal that are shown.
@@ -17,6 +21,20 @@ LONGEST_REASON = 500
 
 class Refused(Exception):
     """The site declines a request; the message tells the server why."""
+
+    cause = DIFFERENT
+
+
+class Declined(Refused):
+    """A request breaks a limit of the site."""
+
+    cause = DECLINED
+
+
+class BudgetSpent(Declined):
+    """A privacy budget does not cover a request."""
+
+    cause = SPENT
 
 
 class HookFailed(Exception):

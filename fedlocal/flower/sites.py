@@ -18,6 +18,9 @@ UNKNOWN_DEVICE = "an unknown device"
 # Parts of error messages by which the run manager tells an outage from the run's own failure.
 RESUMABLE = "The run resumes when you repeat the command"
 SUPERLINK_FAILED = "a request to the SuperLink failed"
+# Record in the messages of a masked run that has lost sites: the names of its first `sites`, and
+# the partition ids of the `lost` ones.
+CONTINUED = "continued"
 
 
 class Stopped(Exception):

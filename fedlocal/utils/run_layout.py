@@ -51,6 +51,8 @@ SUMMARY = "summary.json"
 SITES = "sites.json"
 STOP = ".stop"
 SITE_MODEL = "site.json"
+# The steps of DP-SGD that the server has requested of each site.
+REQUESTED_STEPS = "requested_steps.json"
 
 # In the folder of a sweep: Hydra's record.
 SWEEP = "multirun.yaml"

@@ -9,9 +9,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import fedlocal
 from tests.deploy.hosts import ADDRESS, LINK, deployed_hosts
 from tests.deploy.test_unattended import TABLES, summary
 from tests.flower.lab import NAMES, Lab
+from tests.flower.limits.ruled_lab import PUBLIC, compute_filter_epsilon, write_budget
 from tests.flower.secure.site_numbers import find_numbers, record_numbers
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -31,7 +33,7 @@ def typed(hosts, host, line):
     return hosts.log("setup").splitlines()[-1]
 
 
-def set_up_with_own_keys(hosts, requires_masks):
+def set_up_with_own_keys(hosts, requires_masks, limits=""):
     """Do the steps of docs/site-keys.md and docs/site-rules.md; west joins a running SuperLink."""
     link = hosts.home / LINK
     shutil.rmtree(link / "superlink")
@@ -54,6 +56,7 @@ def set_up_with_own_keys(hosts, requires_masks):
         required = json.dumps(name == requires_masks)
         with (hosts.home / name / name / "node.toml").open("a") as file:
             file.write(f'[allow]\napps = ["{app}"]\nsecure_aggregation = {required}\n')
+            file.write(limits)
     hosts.start(*NAMES)
 
 
@@ -120,3 +123,22 @@ def test_the_superlink_stores_no_number_of_a_single_site(place, monkeypatch):
             connection.executescript(RECORDER)
         assert share_found("masked", SECURE) == 0
         assert share_found("plain", "") > 0.9
+
+
+def test_a_site_refuses_the_round_that_would_pass_its_budget(place):
+    with deployed_hosts(place, has_tables=True) as hosts:
+        set_up_with_own_keys(hosts, "north", write_budget(8))
+        for folder in (LINK, "north/north", "west/west"):
+            (place / folder / "public.json").write_text(json.dumps(PUBLIC))
+        line = (
+            "run superlink --folder 1 dataset=on_nodes dataset.preparation=public.json K=3 H=10"
+            f" rounds=20 batch_size=8 model=logistic privacy=example privacy.noise=2 {SECURE}"
+        )
+        code, output = hosts.call(*line.split())
+        hosts.wait(hosts.command("west", "doctor", "west", log="doctor"))
+    spent = [compute_filter_epsilon(4, (2, 8 / 20, 10 * rounds)) for rounds in range(1, 21)]
+    done = sum(epsilon <= 8 for epsilon in spent)
+    assert code == 0 and f"the run ends after round {done}: site west refuses" in output
+    assert summary(place / LINK / "1")["round"] == done > 1
+    assert f"epsilon {spent[done - 1]:.4g} of 8 is spent" in hosts.log("doctor")
+    assert len(fedlocal.predict(place / "west/west/models/1", place / "west/train.csv")) == 20

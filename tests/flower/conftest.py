@@ -50,10 +50,10 @@ def sites_keep_their_nodes(monkeypatch):
             forget()
             cached.clear()
 
-    def note_data(request):
+    def note_data(request, limits):
         current[0] = request.data
         try:
-            return node_of(request)
+            return node_of(request, limits)
         finally:
             cached.add(request.data)
 

@@ -1,4 +1,4 @@
-"""Three named sites with tables of their own, on an in-process grid where nodes come and go."""
+"""Named sites with tables of their own, on an in-process grid where nodes come and go."""
 
 import json
 from pathlib import Path
@@ -44,15 +44,16 @@ class Lab:
         messages: Every message so far, in both directions.
     """
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, sizes: dict[str, int] = ROWS) -> None:
+        self.names, self.app = [*sizes], client_app
         self.home, self.folder = home, home / "runs" / "first"
         self.down, self.events, self.waiting, self.messages = set(), {}, lambda: None, []
-        self.assigned, self.model = NAMES, "model=mlp model.hidden=[3]"
+        self.assigned, self.model = self.names, "model=mlp model.hidden=[3]"
         self.carry = lambda message: (message,)
-        for seed, (name, rows) in enumerate(ROWS.items()):
+        for seed, (name, rows) in enumerate(sizes.items()):
             (home / name).mkdir(parents=True)
             write_table(self.table(name), rows, seed)
-        columns = join({name: describe(self.table(name), "outcome") for name in NAMES})
+        columns = join({name: describe(self.table(name), "outcome") for name in self.names})
         (home / "columns.json").write_text(columns.to_json())
         self.configs = {
             name: {
@@ -62,9 +63,9 @@ class Lab:
                 "site-name": name,
                 "site-folder": str(home / name),
             }
-            for name in NAMES
+            for name in self.names
         }
-        self.data = f"dataset=on_nodes dataset.columns={home}/columns.json K=3"
+        self.data = f"dataset=on_nodes dataset.columns={home}/columns.json K={len(sizes)}"
 
     def table(self, name: str) -> Path:
         return self.home / name / "train.csv"
@@ -81,10 +82,10 @@ class Lab:
         """Let each site make its key and pin the roster."""
         superlink = self.home / "deployment/superlink"
         create_deployment(superlink.parent, ["127.0.0.1"], None, 8000, 1)
-        for name in NAMES:
+        for name in self.names:
             create_site(self.home / name, name)
-        admit_sites(superlink, [self.home / name / "request.json" for name in NAMES])
-        for name in NAMES:
+        admit_sites(superlink, [self.home / name / "request.json" for name in self.names])
+        for name in self.names:
             pin_roster(self.home / name, superlink / "roster.json")
             self.configs[name] |= load_node(self.home / name).node_config
 
@@ -98,13 +99,17 @@ class Lab:
         common = f"H=2 rounds=6 batch_size=8 dtype=float64 {self.model}"
         line = f"{self.data} {common} strategy=fedavg {runtime} {overrides}"
         config = {"overrides": line, "folder": str(self.folder), "sites": " ".join(self.assigned)}
-        grid = InProcessGrid(client_app, 3, config, [*self.configs.values()], self._carry)
+        grid = InProcessGrid(
+            self.app, len(self.names), config, [*self.configs.values()], self._carry
+        )
         self.grid, nodes = grid, grid.get_node_ids()
 
         def connected() -> list[int]:
             self.waiting()
             self.events.pop(self.rounds_done(), lambda: None)()
-            return [node for node, name in zip(nodes, NAMES, strict=True) if name not in self.down]
+            return [
+                node for node, name in zip(nodes, self.names, strict=True) if name not in self.down
+            ]
 
         grid.get_node_ids = connected
         with grid.running():

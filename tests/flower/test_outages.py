@@ -180,9 +180,9 @@ def test_a_site_with_other_statistics_is_left_out(lab, caplog):
 def test_a_site_that_returns_with_another_version_is_named(lab, caplog, monkeypatch):
     answer = handlers.answer
 
-    def of_other_version(request, site):
+    def of_other_version(request, site, limits):
         if site.name != "south":
-            return answer(request, site)
+            return answer(request, site, limits)
         refusal = with_sender(write_refusal(DIFFERENT, "another digest"), site.name)
         refusal["sender"]["version"] = "9.9.0"
         return refusal, request.kept

@@ -118,13 +118,14 @@ def test_every_machine_needs_data(tmp_path, machines, caplog):
     assert "dataset=on_nodes needs data= on every SuperNode" in caplog.text
 
 
-def test_a_label_out_of_range_is_said_by_the_machine(tmp_path, machines, caplog):
+def test_a_label_out_of_range_is_named_only_at_the_machine(tmp_path, machines, caplog, capsys):
     paths, held = machines
-    np.savez(tmp_path / "bad.npz", x=held[0][0].numpy(), y=np.full(9, 7))
+    np.savez(tmp_path / "bad.npz", x=held[0][0].numpy(), y=np.full(9, 7171))
     overrides = f"{COMMON} runtime=flower runtime.patience_seconds=6"
     with pytest.raises(Exception, match="refused by site 0"):
         run(tmp_path, overrides, [{"data": str(tmp_path / "bad.npz")}, *paths[1:]])
-    assert "7" in caplog.text and "this machine cannot build the run" in caplog.text
+    assert "7171" in capsys.readouterr().err
+    assert "7171" not in caplog.text and "this machine cannot build the run" in caplog.text
 
 
 def test_as_many_clients_as_machines(tmp_path, machines):
@@ -335,13 +336,13 @@ def test_whose_examples_are_here(machines):
     assert sim.train is None
 
 
-def test_a_machine_with_too_few_examples_says_so(tmp_path, machines, caplog):
+def test_a_machine_with_too_few_examples_says_so(tmp_path, machines, capsys):
     paths, held = machines
     np.savez(tmp_path / "one.npz", x=held[2][0][:1].numpy(), y=held[2][1][:1].numpy())
     overrides = f"{OWN} runtime=flower runtime.patience_seconds=6"
     with pytest.raises(Exception, match="refused by site 2"):
         run(tmp_path, overrides, [*paths[:2], {"data": str(tmp_path / "one.npz")}])
-    assert "cannot build the run: the model fails on a batch of shape [1, 4]" in caplog.text
+    assert "the model fails on a batch of shape [1, 4]" in capsys.readouterr().err
 
 
 def test_more_machines_than_clients(tmp_path, machines, caplog):

@@ -355,7 +355,7 @@ def test_secure_aggregation_is_refused_before_any_message(nodes):
 def test_a_site_that_requires_masks_refuses_the_run(sites, monkeypatch):
     answer = handlers.answer
     monkeypatch.setattr(
-        handlers, "answer", lambda asked, site: answer(asked, site._replace(requires_masks=True))
+        handlers, "answer", lambda asked, site, _: answer(asked, site._replace(requires_masks=True))
     )
     with pytest.raises(NodesMissing, match=r"its rule allow\.secure_aggregation requires"):
         sites.run(STATEFUL, EVERY_SITE)

@@ -5,14 +5,28 @@ from pathlib import Path
 from flwr.app import RecordDict
 from torch import Tensor
 
-from fedlocal.flower.client.masked_replies import agree, masker_of, new_offer
+from fedlocal.flower.client.masked_replies import (
+    agree,
+    check_weights,
+    follow_roster,
+    masker_of,
+    new_offer,
+)
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_build import node_of, restarted
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
+from fedlocal.flower.client.private_site import (
+    charge_steps,
+    check_private_request,
+    get_site_gradients,
+)
 from fedlocal.flower.handshake import read_token, write_greeting
+from fedlocal.flower.limits.least_rows import check_trained_rows
+from fedlocal.flower.limits.required_settings import check_requested
+from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, NodeState, StaleError
 from fedlocal.flower.node_data import DATA, data_version, expected_data
-from fedlocal.flower.node_file import load_records, save_records
+from fedlocal.flower.node_file import DamagedState, load_records, save_records
 from fedlocal.flower.node_models import CLOSING, keep_models
 from fedlocal.flower.records import (
     TrainRequest,
@@ -48,33 +62,43 @@ from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import describe_device
 from fedlocal.utils.escaping import visible
-from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.trees import leaves, take
 
 
-def answer(node_request: NodeRequest, site: OwnSite) -> tuple[RecordDict, RecordDict]:
+def answer(
+    node_request: NodeRequest, site: OwnSite, limits: Limits = NO_LIMITS
+) -> tuple[RecordDict, RecordDict]:
     """Return the content of the reply, and the records to keep."""
     site = site._replace(name=site.name or str(node_request.partition))
+    if limits.epsilon:
+        # The server chooses a run's token, and could name a state that was computed without noise.
+        state = Path(node_request.state or Path(limits.folder, "state"), "budget")
+        node_request = node_request._replace(state=str(state))
     try:
-        node, digest, deterministic = node_of(node_request)
+        node, digest, deterministic = node_of(node_request, limits)
     except Refused as error:
+        print(visible(f"this site refuses the run: {error}"), flush=True)
         return with_sender(write_refusal(DIFFERENT, str(error)), site.name), node_request.kept
     with cudnn_mode(deterministic):
-        return answer_as(node, digest, node_request, site)
+        return answer_as(node, digest, node_request, site, limits)
 
 
 def answer_as(
-    node: Node | MethodNode, digest: str, node_request: NodeRequest, site: OwnSite
+    node: Node | MethodNode,
+    digest: str,
+    node_request: NodeRequest,
+    site: OwnSite,
+    limits: Limits = NO_LIMITS,
 ) -> tuple[RecordDict, RecordDict]:
     """Return the reply of a given node; see `answer`."""
     kept = RecordDict(dict(node_request.kept))
     try:
         reply = _mismatch(digest, read_run_spec(node_request.content).digest)
         if reply is None:
-            reply = _reply(node, node_request._replace(kept=kept), site)
+            reply = _reply(node, node_request._replace(kept=kept), site, limits)
     except StaleError as error:
         reply = write_refusal(STALE, str(error))
-    except (LostError, FileRefused) as error:
+    except (LostError, DamagedState) as error:
         reply = write_refusal(LOST, str(error))
     except HookFailed as error:
         # A site that cannot write its model does not make a finished run fail.
@@ -83,7 +107,7 @@ def answer_as(
         )
     except Refused as error:
         print(visible(f"this site refuses the request: {error}"), flush=True)
-        reply = write_refusal(DIFFERENT, str(error))
+        reply = write_refusal(error.cause, str(error))
     except Exception as error:
         reply = write_refusal(BROKEN, _failure(node, error))
     return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
@@ -91,14 +115,16 @@ def answer_as(
 
 def _failure(node: Node | MethodNode, error: Exception) -> str:
     """Return what the server learns of an error; raise it again for Flower to report it."""
-    if node.is_masked:
+    if node.is_masked or node.data_digest:
         return kept_at_site(error)
     if not isinstance(error, KeyError | ValueError):
         raise error
     return f"the message cannot be read: {error}"
 
 
-def _reply(node: Node | MethodNode, node_request: NodeRequest, site: OwnSite) -> RecordDict:
+def _reply(
+    node: Node | MethodNode, node_request: NodeRequest, site: OwnSite, limits: Limits
+) -> RecordDict:
     """Do what a message asks for; `node_request.kept` is updated in place."""
     content, kept = node_request.content, node_request.kept
     masker = masker_of(node, node_request, site)
@@ -126,8 +152,10 @@ def _reply(node: Node | MethodNode, node_request: NodeRequest, site: OwnSite) ->
         else:
             node.keep_models(request, before, *closing)
         return write_answer([b"\1"] * len(request.delivery.plan.members))
+    if _is_training(node, node_request, request):
+        check_requested(node.sim, request.delivery.plan, limits)
     if isinstance(node, Node):
-        reply, after = _run_slots(node, node_request, request, before, masker)
+        reply, after = _run_slots(node, node_request, request, before, masker, site, limits)
     elif request.delivery.plan.scores:
         reply, after = node.score(request, before), None
     else:
@@ -139,25 +167,40 @@ def _reply(node: Node | MethodNode, node_request: NodeRequest, site: OwnSite) ->
     return reply
 
 
+def _is_training(node: Node | MethodNode, node_request: NodeRequest, request: TrainRequest) -> bool:
+    is_for_models = isinstance(node, Node) and node_request.kind == "evaluate"
+    return not (request.delivery.plan.scores or is_for_models)
+
+
 def _run_slots(
     node: Node,
     node_request: NodeRequest,
     request: TrainRequest,
     records: RecordDict,
     masker: Masker | None,
+    site: OwnSite,
+    limits: Limits,
 ) -> tuple[RecordDict, RecordDict | None]:
     """Return the reply to a request, and the node's new records if its clients have trained."""
     state, delivery = _stored_state(node, records, request.run), request.delivery
+    check_private_request(node, request, node_request.content)
     if delivery.plan.scores:
         return write_answer([write_score(score) for score in node.scores(state, delivery)]), None
     agreed = masker and agree(masker, node, node_request, request)
     if node_request.kind == "evaluate":
         return _vectors(node, request, node.models(state, delivery)), None
+    if limits.least_rows and get_site_gradients(node) is None:
+        check_trained_rows(node.sim, delivery.plan, limits.least_rows)
+    if agreed:
+        check_weights(agreed, request, limits)
+    if agreed and site.folder:
+        state = follow_roster(agreed, state, request, node_request.content, site.folder)
     if delivery.plan.gradients_only:
         gradients = node.gradients(state, delivery)
         reply = agreed.mask_gradients(gradients) if agreed else _vectors(node, request, gradients)
         return reply, None
-    after, uploads = node.train(state, delivery)
+    with charge_steps(node, state, request, limits):
+        after, uploads = node.train(state, delivery)
     reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
     return reply, write_state(request.run, after)
 

@@ -8,16 +8,30 @@ from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.client.node_request import NodeRequest, OwnSite
+from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_continuation
+from fedlocal.flower.client.private_site import get_site_gradients
+from fedlocal.flower.client.sum_history import check_same_weights, record_round
 from fedlocal.flower.handshake import read_token
-from fedlocal.flower.node import Node, StaleError
-from fedlocal.flower.records import TrainRequest
-from fedlocal.flower.refusals import OUT_OF_RANGE, Refused, write_refusal
+from fedlocal.flower.limits.settings import Limits
+from fedlocal.flower.node import FRESH, Node, NodeState, StaleError
+from fedlocal.flower.records import TrainRequest, read_restart_seed
+from fedlocal.flower.refusals import OUT_OF_RANGE, Declined, Refused, write_refusal
+from fedlocal.flower.secure.lost_sites import FULL_BATCHES, list_remaining_clients, reads_all_rows
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.secure.messages import Terms, read_terms, write_masked
+from fedlocal.flower.secure.sign_updates import gives_signs
 from fedlocal.flower.secure.site_keys import load_masker
-from fedlocal.flower.secure.summands import Summands, of_gradients, of_uploads, summed_part
+from fedlocal.flower.secure.summands import (
+    OF_METHOD,
+    Summands,
+    of_gradients,
+    of_uploads,
+    summed_part,
+)
+from fedlocal.rounds.privacy.accounting import LEAST
+from fedlocal.rounds.reset_buffers import are_reset
 from fedlocal.rounds.run_state import Upload
+from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import Tree
 
 # Record of the secret that the site has offered. It stays in the SuperNode's memory.
@@ -42,9 +56,10 @@ def masker_of(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> M
             "the run would send its scores unmasked, which its rule allow.scores forbids; give"
             " evaluate.clients=false, or set scores = true under [allow] in its node.toml"
         )
-    run = read_token(request.content)
+    run, (first, lost) = read_token(request.content), read_continuation(request.content)
+    remaining = [name for partition, name in enumerate(first) if partition not in lost]
     try:
-        return load_masker(site.keys, request.partition, request.num_partitions, run)
+        return load_masker(site.keys, request.partition, request.num_partitions, run, remaining)
     except (ValueError, OSError) as error:
         raise Refused(str(error)) from error
 
@@ -62,6 +77,7 @@ class AgreedSum:
 
     masker: Masker
     terms: Terms
+    own_weights: FloatArray
     pair_keys: dict[int, bytes]
     node: Node
     kept: RecordDict
@@ -78,7 +94,7 @@ class AgreedSum:
 
     def _reply(self, summands: Summands, rows: Tree, targets: Tree = ()) -> RecordDict:
         try:
-            parts = summands.encode(rows, self.terms.weights[:, self.node.clients], targets)
+            parts = summands.encode(rows, self.own_weights, targets)
         except OverflowError as error:
             return write_refusal(OUT_OF_RANGE, str(error))
         self.masker.mask(parts, self.pair_keys)
@@ -95,13 +111,52 @@ def agree(masker: Masker, node: Node, message: NodeRequest, request: TrainReques
     plan, kept = request.delivery.plan, message.kept
     if message.kind != "train" or not np.array_equal(plan.members, node.clients):
         raise Refused("it sends only masked sums of the updates or gradients of all its clients")
-    terms = read_terms(message.content, message.num_partitions, len(node.sim.clients))
+    _, lost = read_continuation(message.content)
+    clients = list_remaining_clients(len(node.sim.clients), message.num_partitions, lost)
+    terms = read_terms(message.content, len(masker.roster.keys), len(clients))
     own: Any = kept.config_records.get(SECRET, {})
     if own.get("offer") != terms.offers[masker.partition]:
         raise StaleError("its mask key is used up, or was lost in a restart")
     # Two messages under one mask would reveal their difference.
     del kept[SECRET]
-    # Masks cancel only between sites that have received the same model and weights.
-    context = [bytes([plan.gradients_only]), terms.to_bytes(), *request.delivery.payloads]
-    pair_keys = masker.pair_keys(own["secret"], terms.offers, b"".join(context))
-    return AgreedSum(masker, terms, pair_keys, node, kept)
+    # Masks cancel only between sites that have received the same settings, model and weights.
+    settings = *request.run_spec, read_restart_seed(message.content), lost
+    about = repr((settings, plan.round_index, plan.first_step, plan.gradients_only)).encode()
+    context = b"".join([about, terms.to_bytes(), *request.delivery.payloads])
+    pair_keys = masker.pair_keys(own["secret"], terms.offers, context)
+    weights = terms.weights[:, clients.searchsorted(node.clients)]
+    return AgreedSum(masker, terms, weights, pair_keys, node, kept)
+
+
+def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> None:
+    """Raise Declined if the weights of a sum are known to expose single sites."""
+    sim, delivery, weights = agreed.node.sim, request.delivery, agreed.terms.weights
+    private = get_site_gradients(agreed.node)
+    has_noise = private is not None and private.noise >= LEAST
+    is_reset = are_reset(sim.strategy) or (delivery.counted == FRESH).any()
+    is_unequal = np.ptp(weights[OF_METHOD]) > 0
+    if is_unequal and is_reset and not has_noise and gives_signs(sim, delivery.plan):
+        raise Declined(
+            "its update would consist of signs, as after one step of Adam, and a sum with unequal"
+            " weights reveals every site's signs; take more local steps, use SGD, or give"
+            " strategy.weights=uniform or privacy=example"
+        )
+    if limits.fixed_weights:
+        check_same_weights(limits.folder, agreed.masker.roster, weights)
+
+
+def follow_roster(
+    agreed: AgreedSum, state: NodeState, request: TrainRequest, content: RecordDict, home: str
+) -> NodeState:
+    """Record a round in the node's folder; return the state from which its clients train.
+
+    Raises:
+        Declined: Together with a sum over other sites, this one would reveal a lost site.
+    """
+    node, roster, (first, lost) = agreed.node, agreed.masker.roster, read_continuation(content)
+    if lost and reads_all_rows(node.sim, node.clients):
+        raise Declined(FULL_BATCHES)
+    last = record_round(home, node, request, roster, first or roster.keys, int(state.rounds.max()))
+    # Control variates that were computed with other sites do not add up to the server's.
+    is_outdated = lost and request.delivery.counted.max() <= last
+    return node.reset_corrections(state) if is_outdated else state

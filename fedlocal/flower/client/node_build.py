@@ -1,51 +1,72 @@
 """Build a node from a run's overrides, and keep it for the following messages."""
 
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import lru_cache
+from pathlib import Path
 
-from omegaconf import open_dict
+from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.loaders.nodes.on_nodes import OwnTableError
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.nodes.on_nodes import OwnTableError, SetupError
 from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.data.tables.preparation import COLUMNS
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest
+from fedlocal.flower.client.private_site import (
+    add_site_noise,
+    check_budget_run,
+    get_site_gradients,
+    read_budget_table,
+)
+from fedlocal.flower.limits.least_rows import check_loss_weights, check_scored_rows
+from fedlocal.flower.limits.required_settings import (
+    NOISE,
+    check_preparation,
+    check_required,
+    check_value,
+)
+from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_run_spec
 from fedlocal.flower.refusals import Refused, kept_at_site
 from fedlocal.flower.runtime import is_masked
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
 from fedlocal.runs.checkpoints.method_identity import digest_shared_run
 from fedlocal.utils.escaping import visible
 
 
-def node_of(request: NodeRequest) -> tuple[Node | MethodNode, str, bool | None]:
+def node_of(
+    request: NodeRequest, limits: Limits = NO_LIMITS
+) -> tuple[Node | MethodNode, str, bool | None]:
     """Return the node of a message's run, the run's digest, and its `deterministic`.
 
     Raises:
         Refused: The run cannot be built here.
     """
-    files = request.data, request.classes, request.columns
+    own = request.data, request.classes, limits.preparation or request.columns, limits
     if reads_data := request.kind == "query" and request.data:
         # A run begins with the data as they are, whatever an earlier one has read.
         forget_nodes()
     try:
         overrides = read_run_spec(request.content).overrides
-        built = _node(overrides, request.partition, request.num_partitions, *files)
+        built = _node(overrides, request.partition, request.num_partitions, *own)
+    except Refused:
+        raise
     except Exception as error:
-        if request.data and _asks_for_masks(request):
-            reason = kept_at_site(error)
+        if request.data:
+            reason = _explain_without_data(error, request, own[2])
         elif isinstance(error, KeyError | ValueError | ConfigError):
-            reason = _for_the_server(error, request.data)
+            reason = str(error)
         else:
             raise
         raise Refused(f"this machine cannot build the run: {reason}") from error
-    if reads_data and (overview := _job(overrides, request.partition, *files).overview):
+    if reads_data and (overview := _job(overrides, request.partition, *own)[0].overview):
         for line in overview.lines():
             print(visible(line), flush=True)
     return built
@@ -58,42 +79,71 @@ def forget_nodes() -> None:
 
 
 @lru_cache(maxsize=4)
-def _job(overrides: str, partition: int, data: str, classes: str, columns: str) -> Job:
-    cfg = compose(overrides).cfg
-    held_here = "own" in cfg.dataset
-    if held_here != bool(data):
-        raise ValueError(
+def _job(
+    overrides: str, partition: int, data: str, classes: str, columns: str, limits: Limits
+) -> tuple[Job, Dataset | None]:
+    """Return the job; under a budget, one on placeholder rows, and the site's table."""
+    composed = compose(overrides)
+    cfg = composed.cfg
+    if ("own" in cfg.dataset) != bool(data):
+        raise SetupError(
             f"it was started with data={data!r}; dataset=on_nodes needs data= on every SuperNode,"
             " and any other dataset needs SuperNodes without data="
         )
-    if held_here:
-        with open_dict(cfg.dataset):
-            cfg.dataset.update(
-                own=data,
-                own_client=partition,
-                own_classes=classes or None,
-                columns=columns or None,
-                test=None,
-            )
-        with open_dict(cfg.goal):
-            # A server-side warning, for example about its test set.
-            cfg.goal.update(target=None, patience=None)
-            cfg.checkpoint.best = None
-        if cfg.get("metrics") and not cfg.evaluate.clients:
-            # The test set is the server's. Only a node that tests its client needs the metrics.
-            plain = deepcopy(cfg)
-            plain.metrics = {}
-            if (job := build(plain)).simulation.client_test is None:
-                return job
+    check_required(composed, limits)
+    if limits.preparation:
+        check_preparation(cfg.dataset, limits)
+    if limits.least_rows and cfg.get("loss") and not limits.epsilon:
+        check_loss_weights(cfg.loss, limits.least_rows)
+    if limits.epsilon:
+        return _build_on_placeholders(cfg, partition, read_budget_table(data, limits), limits)
+    if not data:
+        return build(cfg), None
+    files = {"own": data, "own_classes": classes or None, "columns": columns or None}
+    return _build_at_site(cfg, own_client=partition, **files), None
+
+
+def _build_on_placeholders(
+    cfg: DictConfig, partition: int, table: Dataset, limits: Limits
+) -> tuple[Job, Dataset]:
+    """Build a job that knows only the size of the site's table, and its pinned classes."""
+    rows, *shape = table.x_train.shape
+    sizes = [rows if client == partition else 1 for client in range(cfg.dataset.num_clients)]
+    job = _build_at_site(
+        cfg, own=None, sizes=sizes, input_shape=shape, num_classes=table.num_classes
+    )
+    check_budget_run(job.simulation, table, limits)
+    return replace(job, preparation=table.preparation, overview=table.overview), table
+
+
+def _build_at_site(cfg: DictConfig, **dataset: object) -> Job:
+    """Build a job with these dataset settings, and without what only the server has."""
+    with open_dict(cfg.dataset):
+        cfg.dataset.update(dataset | {"test": None})
+    with open_dict(cfg.goal):
+        cfg.goal.update(metric=None, target=None, patience=None)
+        cfg.checkpoint.best = None
+    if cfg.get("metrics") and not cfg.evaluate.clients:
+        # The test set is the server's. Only a node that tests its client needs the metrics.
+        plain = deepcopy(cfg)
+        plain.metrics = {}
+        if (job := build(plain)).simulation.client_test is None:
+            return job
     return build(cfg)
 
 
 @lru_cache(maxsize=64)
 def _node(
-    overrides: str, partition: int, num_partitions: int, data: str, classes: str, columns: str
+    overrides: str,
+    partition: int,
+    num_partitions: int,
+    data: str,
+    classes: str,
+    columns: str,
+    limits: Limits,
 ) -> tuple[Node | MethodNode, str, bool | None]:
     # Nodes in one process share the dataset, except data of their own.
-    job = _job(overrides, partition if data else 0, data, classes, columns)
+    job, table = _job(overrides, partition if data else 0, data, classes, columns, limits)
     sim = job.simulation
     clients = clients_of(len(sim.clients), partition, num_partitions)
     held_out = sim.client_test if data and sim.clients.ties is not None else None
@@ -104,8 +154,15 @@ def _node(
         node = Node(sim, clients, preparation=job.preparation, is_masked=is_masked(job))
     if data:
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
-        digest = examples_digest(sim.clients.x, sim.clients.y, *tests)
+        rows = (sim.clients.x, sim.clients.y) if table is None else (table.x_train, table.y_train)
+        digest = examples_digest(*rows, *tests)
         node = replace(node, outline=outline(job.preparation, tested), data_digest=digest)
+    if isinstance(node, Node) and isinstance(sim.account, SiteAccount):
+        node = add_site_noise(node, partition, table, limits)
+    private = get_site_gradients(node)
+    check_value(NOISE, 0 if private is None else private.noise, limits)
+    if limits.least_rows:
+        check_scored_rows(sim, clients, limits.least_rows)
     return node, digest_shared_run(sim), job.deterministic
 
 
@@ -115,19 +172,24 @@ def restarted(node: Node, seed: int) -> Node:
     return replace(node, sim=replace(node.sim, restart_seed=seed).with_runner_of(node.sim))
 
 
-def _asks_for_masks(request: NodeRequest) -> bool:
-    with suppress(KeyError, ValueError, ConfigError):
-        runtime = compose(read_run_spec(request.content).overrides).cfg.runtime
-        return bool(runtime.get("secure_aggregation"))
-    return False
-
-
-def _for_the_server(error: Exception, data: str) -> str:
-    """Return why a run cannot be built, without text that may quote the node's private data."""
+def _explain_without_data(error: Exception, request: NodeRequest, columns: str) -> str:
+    """Print why a run cannot be built; return a reason that cannot quote the node's data."""
     cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, OwnTableError):
+    while cause is not None and not isinstance(cause, OwnTableError | SetupError):
         cause = cause.__cause__
-    if cause is None:
+    if isinstance(cause, SetupError):
         return str(error)
-    print(visible(str(cause)), flush=True)
-    return f"{data}{cause.where} cannot be used; this machine's own log gives the reason"
+    if not (data := Path(request.data).expanduser()).exists():
+        return f"no local data at {data}"
+    beside = str(data.parent / COLUMNS) if (data.parent / COLUMNS).is_file() else None
+    try:
+        cfg = compose(read_run_spec(request.content).overrides).cfg
+        if cause is not None and not cfg.runtime.get("secure_aggregation"):
+            print(visible(str(cause)), flush=True)
+            return f"{data}{cause.where} cannot be used; this machine's own log gives the reason"
+        _build_at_site(cfg, own=None, columns=columns or beside)
+    except Exception as other:
+        # An error that also occurs without the data says nothing about them.
+        if str(other) == str(error):
+            return str(error)
+    return kept_at_site(error)

@@ -4,11 +4,12 @@ This module is imported for every message, so it imports nothing heavy.
 """
 
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from flwr.app import Context, Message, RecordDict
 
 from fedlocal.flower.refusals import Refused
+from fedlocal.flower.sites import CONTINUED
 
 
 class NodeRequest(NamedTuple):
@@ -58,7 +59,7 @@ def own_site(context: Context) -> OwnSite:
 
 def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     """Return the request of a message to this node; raise Refused if the run lacks its site."""
-    own, (partition, num_partitions) = context.node_config, _partition(context)
+    own, (partition, num_partitions) = context.node_config, _partition(message, context)
     return NodeRequest(
         kind=kind,
         content=message.content,
@@ -72,9 +73,17 @@ def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     )
 
 
-def _partition(context: Context) -> tuple[int, int]:
+def read_continuation(content: RecordDict) -> tuple[list[str], list[int]]:
+    """Return the first sites and the lost partitions of a run; both are empty if none is lost."""
+    record: Any = content.config_records.get(CONTINUED, {})
+    return [*record.get("sites", ())], [*record.get("lost", ())]
+
+
+def _partition(message: Message, context: Context) -> tuple[int, int]:
     """Return the node's partition id and the number of partitions."""
     own, sites = context.node_config, str(context.run_config.get("sites", "")).split()
+    first, lost = read_continuation(message.content)
+    sites = ["" if partition in lost else name for partition, name in enumerate(first)] or sites
     if not (own.get("server-assigns") and sites):
         return int(own["partition-id"]), int(own["num-partitions"])
     if (name := str(own["site-name"])) not in sites:

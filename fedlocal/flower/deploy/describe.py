@@ -5,9 +5,12 @@ import json
 import logging
 import re
 import sys
+from os.path import exists
 from pathlib import Path
 from typing import Any
 
+from fedlocal.flower.deploy.allow.rules import load_rules
+from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, require_file
 from fedlocal.utils.escaping import visible
 
 # Options that count where descriptions are joined, and those that count for a table alone.
@@ -46,7 +49,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--least",
         type=int,
         metavar="N",
-        help="minimum number of rows that must share a text value for the description to name it"
+        help="minimum number of rows that must share a text value for the description to name it,"
+        " and that must differ from a column's most common value for it to have statistics"
         " (default: 5)",
     )
     add(
@@ -65,6 +69,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="EQUATION",
         help="a unit conversion, as in 'weight: 1 lb = 0.4536 kg'",
+    )
+    add(
+        "--node",
+        type=Path,
+        metavar="FOLDER",
+        help="the node that holds the table; one with a privacy budget refuses (default: any node"
+        " around the table, next to it, or in the working directory)",
     )
     add("--positive", metavar="CLASS", help="the positive class in binary classification")
     add(
@@ -106,9 +117,25 @@ def _described(options: argparse.Namespace) -> tuple[str, list[str]]:
         return made.to_json(), [*made.lines(), *comparison.overview_of_all(told, made).lines()]
     if len(files) > 1:
         raise ValueError("give one table to describe, or several .json descriptions to merge")
+    _check_no_budget(files[0], options.node)
     found, overview = description.described(files[0], **given)
     text = json.dumps(found, indent=1, ensure_ascii=False) + "\n"
     return text, [*description.lines(found), *overview.lines()]
+
+
+def _check_no_budget(table: Path, node: Path | None) -> None:
+    """Raise ValueError if the table may belong to a node with a budget."""
+    if node is not None:
+        require_file(node / NODE_SETTINGS)
+    around = [one for one in table.absolute().parents if exists(one / NODE_SETTINGS)]
+    near = [Path(), *Path().glob("*/"), *table.parent.glob("*/")]
+    for folder in [node] if node else around or [x for x in near if exists(x / NODE_SETTINGS)]:
+        if (rules := load_rules(folder)) is not None and rules.limits.epsilon:
+            raise ValueError(
+                f"{folder / NODE_SETTINGS} has a privacy budget, which the exact statistics of a"
+                " description would bypass; use its file of public knowledge, or give --node if"
+                " the table belongs to another node"
+            )
 
 
 def as_flags(line: str) -> str:

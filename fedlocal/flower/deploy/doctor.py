@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy import checks, folders, network_checks
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.allow.rules import NO_RULES, load_rules
+from fedlocal.flower.deploy.allow.rules import NO_RULES, Rules, load_rules
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -15,6 +15,7 @@ from fedlocal.flower.deploy.machine_settings import (
     load_port,
 )
 from fedlocal.flower.deploy.proxy import software
+from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.roster import ROSTER, load_roster
 
 
@@ -34,6 +35,13 @@ class Check:
 
     def __str__(self) -> str:
         return f"{'ok  ' if self.ok else 'FAIL'}  {self.name}: {self.text}"
+
+
+class Caution(Check):
+    """A finding that does not prevent a run."""
+
+    def __str__(self) -> str:
+        return f"warn  {self.name}: {self.text}"
 
 
 def examine(folder: Path, insecure: bool = False) -> list[Check]:
@@ -86,8 +94,41 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
         *([] if insecure else _node_files(folder)),
         *_node_settings(settings),
         Check("rules", True, str(rules or NO_RULES)),
+        *([] if rules is None else _check_limits(rules)),
         *_connection(settings.superlink, ca),
     ]
+
+
+def _check_limits(rules: Rules) -> list[Check]:
+    limits = rules.limits
+    found = [_check("preparation", lambda: _describe_pinned(limits))] if limits.preparation else []
+    if limits.epsilon:
+        return [*found, _check("budget", lambda: _describe_spent(limits))]
+    risks = {
+        "epsilon": "nothing bounds what runs reveal about a single row",
+        "least_rows": "a score or a loss may be that of one row",
+        "require": "the coordinator chooses the batch size and the steps",
+        "preparation": "two runs with different preprocessing can reveal a row",
+    }
+    if rules.secure_aggregation:
+        risks["fixed_weights"] = "two runs with different weights can reveal this site's update"
+    lacking = (key for key in risks if key not in limits.list_keys())
+    return found + [Caution(f"allow.{key}", True, f"not set, so {risks[key]}") for key in lacking]
+
+
+def _describe_pinned(limits: Limits) -> str:
+    # This imports torch.
+    from fedlocal.flower.limits.required_settings import read_pinned
+
+    return f"{limits.preparation}, with the target {read_pinned(limits).target_for().name}"
+
+
+def _describe_spent(limits: Limits) -> str:
+    from fedlocal.flower.limits.budget import describe_budget
+    from fedlocal.rounds.privacy.accounting import check_installed
+
+    check_installed()
+    return describe_budget(limits)
 
 
 def _node_files(folder: Path) -> list[Check]:

@@ -15,7 +15,7 @@ import tomli_w
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.control_api import ControlApi, FlowerRun
 from fedlocal.flower.deploy.membership import revoked_keys
-from fedlocal.flower.deploy.run_sites import sites_of
+from fedlocal.flower.deploy.run_sites import list_run_sites
 from fedlocal.flower.deploy.status import last_row
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
@@ -32,6 +32,7 @@ from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use, lock_folder
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import STOP, SUMMARY
+from fedlocal.utils.secret_files import SECRET
 
 # Seconds between two looks at the submissions, and for `flwr run`.
 PAUSE_SECONDS, START_SECONDS = 2.0, 300.0
@@ -150,9 +151,9 @@ class Manager:
             "overrides": shlex.join(submission.overrides),
             "folder": submission.folder,
             "directory": submission.directory,
-            "sites": " ".join(sites_of(self._superlink, Path(submission.folder))),
+            "sites": " ".join(list_run_sites(self._superlink, submission)),
         }
-        write_atomically(file := place / "run-config.toml", tomli_w.dumps(config))
+        write_atomically(file := place / "run-config.toml", tomli_w.dumps(config), SECRET)
         command = [programs.flower("flwr"), "run", str(place / "app"), programs.CONNECTION]
         done = subprocess.run(
             [*command, "--run-config", str(file), "--format", "json"],

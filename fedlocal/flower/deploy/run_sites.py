@@ -1,5 +1,6 @@
 """The sites of a submitted run, which may have begun before sites were added or revoked."""
 
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -7,13 +8,13 @@ from fedlocal.flower.deploy.folders import site_names
 from fedlocal.flower.deploy.membership import ROSTERS
 from fedlocal.flower.deploy.status import last_row
 from fedlocal.flower.deploy.submissions import Submission
-from fedlocal.flower.roster import ROSTER, load_roster
+from fedlocal.flower.roster import FEWEST_SITES, ROSTER, load_roster
 from fedlocal.flower.sites import Site, load_sites, named
 from fedlocal.utils.reading import FileRefused
 
 
 class SiteRevoked(ValueError):
-    """A secure run has lost one of its sites."""
+    """A secure run cannot continue with the sites that it has left."""
 
 
 def sites_of(superlink: Path, folder: Path) -> list[str]:
@@ -26,28 +27,62 @@ def sites_of(superlink: Path, folder: Path) -> list[str]:
     return site_names(superlink)
 
 
+def list_run_sites(superlink: Path, submission: Submission) -> list[str]:
+    """Return the sites for a run's configuration; a secure run continues without revoked ones."""
+    names = sites_of(superlink, Path(submission.folder))
+    if not _is_secure(submission) or not (superlink / ROSTER).exists():
+        return names
+    return _list_remaining(superlink, names)
+
+
 def roster_advice(superlink: Path, submission: Submission) -> str:
-    """Say which earlier roster a secure run needs; "" if it needs none.
+    """Say which roster a secure run needs after a change of the sites; "" without a change.
 
     The nodes enforce their rosters. This function only tells the operator in advance.
 
     Raises:
         SiteRevoked: The run cannot continue with any roster.
     """
-    settings = dict(one.lstrip("+").split("=", 1) for one in submission.overrides if "=" in one)
-    if settings.get("runtime.secure_aggregation", "").lower() != "true":
+    names = sites_of(superlink, Path(submission.folder))
+    if not _is_secure(submission) or names == site_names(superlink):
         return ""
-    if (names := sites_of(superlink, Path(submission.folder))) == site_names(superlink):
-        return ""
-    run, revoked = f"the secure run {submission.folder}", []
-    for file in sorted(superlink.glob(f"{ROSTERS}/*.json")):
-        if [*(keys := load_roster(file).keys)] == names:
-            present = load_roster(superlink / ROSTER).keys
-            if not (revoked := [name for name in names if present.get(name) != keys[name]]):
-                return f"{run} continues only while {named(map(Site, names))} have pinned {file}"
-    if revoked:
+    run, remaining = f"the secure run {submission.folder}", list_run_sites(superlink, submission)
+    revoked, file = (
+        [Site(x) for x in names if x not in remaining],
+        _find_roster(superlink, remaining),
+    )
+    if revoked and (len(remaining) < FEWEST_SITES or file is None):
         raise SiteRevoked(
-            f"{run} cannot continue after the revocation of {named(map(Site, revoked))}; start a"
-            " new run in another folder"
+            f"{run} cannot continue after the revocation of {named(revoked)}: it needs a roster of"
+            f" just its other sites, at least {FEWEST_SITES}. A new run needs another seed, or its"
+            " first sum would reveal the update of a revoked site"
         )
-    return ""
+    pinned = f"{named(map(Site, remaining))} have pinned {file}"
+    if revoked:
+        return f"{run} continues without {named(revoked)} if you repeat its command once {pinned}"
+    return "" if file is None else f"{run} continues only while {pinned}"
+
+
+def _is_secure(submission: Submission) -> bool:
+    settings = dict(one.lstrip("+").split("=", 1) for one in submission.overrides if "=" in one)
+    return settings.get("runtime.secure_aggregation", "").lower() == "true"
+
+
+def _list_remaining(superlink: Path, names: list[str]) -> list[str]:
+    """Return the sites of a run that still have the keys of its roster."""
+    present = load_roster(superlink / ROSTER).keys
+    rosters = [keys for _, keys in _read_rosters(superlink) if [*keys] == names]
+    kept = ([name for name in names if present.get(name) == keys[name]] for keys in rosters)
+    return max(kept, key=len, default=names)
+
+
+def _find_roster(superlink: Path, names: list[str]) -> Path | None:
+    """Return the file of a roster that has exactly these sites, with their present keys."""
+    for file, keys in _read_rosters(superlink):
+        if [*keys] == names and keys.items() <= load_roster(superlink / ROSTER).keys.items():
+            return file
+    return None
+
+
+def _read_rosters(superlink: Path) -> list[tuple[Path, Mapping[str, str]]]:
+    return [(file, load_roster(file).keys) for file in sorted(superlink.glob(f"{ROSTERS}/*.json"))]

@@ -87,7 +87,7 @@ def _try_server_step(sim: Simulation) -> None:
         gradients = OnlySum(torch.zeros_like(start), weights[OF_ROUND])
         strategy.correction.combine_gradients(server.correction, gradients, weights[OF_ROUND])  # type: ignore[arg-type]
     nobody = np.zeros(len(sim.clients), np.bool_)
-    answers = as_answers(sim, of_uploads(sim).filled(0.0, start), weights, nobody)
+    answers = as_answers(sim, plan.members, of_uploads(sim).filled(0.0, start), weights, nobody)
     received = received_of(sim, state, plan, answers)
     assert received is not None
     ids = torch.as_tensor(plan.members, device=start.device)

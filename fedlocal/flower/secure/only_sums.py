@@ -12,6 +12,7 @@ from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
 from fedlocal.rounds.server import round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import sum_weights
+from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import RunningSums, distinct
 from fedlocal.vectors.trees import Tree, leaves, tree_map
 
@@ -60,7 +61,7 @@ def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
         ConfigError: The round leaves a client out, or needs two sums of the same vectors.
     """
     left_out = f"round {plan.round_index + 1} leaves out a client, and every sum must cover all"
-    if len(plan.members) < len(sim.clients):
+    if len(plan.members) < plan.available:
         raise refusal(left_out)
     info = round_info(sim, state, plan, plan.members, lazy=True)
     ids = torch.as_tensor(plan.members, device=sim.start.device)
@@ -80,12 +81,14 @@ def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     return weights
 
 
-def as_answers(sim: Simulation, means: Tree, weights: Tensor, failed: NDArray[np.bool_]) -> Answers:
-    """Return the answers of all clients, given the means of `summands.of_uploads`.
+def as_answers(
+    sim: Simulation, members: IntArray, means: Tree, weights: Tensor, failed: NDArray[np.bool_]
+) -> Answers:
+    """Return the answers of the members [S], given the means of `summands.of_uploads`.
 
-    `failed` [K] marks the clients of the sites that could not mask their numbers.
+    `failed` [S] marks the clients of the sites that could not mask their numbers.
     """
-    (change, square, *reports, buffers, loss), count = means, len(sim.clients)
+    (change, square, *reports, buffers, loss), count = means, len(members)
     change = OnlySum(change, weights[OF_METHOD], square)
     correction, inner = tree_map(lambda t: OnlySum(t, weights[OF_METHOD]), (*reports,))
     # `MaskedRounds` counts the bytes.
@@ -94,4 +97,4 @@ def as_answers(sim: Simulation, means: Tree, weights: Tensor, failed: NDArray[np
     # The sites have already weighted their gradients by their numbers of targets.
     targets = sim.start.new_ones(count) if sim.strategy.sends_gradients else ()
     uploads = Upload(message, inner, correction, loss.expand(count), buffers, targets=targets)
-    return Answers(np.arange(count), np.arange(count), uploads, sim.start.new_zeros(count, 0))
+    return Answers(members, members, uploads, sim.start.new_zeros(count, 0))

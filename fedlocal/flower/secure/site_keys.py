@@ -1,5 +1,6 @@
 """Load a site's pinned keys, or create throwaway keys for simulated sites."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.flower.deploy.certificates import node_key_pair
@@ -16,8 +17,13 @@ from fedlocal.flower.secure.masks import Masker
 from fedlocal.utils.atomic import write_atomically
 
 
-def load_masker(folder: str, partition: int, num_partitions: int, run: str) -> Masker:
-    """Return a site's masker for a run; raise ValueError unless the run has its pinned sites."""
+def load_masker(
+    folder: str, partition: int, num_partitions: int, run: str, remaining: Sequence[str] = ()
+) -> Masker:
+    """Return a site's masker for a run; raise ValueError unless the run has its pinned sites.
+
+    A run that has lost sites gives the names of the `remaining` ones.
+    """
     if not folder or not Path(folder, ROSTER).exists():
         raise ValueError(
             "secure aggregation needs a pinned roster; `fedlocal-deploy admit` writes the roster,"
@@ -30,14 +36,20 @@ def load_masker(folder: str, partition: int, num_partitions: int, run: str) -> M
             f"secure aggregation needs at least {FEWEST_SITES} sites, and it has pinned only"
             f" {', '.join(names)}"
         )
-    if (names.index(roster.name_of(key)), len(names)) != (partition, num_partitions):
+    place = names.index(roster.name_of(key))
+    if remaining and names != [*remaining]:
+        raise ValueError(
+            f"it has pinned the sites {', '.join(names)}; the run continues once it has pinned the"
+            f" roster of {', '.join(remaining)}"
+        )
+    if not remaining and (place, len(names)) != (partition, num_partitions):
         raise ValueError(
             f"every sum must cover exactly the sites that it has pinned ({', '.join(names)}), and"
             f" the run's {num_partitions} sites differ. For a new run, pin the coordinator's"
             " current roster (and restart the node before `flwr run`); for a resumed run, pin the"
             " roster with which it began"
         )
-    return Masker(roster, key, partition, run)
+    return Masker(roster, key, place, run)
 
 
 def write_throwaway_keys(folder: Path, num_sites: int) -> None:

@@ -110,7 +110,8 @@ class MaskedExchange:
             if cause == LOST:
                 raise ConfigError(
                     f"the run cannot continue: at site {site.name}, {text}. Restore the node's"
-                    " state folder and repeat the command, or start a new run"
+                    " state folder and repeat the command, or revoke the site and continue"
+                    " without it"
                 )
             log.warning("site %s cannot take part in the sum: %s", site.name, text)
             return None

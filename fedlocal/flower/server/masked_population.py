@@ -15,7 +15,7 @@ from fedlocal.flower.secure.only_sums import as_answers, round_weights
 from fedlocal.flower.secure.summands import Summands, of_gradients, of_uploads
 from fedlocal.flower.server.masked_exchange import MaskedExchange, OutOfRange
 from fedlocal.flower.server.masked_rounds import MaskedRounds
-from fedlocal.flower.server.remote_population import FlowerNodes
+from fedlocal.flower.server.remote_population import FlowerNodes, count_uploads
 from fedlocal.flower.server.round_requests import RemoteClients, round_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.methods.simulation import AnySimulation
@@ -30,7 +30,7 @@ from fedlocal.vectors.trees import Tree
 def with_masks(sim: Simulation, registry: SiteRegistry) -> Simulation:
     """Return a run that has passed `check_maskable`, with secure aggregation over these sites."""
     others = [each for each in sim.extensions if not isinstance(each, Guarded)]
-    extensions = MaskedRounds(guard_of(sim), registry.sites), *others
+    extensions = MaskedRounds(guard_of(sim), registry.sites, registry.lost), *others
     return replace(sim, population=MaskedNodes(registry), extensions=extensions)
 
 
@@ -41,11 +41,14 @@ class MaskedNodes(FlowerNodes):
     def train(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
+        if len(plan.members) == 0:
+            # The round that is skipped after the loss of a site.
+            return count_uploads(sim, state.clients, plan, {}, plan.members)
         weights = round_weights(sim, state, plan)
         means, failed = self._means(sim, state, plan, of_uploads(sim), weights)
         counted = np.full(len(sim.clients), plan.round_index)
         remote = state.clients._replace(machines=self.registry.machines(), counted=counted)
-        return remote, as_answers(sim, means, weights, failed)
+        return remote, as_answers(sim, plan.members, means, weights, failed)
 
     def gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
@@ -59,7 +62,9 @@ class MaskedNodes(FlowerNodes):
         return plan.members, mean.expand(len(plan.members), len(sim.start))
 
     def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
-        return super()._summary(sim, ledger) | {"secure_aggregation": True}
+        entries = super()._summary(sim, ledger) | {"secure_aggregation": True}
+        lost = [self.registry.sites[partition].name for partition in sorted(self.registry.lost)]
+        return entries | {"lost_sites": lost} if lost else entries
 
     @cached_property
     def _exchange(self) -> MaskedExchange:
@@ -68,7 +73,7 @@ class MaskedNodes(FlowerNodes):
     def _means(
         self, sim: Simulation, state: RunState, plan: RoundPlan, summands: Summands, weights: Tensor
     ) -> tuple[Tree, NDArray[np.bool_]]:
-        """Return the means, and which clients are at a site that has made them NaN, [K]."""
+        """Return the means, and which members are at a site that has made them NaN, [S]."""
         self.registry.check_stop()
         requests = round_requests(sim, state.clients, plan)
         write, shares = partial(self.write_requests, sim, state), weights.cpu().double().numpy()
@@ -79,4 +84,5 @@ class MaskedNodes(FlowerNodes):
         except OutOfRange as error:
             means, failed = summands.filled(nan, sim.start), error.partitions
         self.registry.save()
-        return means, np.isin(partitions_of(len(sim.clients), len(requests)), failed)
+        partitions = partitions_of(len(sim.clients), len(self.registry.sites))
+        return means, np.isin(partitions[plan.members], failed)

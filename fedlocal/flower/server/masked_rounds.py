@@ -1,33 +1,62 @@
-"""The steps of a round that would read single uploads: counting their bytes, and the guard."""
+"""The steps of a round that masks change: its cohort, its bytes, and the guard."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from fedlocal.flower.node import partitions_of
 from fedlocal.flower.secure.fixed_point import largest
+from fedlocal.flower.secure.lost_sites import list_remaining_clients
 from fedlocal.flower.secure.messages import reply_nbytes, terms_nbytes
 from fedlocal.flower.secure.summands import of_gradients, of_uploads
 from fedlocal.flower.sites import Site, named
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.extensions.guard import Guarded, is_finite, reason
 from fedlocal.rounds.messages.summed import finite_reports
+from fedlocal.rounds.region_rows import initial_server
+from fedlocal.rounds.run_state import NO_CLIENTS, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.trees import leaves
+
+# Key in `RunState.extensions`; no class of an extension can have this name.
+_LOST = "lost sites"
+
+
+def read_lost_sites(state: RunState) -> tuple[int, ...]:
+    """Return the partition ids of the sites without which a run has continued."""
+    return tuple(dict(state.extensions).get(_LOST, ()))
 
 
 @dataclass(frozen=True)
 class MaskedRounds(Guarded):
-    """Replaces the guard in a run with secure aggregation, and counts the masked bytes."""
+    """Replaces the guard in a run with secure aggregation, and counts the masked bytes.
+
+    The first round after the loss of a site has no cohort, because the other sites may have
+    answered it already.
+    """
 
     sites: Sequence[Site] = field(repr=False)
+    lost: Collection[int] = field(default=(), repr=False)
+
+    def available(self, sim: Simulation, state: RunState, clients: IntArray) -> IntArray:
+        if {*self.lost} != {*read_lost_sites(state)}:
+            return NO_CLIENTS
+        return list_remaining_clients(len(sim.clients), len(self.sites), self.lost)
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
+        if now.received is None:
+            return now._replace(after=self._record_loss(sim, now.after))
+        if self.lost:
+            # Means over all clients are means over the remaining ones.
+            info = now.received.info._replace(fraction=1.0)
+            now = now._replace(received=now.received._replace(info=info))
+        members, sites = now.plan.members, len(self.sites) - len(self.lost)
         exchanges = sim.strategy.correction.needs_gradient_exchange
         sums = [of_uploads(sim), of_gradients(sim)] if exchanges else [of_uploads(sim)]
-        up = self._shares(sim, sum(reply_nbytes(one.shapes) for one in sums))
-        terms = self._shares(sim, len(sums) * terms_nbytes(len(self.sites), len(sim.clients)))
+        up = self._shares(sim, sum(reply_nbytes(one.shapes) for one in sums))[members]
+        terms = self._shares(sim, len(sums) * terms_nbytes(sites, len(members)))[members]
         down = now.record.downlink_bytes + terms
         return now._replace(record=now.record._replace(uplink_bytes=up, downlink_bytes=down))
 
@@ -35,12 +64,25 @@ class MaskedRounds(Guarded):
         divergence = now.after.divergence or self._divergence(sim, now)
         return now._replace(after=now.after._replace(divergence=divergence))
 
+    def _record_loss(self, sim: Simulation, state: RunState) -> RunState:
+        """Return the state with the lost sites, and with the server's initial control variates."""
+        server = state.server
+        if any(True for _ in leaves(sim.fresh_client().correction)):
+            # FedDyn keeps the mean of the clients' variables in its outer optimizer.
+            fresh = initial_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
+            outer = sim.strategy.outer.init(server.anchor)
+            server = server._replace(correction=fresh.correction, outer=outer)
+        extensions = {**dict(state.extensions), _LOST: tuple(sorted(self.lost))}
+        return state._replace(server=server, extensions=extensions)
+
     def _divergence(self, sim: Simulation, now: Outcome) -> str:
-        assert now.answers.uploads is not None
+        if now.answers.uploads is None:
+            return ""
         failed = ~finite_reports(now.answers.uploads).numpy()
         # Without a sum the run cannot continue, even if the guard is off.
         if failed.any():
-            partitions = np.unique(partitions_of(len(failed), len(self.sites))[failed]).tolist()
+            owners = partitions_of(len(sim.clients), len(self.sites))
+            partitions = np.unique(owners[now.answers.members[failed]]).tolist()
             return (
                 f"a number at {named(self.sites[p] for p in partitions)} is not finite, or too"
                 f" large for secure aggregation ({largest(1):.0e} in float32 updates, otherwise"

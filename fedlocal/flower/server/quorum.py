@@ -8,13 +8,24 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from fedlocal.flower.refusals import CHANGES, cause_of
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower.refusals import (
+    CHANGES,
+    DECLINED,
+    NOT_COMPUTED,
+    SPENT,
+    BudgetSpent,
+    cause_of,
+    read_refusal,
+)
+from fedlocal.flower.secure.messages import NEW_OFFER
 from fedlocal.flower.server.round_requests import Read, Request, settle
 from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.flower.sites import named
 from fedlocal.flower.transport import exchange
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
 
 log = logging.getLogger(__name__)
@@ -113,11 +124,20 @@ class Wait:
 def ask(
     registry: SiteRegistry, kind: str, asked: dict[int, Request], contents: dict[int, RecordDict]
 ) -> dict[int, RecordDict]:
-    """Return the replies that arrived, by partition."""
+    """Return the replies that arrived, by partition.
+
+    Raises:
+        BudgetSpent: The privacy budget of the run or of a site does not cover the requests.
+        ConfigError: A site declines its request.
+    """
     if not asked:
         return {}
+    plans = {p: one.plan for p, one in asked.items() if NEW_OFFER not in contents[p]}
+    record = registry.step_record if kind == "train" and plans else None
+    if record is not None:
+        record.charge(plans)
     partitions = {registry.node_of(p): p for p in asked}
-    by_node = {node: contents[p] for node, p in partitions.items()}
+    by_node = {node: registry.add_lost_sites(contents[p]) for node, p in partitions.items()}
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(asked.values())).plan.round_index)
     arrived = exchange(registry.grid, kind, by_node, group, registry.timeout_seconds, names)
@@ -125,7 +145,19 @@ def ask(
     for partition, content in replies.items():
         if cause_of(content) in CHANGES:
             registry.dismiss(partition)
+    if record is not None:
+        record.refund({p: plans[p] for p, one in replies.items() if cause_of(one) in NOT_COMPUTED})
+    _check_declined(registry, replies)
     return replies
+
+
+def _check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> None:
+    for partition, content in sorted(replies.items()):
+        cause, text = read_refusal(content) or ("", "")
+        if cause in (DECLINED, SPENT):
+            has_budget = cause == SPENT and registry.step_record is not None
+            reason = visible(f"site {registry.sites[partition].name} refuses the round: {text}")
+            raise BudgetSpent(reason) if has_budget else ConfigError(reason)
 
 
 def _is_mended(before: Request, again: Request, reply: RecordDict | None) -> bool:

@@ -172,6 +172,7 @@ class FlowerNodes(RemoteSites):
             round_requests(sim, state.clients, plan),
             partial(self.write_requests, sim, state),
         )
+        requests = {p: one for p, one in requests.items() if p not in self.registry.lost}
         return gather(sim, self.registry, kind, requests, write, read, least)
 
     def write_requests(

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fedlocal.flower.node import FRESH, Delivery, clients_of
 from fedlocal.flower.node_data import DATA, expected_data
+from fedlocal.flower.noise_reports import write_expected_noise
 from fedlocal.flower.records import RunSpec, TrainRequest, read_answer, write_train_request
 from fedlocal.flower.refusals import CHANGES, HOOK_FAILED, LOST, STALE, read_refusal
 from fedlocal.flower.sites import Site
@@ -18,6 +19,7 @@ from fedlocal.flower.transport import Machine
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
@@ -106,6 +108,8 @@ def request_contents(
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
         content = write_train_request(train_request, sim.restart_seed)
+        if isinstance(sim.account, SiteAccount):
+            write_expected_noise(content, sim.account.sites[partition][1])
         contents[partition] = state_expected_data(content, sites[partition])
     return contents
 

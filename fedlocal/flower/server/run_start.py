@@ -18,9 +18,11 @@ from fedlocal.flower.server.round_requests import RemoteClients
 from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, load_sites, named
-from fedlocal.methods.simulation import AnySimulation
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.metrics import check_measured, empty_columns
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.checkpoints.method_identity import digest_shared_run
@@ -89,6 +91,7 @@ def meet_sites(
     """
     sim, is_new = job.simulation, not registry.sites
     needs_all = needs_all_sites(sim) or is_masked(job)
+    min_nodes = None if registry.lost else min_nodes
     reason = needs_all_counts(sim) if is_new else ""
     if reason and min_nodes is not None:
         log.warning("the run starts only with all sites, because %s", reason)
@@ -119,3 +122,28 @@ def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> N
             f"runtime.min_nodes={min_nodes} is less than the run's {count} sites, and the method"
             " needs every client; leave min_nodes out, or use a method such as fedavg or scaffold"
         )
+
+
+def has_models_on_nodes(sim: AnySimulation) -> bool:
+    """Return whether the clients keep the models that the run evaluates."""
+    return sim.keeps_models if isinstance(sim, MethodSimulation) else has_own_models(sim)
+
+
+def warn_of_limits(job: Job) -> None:
+    """Warn of settings that do less on nodes than in a simulation."""
+    sim = job.simulation
+    if not isinstance(sim.account, SiteAccount | None) and sim.clients.here is not None:
+        log.warning(
+            "the differential privacy noise is drawn from seed=%d, and epsilon does not hold"
+            " against anybody who knows or guesses it, as the server and all nodes do; give each"
+            " run a secret random seed of 18 digits (docs/privacy.md)",
+            sim.seed,
+        )
+    if sim.keep_best is not None and has_models_on_nodes(sim):
+        log.warning("the best round is not kept: the clients' models are on their nodes")
+    if isinstance(sim, MethodSimulation) and sim.keeps_models:
+        if sim.test is not None and sim.clients.here is not None:
+            log.warning(
+                "dataset.test does not score the clients' own models, which never leave their"
+                " sites; evaluate.clients=true scores each on rows of its site"
+            )

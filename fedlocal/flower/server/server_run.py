@@ -2,7 +2,7 @@
 
 import logging
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -12,28 +12,40 @@ from omegaconf import DictConfig
 
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import Composed, compose, describe_run
+from fedlocal.config.errors import ConfigError
 from fedlocal.config.unused_settings import with_lengths
+from fedlocal.flower.refusals import BudgetSpent
 from fedlocal.flower.runtime import FlowerEngine, is_masked
 from fedlocal.flower.server.attendance import attendance_lines, site_entries
+from fedlocal.flower.server.continuation import check_continuation, mark_lost_sites
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.run_start import create_registry, meet_sites, restore_sites
+from fedlocal.flower.server.run_start import (
+    create_registry,
+    has_models_on_nodes,
+    meet_sites,
+    restore_sites,
+    warn_of_limits,
+)
 from fedlocal.flower.server.site_data import (
     DataChanged,
     adopt_data,
     build_with_counts,
     check_changes,
 )
+from fedlocal.flower.server.site_noise import check_site_budgets
 from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.flower.server.step_record import open_step_record
 from fedlocal.flower.sites import Stopped
+from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import keep_settings
-from fedlocal.jobs.provenance import check_same, load_origin, origin_of
+from fedlocal.jobs.provenance import Origin, check_same, load_origin, origin_of, other_settings
 from fedlocal.jobs.run import remove_checkpoint, run_job
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.ledger import RoundRecord, load_ledger
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress, with_whole_stacks
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import (
@@ -88,7 +100,7 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     line = " ".join([line, *(shlex.quote(f"++{one}") for one in kept)])
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
-    _warn_of_limits(job)
+    warn_of_limits(job)
     registry = create_registry(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
     registry.names, registry.folder = place.site_names, None if place.is_simulated else folder
     run = _ServerRun(job, composed, registry, engine.min_nodes, place)
@@ -98,6 +110,11 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
         # The request stays until the run manager has recorded it, so that no restart trains on.
         run.stop()
         return False
+    except NodesMissing:
+        if is_masked(job) and not place.is_simulated and not (folder / SUMMARY).exists():
+            # The site may never return, and then the run may be unable to continue.
+            run.write_model()
+        raise
     (folder / STOP).unlink(missing_ok=True)
     run.finish()
     return True
@@ -118,11 +135,15 @@ class _ServerRun:
         folder, registry = self.place.folder, self.registry
         self._check_folder()
         done, is_finished = restore_sites(registry, folder), (folder / SUMMARY).exists()
+        if is_masked(self.job):
+            self._leave_out_lost_sites(is_finished)
         meet_sites(self.job, registry, self.min_nodes, is_finished)
         if not is_finished:
             # Before a private run is charged for a restart.
             check_changes(self.job, registry, done)
         job, cfg = self._with_sites()
+        if registry.step_record is not None:
+            check_site_budgets(job.slots, {} if is_finished else registry.greetings, done)
         while True:
             # The closing message needs the last checkpoint.
             keep = any(site.keeps_models for site in registry.sites) or job.checkpoint.keep
@@ -132,6 +153,8 @@ class _ServerRun:
                 return
             except DataChanged:
                 job, cfg = self._follow_data()
+            except BudgetSpent as error:
+                job, cfg = self._end_early(str(error))
 
     def finish(self) -> None:
         """Print the closing message, and give the model to the sites."""
@@ -147,24 +170,46 @@ class _ServerRun:
 
     def stop(self) -> None:
         """Write the model of the last completed round, and give it to the sites."""
-        folder, saved = self.place.folder, self._checkpoint()
+        saved = self._checkpoint()
         if saved is None or not saved.progress.history:
             print("stopped before the first round", flush=True)
             return
-        job, progress = self._with_sites()[0], with_whole_stacks(saved.progress._replace(best=None))
+        job, progress = self._with_sites()[0], saved.progress
         print(f"stopped after round {len(progress.history)}; repeat the command to resume")
         self._print_attendance(progress.records)
         # An operator who stops the run does not want to wait for absent sites.
         self.registry.patience_seconds = 0
         try:
-            _build_result(job.simulation, progress).save_files(folder)
+            _build_result(job.simulation, progress).save_files(self.place.folder)
         except (TimeoutError, DataChanged):
             log.warning(
                 "no global model is written: it is a mean over all sites, and one is absent"
             )
-            if not is_personalized(job.slots, progress.state):
+            if not is_personalized(job.slots, with_whole_stacks(progress).state):
                 return
         self._deliver(job, saved, is_finished=False)
+
+    def write_model(self) -> None:
+        """Write the model of a masked run's last completed round, if it has one."""
+        if (saved := self._checkpoint()) is not None and saved.progress.history:
+            sim = self._with_sites()[0].simulation
+            _build_result(sim, saved.progress).save_files(self.place.folder)
+
+    def _leave_out_lost_sites(self, is_finished: bool) -> None:
+        saved = self._checkpoint()
+        mark_lost_sites(self.registry, None if saved is None else saved.progress.state)
+        if self.registry.lost and saved is not None and not is_finished:
+            self.write_model()
+            check_continuation(self._with_sites()[0].slots, self.registry, saved.progress.state)
+
+    def _end_early(self, reason: str) -> tuple[Job, DictConfig]:
+        """Return the job that finishes at its checkpoint, since a privacy budget is spent."""
+        saved, record = self._checkpoint(), self.registry.step_record
+        if saved is None or not saved.progress.history or record is None:
+            raise ConfigError(reason)
+        log.warning("the run ends after round %d: %s", len(saved.progress.history), reason)
+        record.end(reason)
+        return self._with_sites()
 
     def _check_folder(self) -> None:
         """Raise ConfigError at once if the folder holds another run."""
@@ -172,10 +217,24 @@ class _ServerRun:
         has_begun = (folder / SUMMARY).exists() or has_checkpoint(folder / CHECKPOINT)
         # Otherwise the warning about changed code would come twice.
         if has_begun and self.job.checkpoint.strict:
-            described = self._about(self.composed.cfg)
-            now = origin_of(described["overrides"], described["config"])
-            unread = with_lengths(described["used"], self.job.simulation)
+            now, unread = self._create_origin(self.composed.cfg)
             check_same(folder, load_origin(folder), now, True, unread)
+
+    def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:
+        """Return the origin of the run, and the settings that it does not read."""
+        described = self._about(cfg)
+        unread = with_lengths(described["used"], self.job.simulation)
+        return origin_of(described["overrides"], described["config"]), unread
+
+    def _count_requests(self, sim: Simulation, cfg: DictConfig) -> Simulation:
+        """Return the run whose account counts the requests that the registry's sites get."""
+        folder, saved = self.place.folder, self._checkpoint()
+        was_attempted = (folder / ORIGIN).exists() and not other_settings(
+            load_origin(folder), *self._create_origin(cfg)
+        )
+        progress = None if saved is None else saved.progress
+        self.registry.step_record, sim = open_step_record(sim, folder, progress, was_attempted)
+        return sim
 
     def _about(self, cfg: DictConfig) -> dict[str, Any]:
         """Describe the run; one that began without `runtime=flower` may resume with it."""
@@ -194,9 +253,10 @@ class _ServerRun:
         if isinstance(sim, MethodSimulation):
             sim = replace(sim, population=MethodNodes(self.registry, least))
         else:
+            sim = self._count_requests(sim, cfg) if isinstance(sim.account, SiteAccount) else sim
             sim = replace(sim, population=FlowerNodes(self.registry, least))
             sim = with_masks(sim, self.registry) if is_masked(job) else sim
-        if _has_models_on_nodes(sim):
+        if has_models_on_nodes(sim):
             sim = replace(sim, keep_best=None)
         job = replace(
             job,
@@ -244,29 +304,7 @@ class _ServerRun:
 
 def _build_result(sim: AnySimulation, progress: Progress) -> Result:
     """Return the result of a stopped run, without asking the sites for scores."""
+    progress = with_whole_stacks(progress._replace(best=None))
     if isinstance(sim, Simulation):
-        return result_of(sim, progress, evaluate=False)
+        return result_of(as_resumed(sim, progress), progress, evaluate=False)
     return create_trainer(sim).build_result(progress)
-
-
-def _has_models_on_nodes(sim: AnySimulation) -> bool:
-    return sim.keeps_models if isinstance(sim, MethodSimulation) else has_own_models(sim)
-
-
-def _warn_of_limits(job: Job) -> None:
-    sim = job.simulation
-    if sim.account is not None and sim.clients.here is not None:
-        log.warning(
-            "the differential privacy noise is drawn from seed=%d, and epsilon does not hold"
-            " against anybody who knows or guesses it, as the server and all nodes do; give each"
-            " run a secret random seed of 18 digits (docs/privacy.md)",
-            sim.seed,
-        )
-    if sim.keep_best is not None and _has_models_on_nodes(sim):
-        log.warning("the best round is not kept: the clients' models are on their nodes")
-    if isinstance(sim, MethodSimulation) and sim.keeps_models:
-        if sim.test is not None and sim.clients.here is not None:
-            log.warning(
-                "dataset.test does not score the clients' own models, which never leave their"
-                " sites; evaluate.clients=true scores each on rows of its site"
-            )

@@ -15,10 +15,12 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.runtime import is_masked
+from fedlocal.flower.server.site_noise import adopt_site_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, are_numbered
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.region_rows import initial_server
 from fedlocal.vectors.trees import leaves
 
@@ -59,7 +61,7 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
         return
     raise ConfigError(
         f"{'; '.join(changed)}. {reason}, so the run stops. Restore the data, restart the SuperNode"
-        " and repeat the command to resume, or start a new run in another folder"
+        " and repeat the command to resume, or start a new run in another folder with another seed"
     )
 
 
@@ -109,6 +111,8 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
     if any(site.examples for site in sites):
         cfg = _with_counts(cfg, sites)
         job = build(cfg)
+        if isinstance(job.simulation.account, SiteAccount):
+            job = replace(job, simulation=adopt_site_noise(job.slots, cfg, sites))
     clients, names = job.simulation.clients, tuple(site.name for site in sites)
     if len(clients) == len(sites) and clients.names is None and not are_numbered(sites):
         job = replace(job, simulation=_with_clients(job.simulation, replace(clients, names=names)))

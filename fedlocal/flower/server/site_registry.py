@@ -8,12 +8,14 @@ from pathlib import Path
 from time import monotonic, sleep
 from uuid import uuid4
 
+from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
 from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.server.objections import objection_to
-from fedlocal.flower.sites import RESUMABLE, Site, Stopped, named, save_sites
+from fedlocal.flower.server.step_record import StepRecord
+from fedlocal.flower.sites import CONTINUED, RESUMABLE, Site, Stopped, named, save_sites
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import count_of
@@ -54,6 +56,8 @@ class SiteRegistry:
         outline: How the server reads tables; every site must read them alike.
         folder: The run's folder, for `sites.json` and the request to stop; None for neither.
         greetings: The latest handshake of each site that has a node, by partition id.
+        lost: Partition ids of the sites without which a masked run continues.
+        step_record: Counts the requests to sites that add their own noise; else None.
     """
 
     grid: Grid
@@ -66,6 +70,8 @@ class SiteRegistry:
     outline: str = ""
     folder: Path | None = None
     greetings: dict[int, Greeting] = field(default_factory=dict, init=False)
+    lost: set[int] = field(default_factory=set, init=False)
+    step_record: StepRecord | None = field(default=None, init=False)
     _left_out: dict[int, _LeftOut] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
@@ -82,6 +88,13 @@ class SiteRegistry:
             Machine(self.node_of(p), p, len(self.sites), site.examples, site.outline)
             for p, site in enumerate(self.sites)
         )
+
+    def add_lost_sites(self, content: RecordDict) -> RecordDict:
+        """Add to a message which sites the run has lost, if any; return the content."""
+        if self.lost:
+            names = [site.name for site in self.sites]
+            content[CONTINUED] = ConfigRecord({"sites": names, "lost": sorted(self.lost)})
+        return content
 
     def meet(self, needed: Callable[[int], int], expected: int | None = None) -> None:
         """Wait until enough sites are connected.
@@ -101,15 +114,16 @@ class SiteRegistry:
             self._resize(expected or len(self.names) or 1)
         while True:
             present = self._connect()
-            count, waited = len(self.sites), monotonic() - began
+            count, waited = len(self.sites) - len(self.lost), monotonic() - began
             is_complete = len(present) + len(self._lasting()) >= count
             # Without a node, the number of sites is only a guess.
             least = needed(count) if present or not is_new else count
             is_time = waited >= min(GRACE_SECONDS, self.patience_seconds)
             if len(present) >= least and (is_complete or is_time):
                 break
-            missing = [site for p, site in enumerate(self.sites) if p not in present]
-            self.mark_awaited({*range(count)} - present)
+            absent = {*range(len(self.sites))} - present - self.lost
+            missing = [self.sites[p] for p in sorted(absent)]
+            self.mark_awaited(absent)
             if self._is_folder_free():
                 self.save()
             if is_complete:
@@ -127,7 +141,7 @@ class SiteRegistry:
     def present(self) -> set[int]:
         """Return the partitions whose sites can be asked now; warn when a site has gone."""
         present = self._connect()
-        absent = {*range(len(self.sites))} - present
+        absent = {*range(len(self.sites))} - present - self.lost
         for partitions, news in (
             (absent - self._absent, "absent"),
             (self._absent - absent, "back"),
@@ -188,12 +202,13 @@ class SiteRegistry:
         known = {one.machine.node for one in self.greetings.values()}
         known |= {node for node, one in self._left_out.items() if now < one.until}
         unknown = [node for node in nodes if node not in known]
-        if unknown and len(self.greetings) < len(self.sites):
+        if unknown and len(self.greetings) < len(self.sites) - len(self.lost):
             self._greet(unknown)
         return {*self.greetings}
 
     def _greet(self, nodes: list[int]) -> None:
-        contents = dict.fromkeys(nodes, write_handshake(self.run_spec, self.token))
+        handshake = self.add_lost_sites(write_handshake(self.run_spec, self.token))
+        contents = dict.fromkeys(nodes, handshake)
         replies = exchange(self.grid, "query", contents, "hello", self.timeout_seconds)
         answers = {node: read_greeting(node, content) for node, content in replies.items()}
         greetings = [one for node in nodes if isinstance(one := answers.get(node), Greeting)]

@@ -277,11 +277,11 @@ class Account:
 
 @lru_cache(maxsize=4096)
 def _epsilon(cohorts: Cohorts, noise: float, delta: float, rounds: int) -> float:
-    return float(_curve(cohorts, noise, delta)(rounds))
+    return float(compute_curve(cohorts, noise, delta)(rounds))
 
 
 @lru_cache(maxsize=16)
-def _curve(cohorts: Cohorts, noise: float, delta: float) -> Curve:
+def compute_curve(cohorts: Cohorts, noise: float, delta: float) -> Curve:
     """Return the curve; its first part takes a second, and each of its values milliseconds."""
     return cohorts.curve(noise, delta)
 

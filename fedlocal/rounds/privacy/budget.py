@@ -5,6 +5,7 @@ from math import inf
 
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import EPSILON
+from fedlocal.rounds.privacy.sites import awaits_sites
 from fedlocal.rounds.simulation import Simulation
 
 
@@ -22,6 +23,9 @@ def within_budget(sim: Simulation) -> Simulation:
             "goal.metric=epsilon ends a run when its budget is spent; give goal.target=8 without"
             " goal.patience"
         )
+    if awaits_sites(sim.account):
+        # The server applies the goal once it knows the sites' noise.
+        return replace(sim, goal=Goal())
     rounds = sim.account.rounds_within(goal.target, sim.rounds)
     if rounds == 0:
         first = sim.account.epsilon(1)

@@ -2,7 +2,8 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from math import inf
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -25,6 +26,7 @@ from fedlocal.rounds.privacy.checks import (
     check_reports,
 )
 from fedlocal.rounds.privacy.secrecy import draws_as
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.privacy.tally import Tally
 from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
@@ -190,7 +192,11 @@ class ExamplePrivacy(GaussianNoise):
             "noise_added_by": "clients, in each local step",
             "released": f"all messages of every client, and {RELEASED}",
         }
-        account = self.account(local_batches(sim), sim.strategy, sim.rounds, facts)
+        # A subclass that changes the mechanism keeps its noise from the seed.
+        if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
+            account = _create_site_account(self, sim, facts)
+        else:
+            account = self.account(local_batches(sim), sim.strategy, sim.rounds, facts)
         private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
         return replace(sim, objective=replace(sim.objective, private=private), account=account)
 
@@ -198,3 +204,29 @@ class ExamplePrivacy(GaussianNoise):
         check_gradients(sim)
         check_examples(sim)
         check_columns(sim)
+
+
+def _create_site_account(
+    privacy: ExamplePrivacy, sim: "Simulation", facts: dict[str, Any]
+) -> SiteAccount:
+    """Return the account of a run on the sites' own data, before they have reported their noise."""
+    batches, noise = local_batches(sim), 1.0 if privacy.noise is None else privacy.noise
+    if len(batches.rates) > len(sim.clients):
+        raise ValueError(
+            "every site knows the seed, so noise cannot protect the server's examples; give"
+            " mixing.public=true"
+        )
+    rounds = privacy.rounds or sim.rounds
+    rounds = min(rounds, sim.strategy.rounds or rounds)
+    facts = facts | {
+        "noise_added_by": "each site, in each local step, from a key that only the site knows",
+        "released": "all training replies of every site, and the model after every round; row"
+        " counts and the scores of evaluate.clients are not counted",
+    }
+    return SiteAccount(
+        *(batches, noise if privacy.epsilon is None else inf, privacy.delta, facts),
+        budget=privacy.epsilon,
+        rates=batches.rates,
+        planned=batches.taken,
+        calibration=None if privacy.epsilon is None else (privacy.epsilon, rounds),
+    )

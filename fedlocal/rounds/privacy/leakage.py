@@ -16,6 +16,7 @@ from torch import nn
 from fedlocal.data.loaders.flamby_heart import LEARNT as OF_HOSPITALS
 from fedlocal.data.loaders.vision.scaling import LEARNT as OF_IMAGES
 from fedlocal.rounds.privacy.accounting import PrivacyCost
+from fedlocal.rounds.privacy.sites import awaits_sites
 from fedlocal.slots.period import Period
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ def add_privacy_costs(sim: "Simulation", parts: Iterable[PrivacyCost]) -> "Simul
 def say_learnt(sim: "Simulation") -> None:
     """Log a warning for each privacy cost outside the training rounds."""
     account = sim.account
-    if account is None or account.noise == 0:
+    if account is None or account.noise == 0 or awaits_sites(account):
         return
     for part in account.learnt:
         if part.epsilon is None:

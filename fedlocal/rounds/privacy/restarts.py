@@ -24,6 +24,7 @@ from fedlocal.rounds.privacy.accounting import (
 )
 from fedlocal.rounds.privacy.example import LocalBatches, local_batches
 from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean, TreeMean
 from fedlocal.utils.arrays import IntArray
@@ -72,16 +73,20 @@ class RestartedAccount(Account):
 
     def report(self, rounds: int) -> dict[str, Any]:
         charged = [each for each in self.restarts if each.after_round <= rounds]
-        return super().report(rounds) | {
-            "rounds_charged_twice": sum(each.charged_until - each.after_round for each in charged),
-            RESTARTS: [each._asdict() for each in charged],
-        }
+        return super().report(rounds) | _report_restarts(charged)
+
+
+def _report_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
+    return {
+        "rounds_charged_twice": sum(each.charged_until - each.after_round for each in restarts),
+        RESTARTS: [each._asdict() for each in restarts],
+    }
 
 
 def can_restart(sim: Simulation) -> bool:
     """Return whether both the noise and the account of a private run are fedlocal's own."""
     if sim.account is None or type(sim.account) is not Account:
-        return False
+        return isinstance(sim.account, SiteAccount)
     cohorts, mixing = type(sim.account.cohorts), type(sim.strategy.mixing)
     if cohorts is LocalBatches:
         return type(sim.objective.private) is PrivateGradients
@@ -96,6 +101,10 @@ def restarted(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
     if sim.account is None or not restarts:
         return sim
     planned = account = sim.account
+    if isinstance(account, SiteAccount):
+        # Sites draw new noise for every request, and their account counts every request.
+        facts = {**account.facts, **_report_restarts(restarts)}
+        return replace(sim, account=replace(account, facts=facts))
     settings = {field.name: getattr(planned, field.name) for field in fields(Account)}
     attempt, releases = sim, _releases(sim, 0, 0)
     for count, restart in enumerate(restarts, 1):

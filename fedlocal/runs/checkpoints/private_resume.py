@@ -9,6 +9,7 @@ from pathlib import Path
 from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
 from fedlocal.rounds.plain_runs import without_ranks
 from fedlocal.rounds.privacy.restarts import Restart, restarted
+from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
@@ -58,6 +59,12 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
     """
     state, done, earlier = progress.state, len(progress.history), restarts_of(progress)
     _check_stored_epsilon(restarted(sim, earlier), progress.history)
+    if isinstance(sim.account, SiteAccount) and sim.account.requested is not None:
+        until = max(done, sim.account.requested.last_round)
+        if done >= sim.rounds > 0:
+            # A budget has ended the run, which computes no further round.
+            last = _update_last_row(sim, progress)
+            return progress._replace(history=[*progress.history[:-1], last])
     restarts = [*earlier, Restart(done, until, __version__)]
     resumed = restarted(sim, restarts)
     if resumed.rounds == 0:
@@ -101,6 +108,11 @@ def _update_last_row(sim: Simulation, progress: Progress) -> Row:
 
 def _describe_restart(sim: Simulation, restart: Restart, planned: int) -> str:
     done, until, _ = restart
+    if isinstance(sim.account, SiteAccount):
+        return (
+            "the private run resumes with new noise; epsilon counts every request that was sent,"
+            f" and the run ends after round {sim.rounds}"
+        )
     ending = f"; to stay within its privacy budget the run ends after round {sim.rounds}"
     return (
         "the private run resumes with new noise, cohorts and mini-batches; epsilon counts"

@@ -58,11 +58,15 @@ def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name):
         "strategy=adamw batch_size=0 clip_norm=0.01",
         "downlink=qsgd",
         "strategy=scaffold rate=cosine rate.rounds=1 rate.last=0",
-        "privacy=example privacy.noise=2",
     ],
 )
 def test_sites_of_unequal_sizes_with_options(lab, overrides):
     assert_as_plain(lab, f"{overrides} rounds=3", 1e-10)
+
+
+def test_simulated_sites_with_noise_from_the_seed(lab):
+    lab.share_data("K=4")
+    assert_as_plain(lab, "privacy=example privacy.noise=2 rounds=3", 1e-10)
 
 
 def test_adapters_are_masked_if_the_server_averages_their_factors(lab):

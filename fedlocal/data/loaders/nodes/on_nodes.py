@@ -23,6 +23,10 @@ from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.sheets import SUFFIXES
 
 
+class SetupError(ValueError):
+    """A machine does not fit a run. The message says nothing about single examples."""
+
+
 class OwnTableError(ValueError):
     """A machine's table cannot be used. The message may quote its cells, and `where` does not."""
 
@@ -92,7 +96,7 @@ def on_nodes(
         ValueError: Inputs of another shape, labels out of range, an invalid partition id.
     """
     if own is not None and own_client >= num_clients:
-        raise ValueError(
+        raise SetupError(
             f"this machine has the partition id {own_client}, but K={num_clients} has the clients"
             f" 0 to {num_clients - 1}; each machine is a client, so set K to the number of"
             " machines"
@@ -104,7 +108,7 @@ def on_nodes(
     shared = common.alone() if isinstance(common, Public) else common
     if input_shape is None:
         if shared is None:
-            raise ValueError(
+            raise SetupError(
                 "give dataset.columns, or dataset.input_shape and dataset.num_classes"
                 if own is None
                 else (
@@ -224,12 +228,12 @@ def _placeholders(
 def _check(path: str, data: Dataset, shape: tuple[int, ...], num_classes: int | None) -> None:
     x, y = data.x_train, data.y_train
     if tuple(x.shape[1:]) != shape:
-        raise ValueError(
+        raise SetupError(
             f"{path}: an input is {list(x.shape[1:])}, dataset.input_shape is {list(shape)}"
         )
     if (num_classes is None) != y.is_floating_point():
         kind = "numbers" if y.is_floating_point() else "class indices"
-        raise ValueError(
+        raise SetupError(
             f"{path}: the targets are {kind}, dataset.num_classes is {num_classes}; set it to the"
             " number of classes, or null for regression"
         )

@@ -9,6 +9,7 @@ from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.literals import Setting, parse_settings, refusal
 from fedlocal.flower.deploy.allow.overrides import check_overrides
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules
+from fedlocal.flower.limits.settings import Limits
 from fedlocal.utils.flat_config import flatten
 
 CLIENT_TASK = "flwr-clientapp"
@@ -16,6 +17,7 @@ SECURE = "runtime.secure_aggregation"
 # Keys of the run configuration that name no file of a node, and those that give simulated
 # nodes their folders.
 _OF_SERVER, _OF_SIMULATION = (*submitted_app.KEYS, "sweep"), ("nodes", "keys")
+_FILES_OF_EVERY_APP = {submitted_app.PROJECT, ".info/CONTENT"}
 
 
 class Task(NamedTuple):
@@ -43,11 +45,19 @@ def check_task(task: Task, rules: Rules) -> None:
     if task.bundle.hash not in rules.apps:
         advice = "the site can review it, and add the output of `fedlocal-deploy hash` to its rules"
         raise NotAllowed("apps", f"the app {task.bundle.hash} is not listed; {advice}")
+    _check_limited_app(task.bundle, rules.limits)
     _check_run_config(task, rules)
     settings = parse_settings(task.overrides or "")
     check_overrides(settings, rules.settings, task.bundle.files)
     if rules.secure_aggregation:
         _check_secure(task.bundle, settings)
+
+
+def _check_limited_app(bundle: Bundle, limits: Limits) -> None:
+    if (keys := limits.list_keys()) and bundle.client_app != CLIENT_APP:
+        raise NotAllowed(keys[0], f"only the ClientApp {CLIENT_APP} enforces this rule")
+    if limits.epsilon and bundle.files.keys() - _FILES_OF_EVERY_APP:
+        raise NotAllowed("epsilon", "a budget admits only built-in components; run without --app")
 
 
 def _check_run_config(task: Task, rules: Rules) -> None:

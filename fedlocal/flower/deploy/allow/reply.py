@@ -10,7 +10,15 @@ from fedlocal.flower.deploy.allow.admission import Task, check_task
 from fedlocal.flower.deploy.allow.audit_log import log_task
 from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
-from fedlocal.flower.refusals import DIFFERENT, read_refusal, with_sender, write_refusal
+from fedlocal.flower.limits.settings import NODE_KEY
+from fedlocal.flower.refusals import (
+    DECLINED,
+    DIFFERENT,
+    SPENT,
+    read_refusal,
+    with_sender,
+    write_refusal,
+)
 from fedlocal.flower.wire_numbers import ErrorCode
 from fedlocal.utils.escaping import visible
 
@@ -38,9 +46,11 @@ def reply_to(
         return _refuse(str(decision), task, message, context)
     context.node_config["requires-secure-aggregation"] = decision.secure_aggregation
     context.node_config["allows-scores"] = decision.scores
+    context.node_config[NODE_KEY] = decision.limits.to_json()
     reply = _run(task.bundle, node_folder / APPS, message, context)
-    # The ClientApp applies the rules that need the built run: scores, the roster and the sums.
-    if reply.has_content() and (refused := read_refusal(reply.content)) and refused[0] == DIFFERENT:
+    # The ClientApp applies the rules that need the built run or the request.
+    refused = read_refusal(reply.content) if reply.has_content() else None
+    if refused and refused[0] in (DIFFERENT, DECLINED, SPENT):
         _log(node_folder, task, refused[1])
     return reply
 

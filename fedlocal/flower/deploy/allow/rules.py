@@ -1,5 +1,6 @@
 """The rules of a site: the section [allow] of its node.toml."""
 
+import json
 import re
 import sys
 from collections.abc import Iterator, Mapping
@@ -9,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, Value
+from fedlocal.flower.limits.settings import KEYS as LIMIT_KEYS
+from fedlocal.flower.limits.settings import NO_LIMITS, Limits, parse_limits
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
 SECTION = "allow"
-KEYS = ("apps", "secure_aggregation", "scores", "settings")
+KEYS = ("apps", "secure_aggregation", "scores", "settings", *LIMIT_KEYS)
 # Under these keys any setting could follow, and `_target_` needs its value.
 _SETTING = re.compile(
     r"(?!(hydra|per_strategy)\b)[A-Za-z][\w-]*(\.[A-Za-z0-9][\w-]*)*((\._target_)?=.+)?"
@@ -31,18 +34,22 @@ class Rules:
         secure_aggregation: Whether every run must use secure aggregation.
         scores: Whether the site's own scores may leave it in a run with secure aggregation.
         settings: Further accepted settings: KEY for any literal value, or KEY=VALUE for one.
+        limits: The rules that the ClientApp applies to the built run and to each request.
     """
 
     apps: frozenset[str]
     secure_aggregation: bool = False
     scores: bool = False
     settings: frozenset[str] = frozenset()
+    limits: Limits = NO_LIMITS
 
     def __str__(self) -> str:
         apps = ", ".join(app[:12] for app in sorted(self.apps)) or "none"
         masks = "required" if self.secure_aggregation else "not required"
         scores = "allowed" if self.scores else "refused"
-        return f"apps {apps}; secure aggregation {masks}; scores in secure runs {scores}"
+        values = {key: getattr(self.limits, key) for key in self.limits.list_keys()}
+        limits = "".join(f"; {k} {json.dumps(v, ensure_ascii=False)}" for k, v in values.items())
+        return f"apps {apps}; secure aggregation {masks}; scores in secure runs {scores}{limits}"
 
 
 class NotAllowed(Exception):
@@ -70,7 +77,7 @@ def load_rules(node_folder: Path) -> Rules | None:
             if section or not (stray.startswith("node-config.") and isinstance(value, Value)):
                 raise ValueError(text)
             print(visible(f"{file}: {text}"), file=sys.stderr)
-        return None if section is None else _parse(section)
+        return None if section is None else _parse(section, node_folder)
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None
 
@@ -88,7 +95,7 @@ def _misplaced(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
                 yield from _misplaced(inner, f"{prefix}{key}.")
 
 
-def _parse(section: object) -> Rules:
+def _parse(section: object, folder: Path) -> Rules:
     if not isinstance(section, dict):
         raise ValueError(f"{SECTION} must be a section [{SECTION}], got {section!r}")
     if unknown := [key for key in section if key not in KEYS]:
@@ -97,12 +104,21 @@ def _parse(section: object) -> Rules:
         raise ValueError(f'[{SECTION}] needs apps = ["HASH"]; `fedlocal-deploy hash` prints a hash')
     hashes = "hashes of 64 hexadecimal digits, which `fedlocal-deploy hash` prints"
     settings = '"KEY" or "KEY=VALUE", without +, hydra, per_strategy or a _target_ without value'
-    return Rules(
+    rules = Rules(
         frozenset(map(str.lower, _texts(section, "apps", re.compile("[0-9a-fA-F]{64}"), hashes))),
         _flag(section, "secure_aggregation"),
         _flag(section, "scores"),
         frozenset(_texts(section, "settings", _SETTING, settings)),
+        parse_limits(section, folder),
     )
+    # Further settings could import code, or read files that derive from the rows.
+    further = [one for one in rules.settings if not one.startswith("model.initial_weights=")]
+    if rules.limits.epsilon and (further or rules.scores):
+        raise ValueError(
+            "a budget admits no scores, and no further settings except"
+            f' "model.initial_weights=PATH"; remove {min(further, default="scores = true")}'
+        )
+    return rules
 
 
 def _texts(section: Mapping[str, Any], key: str, form: re.Pattern[str], wanted: str) -> list[str]:

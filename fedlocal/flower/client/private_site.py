@@ -1,0 +1,136 @@
+"""Give a node its own DP-SGD, and charge its steps to the site's budget.
+
+Under a budget the run is built on placeholder rows, as on the server, and only `SiteGradients` gets
+the table. So no check, digest, score or error of the run can depend on the rows.
+"""
+
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from traceback import print_exception
+
+import numpy as np
+import torch
+from flwr.app import RecordDict
+
+from fedlocal.data.arrays import place_like
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.nodes.local_tables import prepared
+from fedlocal.flower.client.method_node import MethodNode
+from fedlocal.flower.limits.budget import charge_budget, count_steps_left, find_least_noise
+from fedlocal.flower.limits.required_settings import read_pinned
+from fedlocal.flower.limits.settings import Limits
+from fedlocal.flower.node import Node, NodeState
+from fedlocal.flower.noise_reports import BudgetLeft, add_noise_report, read_expected_noise
+from fedlocal.flower.records import TrainRequest
+from fedlocal.flower.refusals import Declined
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.objective.steps.site_gradients import Allowance, SiteGradients
+from fedlocal.rounds.privacy.accounting import LEAST, MOST
+from fedlocal.rounds.privacy.checks import check_examples
+from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runtime.loop import Loop
+
+# Clipping norms for which neither a gradient's norm nor the noise can underflow or overflow.
+_CLIPS = 1e-6, 1e6
+_RULE = "its budget allow.epsilon"
+
+
+def read_budget_table(data: str, limits: Limits) -> Dataset:
+    """Read the site's table with its pinned file, and without any setting of a run."""
+    try:
+        return prepared(Path(data).expanduser(), read_pinned(limits))
+    except Exception as error:
+        print_exception(error)
+        raise Declined(
+            f"{_RULE} needs a table that fits its pinned file; the site's own log gives the reason"
+        ) from error
+
+
+def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None:
+    """Raise Declined unless a run on placeholders needs nothing but DP-SGD steps on the table."""
+    if not (isinstance(sim, Simulation) and isinstance(sim.account, SiteAccount)):
+        raise Declined(f"{_RULE} admits only DP-SGD; give privacy=example")
+    if sim.client_test is not None:
+        raise Declined(f"{_RULE} admits no scores; give evaluate.clients=false")
+    if sim.adaptation is not None:
+        raise Declined(f"{_RULE} admits no fine-tuning without noise; use another method")
+    assert sim.objective.private is not None
+    if not _CLIPS[0] <= sim.objective.private.clip <= _CLIPS[1]:
+        raise Declined(f"{_RULE} needs a privacy.clip from {_CLIPS[0]:g} to {_CLIPS[1]:g}")
+    if sim.account.calibration is None and not LEAST <= sim.account.noise <= MOST:
+        raise Declined(f"{_RULE} needs a privacy.noise from {LEAST:g} to {MOST:g}")
+    if limits.delta * len(table.y_train) >= 1:
+        raise Declined("its allow.delta must be far below 1 / rows, or it permits revealing a row")
+    if table.num_classes:
+        # Placeholders of one class would hide that the loss weights or ignores classes.
+        labels = torch.arange(len(sim.objective.y), device=sim.start.device) % table.num_classes
+        try:
+            check_examples(replace(sim, objective=replace(sim.objective, y=labels)))
+        except ValueError as error:
+            raise Declined(str(error)) from error
+
+
+def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limits) -> Node:
+    """Return the node with DP-SGD that is calibrated for its rows: the `table` under a budget."""
+    if node.clients.tolist() != [client]:
+        raise Declined("each site is one client, so K must be the number of sites")
+    sim = node.sim
+    account, objective, seeded = sim.account, sim.objective, sim.objective.private
+    assert isinstance(account, SiteAccount) and seeded is not None
+    site, reader, rows = account.calibrate(client), objective.reader, sim.clients.examples(client)
+    left = BudgetLeft()
+    if table is not None:
+        steps = max(1, int(account.planned.after(sim.rounds)[client]))
+        left = BudgetLeft(
+            count_steps_left(limits, *site), find_least_noise(limits, site.rate, steps)
+        )
+        x, y = place_like(table.x_train, sim.start, "x"), place_like(table.y_train, sim.start, "y")
+        reader, rows = replace(reader, x=x, y=y), np.arange(len(y))
+    private = SiteGradients(
+        *(seeded.clip, site.noise, seeded.has_float64),
+        rate=site.rate,
+        reader=reader,
+        rows=rows,
+        allowance=None if table is None else Allowance(),
+    )
+    sim = replace(sim, objective=replace(objective, private=private), runtime=Loop())
+    return replace(node, sim=sim, outline=add_noise_report(node.outline, site, left))
+
+
+def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
+    """Return the node's own DP-SGD, if it has one."""
+    private = node.sim.objective.private if isinstance(node, Node) else None
+    return private if isinstance(private, SiteGradients) else None
+
+
+def check_private_request(node: Node, request: TrainRequest, content: RecordDict) -> None:
+    """Raise Declined if a request to a node with its own noise does not fit the account."""
+    if (private := get_site_gradients(node)) is None:
+        return
+    plan, expected = request.delivery.plan, read_expected_noise(content)
+    if plan.gradients_only or (plan.scores and node.sim.client_test is None):
+        raise Declined("it sends only the results of DP-SGD steps in this run")
+    if plan.members.tolist() not in ([], [*node.clients]) or plan.steps.shape != plan.members.shape:
+        raise Declined("the request is not for its own client")
+    if plan.steps.any() and not (private.noise >= expected.noise and private.rate <= expected.rate):
+        raise Declined(
+            f"it now has noise {private.noise:g} at sampling rate {private.rate:g}, and the run"
+            f" accounts for {expected.noise:g} at {expected.rate:g}; restore its earlier software"
+        )
+
+
+def charge_steps(
+    node: Node, state: NodeState, request: TrainRequest, limits: Limits
+) -> AbstractContextManager[None]:
+    """Charge a request to the site's budget, if any; return the context in which it may train."""
+    private, steps = get_site_gradients(node), request.delivery.plan.steps
+    if private is None or private.allowance is None or len(steps) == 0:
+        return nullcontext()
+    if steps[0] < 1:
+        raise Declined("the request has no steps")
+    # A damaged or stale request fails here, at no cost.
+    _ = node.receivers(state, request.delivery).states
+    charge_budget(limits, request.run, private.noise, private.rate, int(steps[0]))
+    return private.allowance.grant(int(steps[0]))

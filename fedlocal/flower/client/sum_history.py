@@ -1,0 +1,99 @@
+"""A site's record of its masked sums, by which it refuses a sum that is comparable with one."""
+
+import json
+from collections.abc import Collection
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedlocal.flower.node import FRESH, Node
+from fedlocal.flower.records import TrainRequest
+from fedlocal.flower.refusals import Declined
+from fedlocal.flower.roster import Roster
+from fedlocal.flower.secure.lost_sites import reads_all_rows
+from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.secret_files import SECRET
+
+# Folder in the node's folder, with a file for each run and for each roster's weights.
+MASKED_SUMS = "masked-sums"
+
+
+def record_round(
+    home: str, node: Node, request: TrainRequest, roster: Roster, first: Collection[str], last: int
+) -> int:
+    """Record that a site answers a round; return the last round that it answered with other sites.
+
+    Args:
+        home: The node's folder.
+        node: The node.
+        request: The request of the round.
+        roster: The sites of the sum.
+        first: The sites with which the run began.
+        last: Last round in the node's state, for a run that has no record.
+
+    Raises:
+        Declined: The site has answered this round, or one like it, in a sum over other sites.
+    """
+    path = Path(home, MASKED_SUMS, f"run-{request.run}.json")
+    index = request.delivery.plan.round_index
+    if path.exists():
+        record = _load(path)
+    else:
+        record = {"start": _identify_start(node), "first": [*first], "sites": [*first]}
+        record |= {"last": last, "last_with_others": FRESH}
+        if index == 0:
+            _check_first_round(path.parent, record["start"], roster)
+    if record["sites"] != [*roster.keys]:
+        record |= {"sites": [*roster.keys], "last_with_others": record["last"]}
+    if index <= record["last_with_others"]:
+        raise Declined(f"it has already answered round {index + 1} in a sum over other sites")
+    _save(path, record | {"last": max(index, record["last"])})
+    return record["last_with_others"]
+
+
+def check_same_weights(home: str, roster: Roster, weights: FloatArray) -> None:
+    """Record the first weights of a roster; raise Declined for any others."""
+    path = Path(home, MASKED_SUMS, f"weights-{roster.fingerprint}.json")
+    if not path.exists():
+        _save(path, {"weights": weights.tolist()})
+    first = np.array(_load(path)["weights"])
+    # The tolerance is for weights in float32.
+    if first.shape != weights.shape or not np.allclose(first, weights, rtol=1e-6, atol=0):
+        raise Declined(
+            "its rule allow.fixed_weights refuses a second weighting of these sites, whose first"
+            f" was {first[0].round(3).tolist()}; give strategy.weights as in the earlier run"
+        )
+
+
+def _check_first_round(folder: Path, start: str, roster: Roster) -> None:
+    for earlier in map(_load, folder.glob("run-*.json")):
+        if earlier["start"] == start and (lost := {*earlier["first"]} - {*roster.keys}):
+            raise Declined(
+                f"it has answered the same first round together with site {min(lost)}, whose"
+                " update the two sums would reveal; continue the earlier run, or give another"
+                " seed, and with full batches also other initial weights"
+            )
+
+
+def _identify_start(node: Node) -> str:
+    """Return a digest of what decides the gradients of a first round: weights and batches."""
+    seed = None if reads_all_rows(node.sim, node.clients) else node.sim.seed
+    return sha256(f"{params_sha256(node.sim.start.float())} {seed}".encode()).hexdigest()
+
+
+def _load(path: Path) -> dict[str, Any]:
+    with parsing(path, "a record of masked sums"):
+        content = read_json(path)
+        check_format(path, content["format"])
+        return content
+
+
+def _save(path: Path, content: dict[str, Any]) -> None:
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    write_atomically(path, json.dumps(content | {"format": FORMAT}) + "\n", SECRET)

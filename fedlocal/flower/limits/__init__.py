@@ -1,0 +1,1 @@
+"""The limits that a site sets on what leaves it, and its privacy budget."""

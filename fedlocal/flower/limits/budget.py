@@ -1,0 +1,183 @@
+"""A site's privacy budget: a Rényi filter whose record is in the node's folder.
+
+The filter adds up the Rényi divergences of all requests at one order, and refuses a request that
+would take the sum past the budget. This is valid even if each request depends on earlier replies.
+
+    Feldman and Zrnic. Individual Privacy Accounting via a Rényi Filter. 2021.
+"""
+
+import json
+import os
+from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from math import fsum, inf
+from pathlib import Path
+from typing import Any
+
+from fedlocal.flower.limits.settings import Limits
+from fedlocal.flower.refusals import BudgetSpent, Declined
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.utils.secret_files import SECRET
+
+RECORD = "budget.json"
+# Holds the number of charged requests, which shows that the record is missing or an older copy.
+COUNTER = ".budget-requests"
+# dp-accounting computes whole orders by a finite sum, and others by a series.
+_ORDERS = range(2, 1025)
+_MOST_STEPS = 10**12
+_HUNDREDTHS = range(4, 100_000)
+_RESTORE = "restore its latest copy; a new record would forget what the site has released"
+
+Record = dict[str, Any]
+
+
+def charge_budget(limits: Limits, run: str, noise: float, rate: float, steps: int) -> None:
+    """Add steps of DP-SGD to the record on disk.
+
+    Raises:
+        BudgetSpent: They would exceed the budget; nothing is charged.
+        Declined: The record cannot be read or written.
+    """
+    folder = Path(limits.folder)
+    with _refuse_on_failure(), _lock(folder) as descriptor:
+        record = _load_record(limits)
+        cost = steps * _compute_divergence(record["order"], noise, rate)
+        spent, after = (_compute_epsilon(record, limits, one) for one in (0, cost))
+        if not (cost > 0 and after <= limits.epsilon):
+            raise BudgetSpent(
+                f"its budget allow.epsilon={limits.epsilon:g} does not cover {steps} more steps,"
+                f" which would raise its epsilon from {spent:.3g} to {after:.3g}"
+            )
+        _add_charge(record, {"run": run, "noise": noise, "sampling_rate": rate}, steps, cost)
+        text = json.dumps(record | {"checksum": _compute_checksum(record)}, indent=1)
+        for name, content in ((RECORD, text), (COUNTER, record["requests"])):
+            write_atomically(folder / name, f"{content}\n", SECRET)
+            # A power failure could otherwise undo the renaming.
+            os.fsync(descriptor)
+
+
+def count_steps_left(limits: Limits, noise: float, rate: float) -> int:
+    """Return how many more steps the budget allows; raise Declined if the record is unusable."""
+    with _refuse_on_failure(), _lock(Path(limits.folder)):
+        record = _load_record(limits)
+    cost = _compute_divergence(record["order"], noise, rate)
+
+    def exceeds_budget(steps: int) -> bool:
+        return _compute_epsilon(record, limits, steps * cost) > limits.epsilon
+
+    return bisect_left(range(1, _MOST_STEPS), True, key=exceeds_budget)
+
+
+def find_least_noise(limits: Limits, rate: float, steps: int) -> float:
+    """Return the smallest noise multiplier, in hundredths, for which the steps fit; or infinity."""
+    with _refuse_on_failure(), _lock(Path(limits.folder)):
+        record = _load_record(limits)
+
+    def fits_budget(hundredths: int) -> bool:
+        cost = steps * _compute_divergence(record["order"], hundredths / 100, rate)
+        return _compute_epsilon(record, limits, cost) <= limits.epsilon
+
+    place = bisect_left(_HUNDREDTHS, True, key=fits_budget)
+    return _HUNDREDTHS[place] / 100 if place < len(_HUNDREDTHS) else inf
+
+
+def describe_budget(limits: Limits) -> str:
+    """Return what is spent, in one line; raise FileRefused if the record is unusable."""
+    with _lock(Path(limits.folder)):
+        record = _load_record(limits)
+    charges = record["charges"]
+    return (
+        f"epsilon {_compute_epsilon(record, limits):.4g} of {limits.epsilon:g} is spent at delta"
+        f" {limits.delta:g} (runs: {len({one['run'] for one in charges})}, steps:"
+        f" {sum(one['steps'] for one in charges)}, Renyi order: {record['order']})"
+    )
+
+
+def choose_order(epsilon: float, delta: float) -> int:
+    """Return the order that is best for a Gaussian mechanism which spends this budget.
+
+    >>> choose_order(1, 1e-5), choose_order(8, 1e-5)
+    (17, 4)
+    """
+    from dp_accounting import GaussianDpEvent, get_sigma_gaussian, rdp
+
+    accountant = rdp.RdpAccountant([*_ORDERS])
+    accountant.compose(GaussianDpEvent(get_sigma_gaussian(epsilon, delta)))
+    return int(accountant.get_epsilon_and_optimal_order(delta)[1])
+
+
+def _compute_divergence(order: int, noise: float, rate: float) -> float:
+    """Return the Rényi divergence of one step; infinity if rounding has made it meaningless."""
+    from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
+
+    accountant = rdp.RdpAccountant([order])
+    accountant.compose(PoissonSampledDpEvent(rate, GaussianDpEvent(noise)))
+    return float(accountant.rdp[0]) if accountant.rdp[0] > 0 else inf
+
+
+def _compute_epsilon(record: Record, limits: Limits, further: float = 0.0) -> float:
+    from dp_accounting import rdp
+
+    total = fsum([further, *(one["divergence"] for one in record["charges"])])
+    return float(rdp.compute_epsilon([record["order"]], [total], limits.delta)[0])
+
+
+def _add_charge(record: Record, kind: Record, steps: int, cost: float) -> None:
+    """Add a request to the record, which has one entry for each run, noise and rate."""
+    entry = next((one for one in record["charges"] if kind.items() <= one.items()), None)
+    if entry is None:
+        record["charges"].append(entry := kind | {"steps": 0, "divergence": 0.0})
+    entry["steps"] += steps
+    entry["divergence"] += cost
+    record["requests"] += 1
+
+
+def _load_record(limits: Limits) -> Record:
+    """Read the record, or return an empty one before its first use."""
+    path, counter = Path(limits.folder, RECORD), Path(limits.folder, COUNTER)
+    if not os.path.lexists(path):
+        if os.path.lexists(counter):
+            raise FileRefused(f"the budget record {path} is missing; {_RESTORE}")
+        order = choose_order(limits.epsilon, limits.delta)
+        return {"format": FORMAT, "order": order, "requests": 0, "charges": []}
+    with parsing(path, "a budget record", _RESTORE):
+        record = read_json(path)
+        check_format(path, record["format"])
+        if record.pop("checksum") != _compute_checksum(record):
+            raise ValueError("its checksum is wrong")
+        if counter.exists() and record["requests"] < int(counter.read_bytes()):
+            raise ValueError("it lacks the latest requests")
+    return record
+
+
+def _compute_checksum(record: Record) -> str:
+    return sha256(json.dumps(record, sort_keys=True).encode()).hexdigest()
+
+
+@contextmanager
+def _lock(folder: Path) -> Iterator[int]:
+    """Wait for the folder's lock, and yield the folder's descriptor. Rules need a POSIX system."""
+    import fcntl
+
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _refuse_on_failure() -> Iterator[None]:
+    try:
+        yield
+    except (FileRefused, OSError) as error:
+        print(error, flush=True)
+        raise Declined(
+            "its budget record is damaged, missing or cannot be written; the site's own log gives"
+            " the reason"
+        ) from error

@@ -1,0 +1,52 @@
+"""Refuse runs and requests that would send a score or a loss of fewer than `allow.least_rows`."""
+
+from typing import NoReturn
+
+from omegaconf import DictConfig, ListConfig
+
+from fedlocal.flower.refusals import Declined
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.rounds.cohort import count_loss_rows
+from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
+
+# Ratio of class weights from which a loss is in effect that of some classes only.
+_LARGEST_RATIO = 100
+
+
+def check_loss_weights(loss: DictConfig, least: int) -> None:
+    """Refuse a loss that leaves classes out. Counting their rows would reveal the labels."""
+    ignored, weights = loss.get("ignore_index"), loss.get("class_weights")
+    if isinstance(ignored, int) and ignored >= 0:
+        _refuse(least, "a loss that ignores a class may have", "omit loss.ignore_index")
+    if (positive := loss.get("pos_weight")) is not None:
+        weights = [1, *positive] if isinstance(positive, ListConfig) else [1, positive]
+    if isinstance(weights, list | ListConfig) and max(weights) > _LARGEST_RATIO * min(weights):
+        advice = f"keep the class weights within a factor of {_LARGEST_RATIO}"
+        _refuse(least, "a loss with these weights may in effect have", advice)
+
+
+def check_scored_rows(sim: AnySimulation, clients: IntArray, least: int) -> None:
+    """Refuse a run whose evaluations of these clients have too few rows."""
+    tests = sim.client_test
+    if tests is not None and any(0 < len(tests.rows[client]) < least for client in clients):
+        advice = "raise evaluate.client_fraction, or give evaluate.clients=false"
+        _refuse(least, "its held-out set has", advice)
+    if isinstance(sim, MethodSimulation):
+        # Its hooks decide how many batches a loss covers.
+        if (sim.data.widths[clients] < least).any():
+            _refuse(least, "a batch of this method has", "raise batch_size")
+        if 0 < sim.evaluate.train_examples < least * len(sim.clients):
+            _refuse(least, "its train_loss may have", "give evaluate.train_examples=0")
+
+
+def check_trained_rows(sim: Simulation, plan: RoundPlan, least: int) -> None:
+    """Refuse a round whose training loss would cover too few rows."""
+    if len(plan.members) and min(count_loss_rows(sim, plan)) < least:
+        advice = "raise H or batch_size, or give privacy=example, which sends no loss"
+        _refuse(least, "the loss of this round has", advice)
+
+
+def _refuse(least: int, subject: str, advice: str) -> NoReturn:
+    raise Declined(f"its rule allow.least_rows needs {least} rows, and {subject} fewer; {advice}")

@@ -1,0 +1,100 @@
+"""Check a run and its requests against `allow.require` and `allow.preparation`."""
+
+import operator
+from collections.abc import Iterator
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.config.compose import Composed
+from fedlocal.data.tables.public import Public
+from fedlocal.data.tables.public_file import read_public
+from fedlocal.flower.limits.settings import REQUIREMENT, Limits
+from fedlocal.flower.refusals import Declined, kept_at_site
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.rounds.simulation import Simulation
+
+# This key is compared with the noise that the site adds, which it may have calibrated.
+NOISE = "privacy.noise"
+# Keys of `dataset=on_nodes` that add to its preprocessing file.
+_PREPROCESSING = ("group", "missing", "units", "positive", "indicators")
+_BOUNDS = {">=": operator.ge, "<=": operator.le}
+
+
+def check_required(composed: Composed, limits: Limits) -> None:
+    """Raise Declined unless the run's settings, including its defaults, are as required."""
+    for key in dict.fromkeys(key for key, _, _ in _parse(limits) if key != NOISE):
+        check_value(key, composed.choices.get(key, OmegaConf.select(composed.cfg, key)), limits)
+
+
+def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
+    """Check the values of a training request, which other settings or the server may have set."""
+    if not limits.require or len(plan.members) == 0:
+        return
+    if plan.round_index >= sim.rounds:
+        check_value("rounds", plan.round_index + 1, limits)
+    if isinstance(sim, Simulation):
+        for key, values in (("H", plan.steps), ("lr", sim.step_sizes(plan))):
+            for value in (values.min(), values.max()):
+                check_value(key, value.item(), limits)
+
+
+def check_value(key: str, value: Any, limits: Limits) -> None:
+    """Raise Declined if a key's value does not meet a requirement."""
+    for _, relation, wanted in (one for one in _parse(limits) if one[0] == key):
+        if relation == "=":
+            holds = value == OmegaConf.from_dotlist([f"value={wanted}"]).value or value == wanted
+        else:
+            # A full batch is larger than any other.
+            number = inf if key == "batch_size" and not value else value
+            holds = type(number) in (int, float) and _BOUNDS[relation](number, float(wanted))
+        if not holds:
+            found = f"no value for {key}" if value is None else f"{key}={value}"
+            raise Declined(
+                f"its rule allow.require needs {key}{relation}{wanted}, and the run has {found}"
+            )
+
+
+def check_preparation(dataset: DictConfig, limits: Limits) -> None:
+    """Raise Declined unless a run leaves the preprocessing to the site's pinned file."""
+    rule = "its rule allow.preparation"
+    if dataset.get("_target_") != "fedlocal.data.on_nodes":
+        raise Declined(f"{rule} needs dataset=on_nodes")
+    for key in _PREPROCESSING:
+        if not (dataset[key] is None or dataset[key] == [] or _is_off(key, dataset[key])):
+            raise Declined(f"{rule} takes the preprocessing from its own file; omit dataset.{key}")
+    try:
+        pinned = read_pinned(limits)
+    except (ValueError, OSError) as error:
+        raise Declined(f"the file of {rule} cannot be used: {kept_at_site(error)}") from error
+    if dataset.preparation is None and pinned.source and not limits.epsilon:
+        # The file is a columns.json, which the handshake compares with the server's.
+        return
+    given = dataset.preparation and replace(read_public(dataset.preparation), name=pinned.name)
+    if given != pinned:
+        raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.preparation")
+
+
+def read_pinned(limits: Limits) -> Public:
+    """Read the site's preprocessing file; raise ValueError or OSError if it cannot be used."""
+    pinned = read_public(limits.preparation)
+    pinned.target_for()
+    if limits.epsilon and pinned.learnt:
+        raise ValueError(
+            f"{limits.preparation} holds statistics of rows, and a budget needs public knowledge;"
+            " docs/privacy.md shows how to write such a file"
+        )
+    return pinned
+
+
+def _is_off(key: str, value: object) -> bool:
+    # For the other keys, false could name a class or a column.
+    return key == "indicators" and value is False
+
+
+def _parse(limits: Limits) -> Iterator[tuple[str, ...]]:
+    """Yield the key, relation and value of each requirement."""
+    return (found.groups() for text in limits.require if (found := REQUIREMENT.fullmatch(text)))

@@ -1,0 +1,93 @@
+"""The keys of [allow] that fedlocal's ClientApp enforces. This module has only light imports."""
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from math import inf
+from pathlib import Path
+from typing import Any
+
+KEYS = ("epsilon", "delta", "least_rows", "require", "preparation", "fixed_weights")
+# Key of the node's configuration in which the launcher passes the limits to the ClientApp.
+NODE_KEY = "site-limits"
+_NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
+REQUIREMENT = re.compile(rf"(\w+(?:\.\w+)*) *([<>]=(?= *{_NUMBER}$)|=(?![=<>])) *([^$\s][^$]*)")
+
+
+@dataclass(frozen=True)
+class Limits:
+    """A site's limits; `docs/site-privacy.md` describes them.
+
+    Attributes:
+        folder: The node's folder, which holds its records; "" if there are no limits.
+        epsilon: Privacy budget over all runs; 0 for no budget.
+        delta: The budget's delta.
+        least_rows: Fewest rows behind a score or a loss.
+        require: Conditions on settings: KEY=VALUE, KEY>=NUMBER or KEY<=NUMBER.
+        preparation: Path of the only preprocessing file that runs may use; "" for any.
+        fixed_weights: Whether all masked sums of a roster must have the same weights.
+    """
+
+    folder: str = ""
+    epsilon: float = 0.0
+    delta: float = 0.0
+    least_rows: int = 0
+    require: tuple[str, ...] = ()
+    preparation: str = ""
+    fixed_weights: bool = False
+
+    def list_keys(self) -> list[str]:
+        """Return the keys that set a limit."""
+        return [key for key in KEYS if getattr(self, key)]
+
+    def to_json(self) -> str:
+        """Return the text that `read_limits` reads."""
+        return json.dumps(asdict(self))
+
+
+NO_LIMITS = Limits()
+
+
+def read_limits(node_config: Mapping[str, Any]) -> Limits:
+    """Return the limits that the launcher has put into a node's configuration."""
+    values = json.loads(node_config.get(NODE_KEY, "{}"))
+    return Limits(**values | {"require": tuple(values.get("require", ()))})
+
+
+def parse_limits(section: Mapping[str, Any], folder: Path) -> Limits:
+    """Return the limits in the [allow] section of a node's folder; raise ValueError if invalid."""
+    given = {key: section[key] for key in KEYS if key in section}
+    if not given:
+        return NO_LIMITS
+    for key, value in given.items():
+        is_valid, wanted = _CHECKS[key]
+        if not is_valid(value):
+            raise ValueError(f"allow.{key} must be {wanted}, got {value!r}")
+    if given.keys() & {"epsilon", "delta"} and {"epsilon", "delta", "preparation"} - given.keys():
+        raise ValueError(
+            "a budget needs three keys under [allow], such as epsilon = 8, delta = 1e-5 and"
+            ' preparation = "public.json"'
+        )
+    if given.get("fixed_weights") and not section.get("secure_aggregation"):
+        raise ValueError("allow.fixed_weights needs secure_aggregation = true")
+    if "preparation" in given:
+        given["preparation"] = str(folder.absolute() / Path(given["preparation"]).expanduser())
+    given["require"] = tuple(given.get("require", ()))
+    return Limits(str(folder.absolute()), **given)
+
+
+def _are_requirements(value: object) -> bool:
+    return isinstance(value, list) and all(
+        isinstance(one, str) and REQUIREMENT.fullmatch(one) for one in value
+    )
+
+
+_CHECKS = {
+    "epsilon": (lambda x: type(x) in (int, float) and 0 < x < inf, "a number above 0"),
+    "delta": (lambda x: type(x) is float and 0 < x < 1, "a number between 0 and 1, such as 1e-5"),
+    "least_rows": (lambda x: type(x) is int and x > 0, "a whole number above 0, such as 20"),
+    "require": (_are_requirements, 'a list of "KEY=VALUE", "KEY>=NUMBER" or "KEY<=NUMBER"'),
+    "preparation": (lambda x: type(x) is str and x != "", 'a path, such as "public.json"'),
+    "fixed_weights": (lambda x: type(x) is bool, "true or false"),
+}

@@ -1,0 +1,31 @@
+"""The parts of continuing a masked run without a site that the server and the nodes share."""
+
+from collections.abc import Collection
+
+import numpy as np
+
+from fedlocal.flower.node import partitions_of
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
+
+FULL_BATCHES = (
+    "a run with full gradients, or with a batch that holds all rows of a site, cannot continue"
+    " without a site, because the sums with and without that site would reveal its update"
+)
+
+
+def list_remaining_clients(num_clients: int, num_sites: int, lost: Collection[int]) -> IntArray:
+    """Return the ids of the clients outside the lost partitions.
+
+    >>> list_remaining_clients(5, 4, [0]).tolist()
+    [2, 3, 4]
+    """
+    return np.flatnonzero(~np.isin(partitions_of(num_clients, num_sites), [*lost]))
+
+
+def reads_all_rows(sim: Simulation, clients: IntArray) -> bool:
+    """Return whether a client computes on all its rows, and so repeats itself in another round."""
+    strategy = sim.strategy
+    is_full = bool((sim.widths[clients] >= sim.clients.sizes[clients]).any())
+    correction = strategy.correction
+    return is_full or correction.reads_all_data or correction.needs_gradient_exchange

@@ -1,0 +1,42 @@
+"""Decide which sites a masked run has lost, and whether it can continue without them."""
+
+import logging
+
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower.roster import FEWEST_SITES
+from fedlocal.flower.secure.lost_sites import FULL_BATCHES, list_remaining_clients, reads_all_rows
+from fedlocal.flower.server.masked_rounds import read_lost_sites
+from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.flower.sites import named
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+
+log = logging.getLogger(__name__)
+
+
+def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
+    """Leave out the sites that the deployment lacks now, or that the run has lost before."""
+    registry.lost = {*(() if state is None else read_lost_sites(state))}
+    # Nodes without names have their partition ids in place of the deployment's names.
+    if {*registry.names} & {site.name for site in registry.sites}:
+        registry.lost |= {
+            p for p, one in enumerate(registry.sites) if one.name not in registry.names
+        }
+    for partition in registry.lost:
+        registry.sites[partition].keeps_models = False
+
+
+def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState) -> None:
+    """Announce newly lost sites; raise ConfigError if the run cannot continue without them."""
+    if not (new := sorted(registry.lost - {*read_lost_sites(state)})):
+        return
+    lost, count = named(registry.sites[p] for p in new), len(registry.sites)
+    if count - len(registry.lost) < FEWEST_SITES:
+        raise ConfigError(f"the run has lost {lost}, and masks need {FEWEST_SITES} sites")
+    if reads_all_rows(sim, list_remaining_clients(len(sim.clients), count, registry.lost)):
+        raise ConfigError(f"the run has lost {lost}: {FULL_BATCHES}")
+    log.warning(
+        "the run continues without %s: it skips round %d and resets any control variates. The sums"
+        " before and after the loss still approximate the lost update",
+        *(lost, state.round_index + 1),
+    )

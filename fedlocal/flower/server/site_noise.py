@@ -1,0 +1,56 @@
+"""Complete a run's privacy account with the noise that its sites have reported."""
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from math import inf
+
+from omegaconf import DictConfig
+
+from fedlocal.config.errors import ConfigError, instantiate_group
+from fedlocal.flower.handshake import Greeting
+from fedlocal.flower.noise_reports import read_noise_report
+from fedlocal.flower.sites import Site
+from fedlocal.rounds.metrics import EPSILON
+from fedlocal.rounds.privacy.budget import within_budget
+from fedlocal.rounds.privacy.leakage import say_learnt
+from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.simulation import Simulation
+
+log = logging.getLogger(__name__)
+
+
+def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) -> Simulation:
+    """Return the run with each site's noise, and without the rounds beyond a goal on epsilon."""
+    account = sim.account
+    assert isinstance(account, SiteAccount)
+    try:
+        # The stored sites of a run that version 0.5 began have no report.
+        noises = [
+            (site.name, read_noise_report(site.outline)[0] or account.calibrate(client))
+            for client, site in enumerate(sites)
+        ]
+        largest = max(one.noise for _, one in noises)
+        sim = replace(sim, account=replace(account, sites=noises, noise=largest))
+        if cfg.goal.metric == EPSILON:
+            sim = within_budget(replace(sim, goal=instantiate_group("goal", cfg.goal)))
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    say_learnt(sim)
+    return sim
+
+
+def check_site_budgets(sim: Simulation, greetings: Mapping[int, Greeting], done: int) -> None:
+    """Warn of sites whose budgets will end the run; refuse a run that cannot have one round."""
+    assert isinstance(sim.account, SiteAccount)
+    first, before, end = map(sim.account.planned.after, (1, done, sim.rounds))
+    for client, greeting in sorted(greetings.items()):
+        _, (left, noise) = read_noise_report(greeting.machine.outline)
+        if left >= (needed := end[client] - before[client]):
+            continue
+        found = f"the budget of site {greeting.name} covers {left:.0f} of the {needed} steps ahead"
+        advice = f"a run with privacy.noise={noise:g} or more would fit it"
+        advice = advice if noise < inf else "it is too small for this run at any noise"
+        if done == 0 and left < first[client]:
+            raise ConfigError(f"{found}, which is less than a round; {advice}")
+        log.warning("%s, so the run will end early; %s", found, advice)

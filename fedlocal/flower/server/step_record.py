@@ -1,0 +1,167 @@
+"""Count the DP-SGD steps that the server requests of each site, in a file of the run's folder.
+
+A site answers every request with new noise, so repeated and lost requests also cost privacy.
+"""
+
+import json
+import logging
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from math import inf
+from pathlib import Path
+
+import numpy as np
+
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower.refusals import BudgetSpent
+from fedlocal.report.runs import read_rows
+from fedlocal.rounds.privacy.accounting import Account
+from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, RestartedAccount, restarted
+from fedlocal.rounds.privacy.sites import RequestedSteps, SiteAccount
+from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.private_resume import restarts_of
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import REQUESTED_STEPS, SUMMARY
+
+log = logging.getLogger(__name__)
+
+# Times that a site may compute one round before the run gives up.
+MOST_ATTEMPTS = 5
+# Keys of the file's `facts`, which the privacy report shows.
+ENDED, SEEDED = "ended_by", "rounds_with_noise_from_seed"
+
+
+@dataclass(eq=False)
+class StepRecord:
+    """The requested steps of a run with a `SiteAccount`.
+
+    Attributes:
+        sim: The run as it was planned.
+        path: The record's file.
+        facts: Further entries of the privacy report.
+    """
+
+    sim: Simulation
+    path: Path
+    facts: dict[str, object] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        account = self.sim.account
+        assert isinstance(account, SiteAccount)
+        self._account, self._attempts = account, Counter[tuple[int, int]]()
+        self._requested = RequestedSteps(np.zeros(len(account.sites), np.int64))
+        # A run that was made longer exceeds its budget by the user's choice.
+        planned = account.budget and account.of_rounds(self.sim.rounds)
+        self._limit = max(account.budget or inf, planned or 0.0)
+
+    def load(self) -> None:
+        """Read the file; raise FileRefused if it is damaged."""
+        with parsing(self.path, "the requested steps of a private run"):
+            content = read_json(self.path)
+            check_format(self.path, content["format"])
+            steps = np.array(content["steps"], np.int64).reshape(len(self._account.sites))
+            self._requested = RequestedSteps(steps, int(content["last_round"]))
+            self.facts = dict(content["facts"])
+
+    def reconstruct(self, restarts: Sequence[Restart], last_round: int) -> None:
+        """Count the steps of a run that version 0.5 began, which has no such file."""
+        plain = Account(**{one.name: getattr(self._account, one.name) for one in fields(Account)})
+        account = restarted(replace(self.sim, account=plain), restarts).account
+        is_restarted = isinstance(account, RestartedAccount)
+        count = account.releases if is_restarted else self._account.planned.after
+        self._requested = RequestedSteps(count(last_round), last_round)
+        self.facts[SEEDED] = last_round
+
+    def apply(self, done: int) -> Simulation:
+        """Return the run that reports these steps, with the rounds that fit after round `done`."""
+        planned, further = self._account.planned, range(done + 1, self.sim.rounds + 1)
+        extra = self._requested.steps - planned.after(done)
+        count = bisect_left(further, True, key=lambda n: self._exceeds(extra + planned.after(n)))
+        facts = {**self._account.facts, **self.facts}
+        account = replace(self._account, requested=self._requested, facts=facts)
+        rounds = done if ENDED in facts else min(done + count, self.sim.rounds)
+        return replace(self.sim, account=account, rounds=rounds)
+
+    def charge(self, plans: Mapping[int, RoundPlan]) -> None:
+        """Record the steps of requests, by partition, before they are sent.
+
+        Raises:
+            BudgetSpent: They would exceed the run's own budget.
+            ConfigError: The round keeps failing.
+        """
+        steps, index = self._count(plans), next(iter(plans.values())).round_index
+        if self._exceeds(self._requested.steps + steps):
+            raise BudgetSpent("repeated requests have used up the run's privacy budget")
+        if any(self._attempts[index, p] >= MOST_ATTEMPTS for p in plans if steps[p]):
+            raise ConfigError(
+                f"round {index + 1} has failed {MOST_ATTEMPTS} times, and every attempt costs"
+                " privacy; remove the cause in the warnings above, then repeat the command"
+            )
+        self._attempts.update((index, partition) for partition in plans)
+        self._requested.steps += steps
+        self._requested.last_round = max(self._requested.last_round, index + 1)
+        self.save()
+
+    def refund(self, plans: Mapping[int, RoundPlan]) -> None:
+        """Take back the steps of requests that their sites have refused to compute."""
+        if plans:
+            self._attempts.subtract((plan.round_index, p) for p, plan in plans.items())
+            self._requested.steps -= self._count(plans)
+            self.save()
+
+    def end(self, reason: str) -> None:
+        """Record that the run has no further round."""
+        self.facts[ENDED] = reason
+        self.save()
+
+    def _exceeds(self, steps: IntArray) -> bool:
+        return self._limit < inf and max(self._account.compute_epsilons(steps)) > self._limit
+
+    def _count(self, plans: Mapping[int, RoundPlan]) -> IntArray:
+        steps = np.zeros_like(self._requested.steps)
+        for plan in plans.values():
+            steps[plan.members] += plan.steps
+        return steps
+
+    def save(self) -> None:
+        """Write the file."""
+        steps, last = self._requested.steps.tolist(), self._requested.last_round
+        content = {"format": FORMAT, "steps": steps, "last_round": last, "facts": self.facts}
+        write_atomically(self.path, json.dumps(content) + "\n")
+
+
+def open_step_record(
+    sim: Simulation, folder: Path, progress: Progress | None, was_attempted: bool
+) -> tuple[StepRecord, Simulation]:
+    """Return the record of a run, and the result of its `apply`.
+
+    Args:
+        sim: The run as it was planned.
+        folder: Its folder.
+        progress: Progress of its checkpoint, if it has one.
+        was_attempted: Whether an earlier command has started the same run in the folder.
+    """
+    record, is_finished = StepRecord(sim, folder / REQUESTED_STEPS), (folder / SUMMARY).exists()
+    done, restarts = (0, []) if progress is None else (len(progress.history), restarts_of(progress))
+    if is_finished:
+        report = read_json(folder / SUMMARY).get("privacy") or {}
+        done, restarts = len(read_rows(folder)), [Restart(**x) for x in report.get(RESTARTS, ())]
+    if not (was_attempted or done):
+        record.save()
+    elif record.path.exists():
+        record.load()
+    else:
+        record.reconstruct(restarts, done + (not is_finished))
+        log.warning(
+            "%s began with noise from its seed, so its epsilon does not hold against the server or"
+            " the sites; only further rounds have noise that they cannot subtract",
+            folder,
+        )
+    return record, record.apply(done)

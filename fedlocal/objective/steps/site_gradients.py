@@ -1,0 +1,117 @@
+"""DP-SGD at a site of a deployment, with batches and noise that do not depend on the run's seed."""
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.objective.augment import NoAugment
+from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
+from fedlocal.objective.randomness.secret_random import SecretRandom
+from fedlocal.objective.steps.batch_reader import BatchReader, augment_batch
+from fedlocal.objective.steps.private_gradients import PrivateGradients, join_vectors, map_examples
+from fedlocal.utils.arrays import IntArray
+
+
+class Allowance:
+    """The steps that a site has charged to its budget and not yet taken."""
+
+    def __init__(self) -> None:
+        self._steps = 0
+
+    @contextmanager
+    def grant(self, steps: int) -> Iterator[None]:
+        """Allow this many steps inside the context, and none after it."""
+        self._steps = steps
+        try:
+            yield
+        finally:
+            self._steps = 0
+
+    def take_step(self) -> None:
+        """Use one step; raise RuntimeError if none is left."""
+        if self._steps < 1:
+            raise RuntimeError("the method needs a gradient that was not charged to the budget")
+        self._steps -= 1
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SiteGradients(PrivateGradients):
+    """DP-SGD in which each step draws its own batch and noise. It must not be traced.
+
+    Attributes:
+        rate: Probability that a row is in a batch.
+        reader: Reads the site's examples.
+        rows: Indices of its training examples in the reader, [n].
+        allowance: Limits the steps of a site with a budget; None without a budget.
+    """
+
+    rate: float
+    reader: BatchReader = field(repr=False)
+    rows: IntArray = field(repr=False)
+    allowance: Allowance | None = field(default=None, repr=False)
+
+    def draw_gradient(
+        self,
+        gradient_on: Callable[[Tensor, LocalParts, Tensor, Tensor, Batch], StepGradient],
+        x: Tensor,
+        own: LocalParts,
+        l2: float,
+    ) -> StepGradient:
+        """Return the noisy gradient of a new batch, with a loss of 0; see `gradient`."""
+        if self.allowance is not None:
+            self.allowance.take_step()
+
+        def compute(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor]:
+            single = Batch(key.new_zeros(1), key=key if self.reader.is_random else ())
+            grad = gradient_on(x, own, example[None], target[None], single)
+            return (join_vectors((grad.shared, grad.personal)),)
+
+        secret, point = SecretRandom(), join_vectors((x, own.personal))
+        total = torch.zeros(len(point), dtype=torch.float64)
+        total = total.to(x.device) if self.has_float64 else total
+        for gradient in self._compute_each(compute, secret):
+            gradient = gradient.to(total.device).double()
+            scale = self.clip / torch.linalg.vector_norm(gradient).clamp(min=self.clip)
+            # A gradient that is not finite counts as zero.
+            total += (scale * gradient).nan_to_num(0.0)
+        total += self.noise * self.clip * secret.draw_normal(len(point)).to(total.device)
+        whole = (total / (self.rate * len(self.rows))).to(x.dtype).to(x.device) + l2 * point
+        personal = () if own.personal == () else whole[len(x) :]
+        return StepGradient(whole[: len(x)], personal, x.new_zeros(()), own.buffers)
+
+    def _compute_each(
+        self, compute: Callable[..., tuple[Tensor]], secret: SecretRandom
+    ) -> Iterator[Tensor]:
+        """Yield the gradient of each row of a new batch."""
+        rows = self.rows[secret.draw_subset(len(self.rows), self.rate)]
+        if len(rows) == 0:
+            return
+        examples = self._read_batch(rows, secret)
+        if self.allowance is None:
+            yield from map_examples(compute, *examples)[0]
+            return
+        # The coordinator chooses the model, which could amplify any effect of one row on the
+        # rounding of another, or fail for particular rows.
+        for example in zip(*examples, strict=True):
+            try:
+                yield from compute(*map(Tensor.clone, example))
+            except Exception as error:
+                warnings.warn(f"a row's gradient fails and counts as zero: {error}", stacklevel=1)
+
+    def _read_batch(self, rows: IntArray, secret: SecretRandom) -> tuple[Tensor, Tensor, Tensor]:
+        """Return the augmented inputs, the targets and the keys for dropout, each [B, ...]."""
+        reader, device = self.reader, self.reader.y.device
+        inputs, targets = reader.read(Batch(torch.as_tensor(rows, device=device)))
+        # With public draws by position, one more row would change the gradients of later rows.
+        if reader.augment != NoAugment():
+            rng, (height, width) = np.random.default_rng(secret.draw_integers(4)), inputs.shape[-2:]
+            draws = torch.as_tensor(reader.augment.draw(rng, 1, len(rows), (height, width))[0])
+            inputs, targets = augment_batch(
+                reader.augment, reader.dense, inputs, targets, draws.to(device)
+            )
+        return inputs, targets, torch.as_tensor(secret.draw_integers(len(rows)), device=device)

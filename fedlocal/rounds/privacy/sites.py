@@ -1,0 +1,106 @@
+"""The account of DP-SGD on the sites' own data, where each site has its own noise multiplier."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property
+from math import inf
+from typing import Any, NamedTuple
+
+from fedlocal.rounds.privacy.accounting import (
+    Account,
+    Curve,
+    PoissonCohorts,
+    compute_curve,
+    noise_for,
+)
+from fedlocal.rounds.privacy.tally import Tally
+from fedlocal.utils.arrays import FloatArray, IntArray
+
+
+class SiteNoise(NamedTuple):
+    """A site's noise multiplier and sampling rate."""
+
+    noise: float
+    rate: float
+
+
+@dataclass(eq=False)
+class RequestedSteps:
+    """The steps that the server has requested in a run, including repeated requests.
+
+    Attributes:
+        steps: Their number at each site, [K].
+        last_round: Last round for which a request was sent.
+    """
+
+    steps: IntArray
+    last_round: int = 0
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SiteAccount(Account):
+    """An account whose epsilon is the largest of all sites.
+
+    Attributes:
+        rates: Sampling rate of each site, by the row counts that are known here, [K].
+        planned: Steps of each site if no request is repeated.
+        calibration: Epsilon and rounds for which sites calibrate; None if they all use `noise`.
+        sites: The sites' noise by name, in the order of the clients; empty before the handshake.
+        requested: If given, epsilon is that of these steps, whatever the number of rounds.
+    """
+
+    rates: FloatArray
+    planned: Tally
+    calibration: tuple[float, int] | None = None
+    sites: Sequence[tuple[str, SiteNoise]] = ()
+    requested: RequestedSteps | None = None
+
+    def calibrate(self, client: int) -> SiteNoise:
+        """Return the noise for one site's rows and steps; see `noise_for`."""
+        rate = float(self.rates[client])
+        if self.calibration is None:
+            return SiteNoise(float(self.noise), rate)
+        epsilon, rounds = self.calibration
+        steps = max(1, int(self.planned.after(rounds)[client]))
+        return SiteNoise(noise_for(epsilon, PoissonCohorts(1, rate), self.delta, steps), rate)
+
+    def compute_epsilons(self, steps: IntArray) -> list[float]:
+        """Return each site's epsilon after its number of steps [K]."""
+        each = zip(self.sites, steps.tolist(), strict=True)
+        return [float(self._curves(site)(count)) if count else 0.0 for (_, site), count in each]
+
+    def of_rounds(self, rounds: int) -> float | None:
+        if self.noise == 0:
+            return None
+        return max(self.compute_epsilons(self._count_steps(rounds))) if self.sites else inf
+
+    def report(self, rounds: int) -> dict[str, Any]:
+        return super().report(rounds) | {"sites": self._report_sites(rounds) if self.sites else []}
+
+    def _report_sites(self, rounds: int) -> list[Mapping[str, Any]]:
+        steps, outside = self._count_steps(rounds), sum(one.epsilon or 0 for one in self.learnt)
+        each = zip(self.sites, steps.tolist(), self.compute_epsilons(steps), strict=True)
+        return [
+            {"name": name, "noise": noise, "sampling_rate": rate, "steps": count}
+            | {"epsilon": epsilon + outside if noise else None}
+            for (name, (noise, rate)), count, epsilon in each
+        ]
+
+    def _count_steps(self, rounds: int) -> IntArray:
+        return self.planned.after(rounds) if self.requested is None else self.requested.steps
+
+    @cached_property
+    def _curves(self) -> Callable[[SiteNoise], Curve]:
+        # The shared cache may be too small for all sites.
+        @cache
+        def find_curve(site: SiteNoise) -> Curve:
+            if site.noise == 0:
+                return lambda steps: inf
+            return cache(compute_curve(PoissonCohorts(1, site.rate), site.noise, self.delta))
+
+        return find_curve
+
+
+def awaits_sites(account: Account | None) -> bool:
+    """Return whether an account has no epsilon yet, because the sites' noise is unknown."""
+    return isinstance(account, SiteAccount) and not account.sites
