@@ -13,6 +13,7 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
 from inspect import signature
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -151,6 +152,10 @@ def _forwarded(module: str, own: Callable[[str], Any] | None = None) -> Callable
             return own(name)
         if name == "__all__" and (present := present_name(module)):
             return _public(module, present)
+        if name == "__file__" and (present := present_name(module)):
+            # `inspect` reads this of all modules, also in the middle of an import of torch.
+            path = Path(__file__).parents[2].joinpath(*present.split("."))
+            return str(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
         if not (present := present_name(former)) or (found := _find(present)) is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}", name=name)
         if not name.startswith("__"):

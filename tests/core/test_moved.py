@@ -137,3 +137,11 @@ def test_the_package_itself_uses_no_former_path():
         used.update(f"{package}.{home}" for home in homes.values())
     assert "fedlocal.objective.accuracy" in used and "fedlocal.flower.runtime" in used
     assert [name for name in used if present_name(name)] == []
+
+
+def test_a_moved_module_may_be_imported_before_torch():
+    code = (
+        "import fedlocal.cli.run_files as old, fedlocal.data, fedlocal.jobs.run_files as new;"
+        "assert old.__file__ == new.__file__"
+    )
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
