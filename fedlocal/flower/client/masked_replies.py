@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_continuation
-from fedlocal.flower.client.private_site import get_site_gradients
+from fedlocal.flower.client.private_site import adds_noise
 from fedlocal.flower.client.sum_history import check_same_weights, record_round
 from fedlocal.flower.handshake import read_token
 from fedlocal.flower.limits.settings import Limits
@@ -28,7 +28,6 @@ from fedlocal.flower.secure.summands import (
     of_uploads,
     summed_part,
 )
-from fedlocal.rounds.privacy.accounting import LEAST
 from fedlocal.rounds.reset_buffers import are_reset
 from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.arrays import FloatArray
@@ -131,15 +130,13 @@ def agree(masker: Masker, node: Node, message: NodeRequest, request: TrainReques
 def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> None:
     """Raise Declined if the weights of a sum are known to expose single sites."""
     sim, delivery, weights = agreed.node.sim, request.delivery, agreed.terms.weights
-    private = get_site_gradients(agreed.node)
-    has_noise = private is not None and private.noise >= LEAST
     is_reset = are_reset(sim.strategy) or (delivery.counted == FRESH).any()
     is_unequal = np.ptp(weights[OF_METHOD]) > 0
-    if is_unequal and is_reset and not has_noise and gives_signs(sim, delivery.plan):
+    if is_unequal and is_reset and not adds_noise(agreed.node) and gives_signs(sim, delivery.plan):
         raise Declined(
             "its update would consist of signs, as after one step of Adam, and a sum with unequal"
-            " weights reveals every site's signs; take more local steps, use SGD, or give"
-            " strategy.weights=uniform or privacy=example"
+            " weights reveals every site's signs; take several steps on mini-batches, use SGD, or"
+            " give strategy.weights=uniform or privacy=example"
         )
     if limits.fixed_weights:
         check_same_weights(limits.folder, agreed.masker.roster, weights)

@@ -105,6 +105,12 @@ def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
     return private if isinstance(private, SiteGradients) else None
 
 
+def adds_noise(node: Node) -> bool:
+    """Return whether a node adds more than negligible noise that only it knows."""
+    private = get_site_gradients(node)
+    return private is not None and private.noise >= LEAST
+
+
 def check_private_request(node: Node, request: TrainRequest, content: RecordDict) -> None:
     """Raise Declined if a request to a node with its own noise does not fit the account."""
     if (private := get_site_gradients(node)) is None:

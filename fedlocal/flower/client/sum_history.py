@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.flower.client.private_site import adds_noise
 from fedlocal.flower.node import FRESH, Node
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
@@ -47,7 +48,7 @@ def record_round(
     else:
         record = {"start": _identify_start(node), "first": [*first], "sites": [*first]}
         record |= {"last": last, "last_with_others": FRESH}
-        if index == 0:
+        if index == 0 and not adds_noise(node):
             _check_first_round(path.parent, record["start"], roster)
     if record["sites"] != [*roster.keys]:
         record |= {"sites": [*roster.keys], "last_with_others": record["last"]}
@@ -76,15 +77,16 @@ def _check_first_round(folder: Path, start: str, roster: Roster) -> None:
         if earlier["start"] == start and (lost := {*earlier["first"]} - {*roster.keys}):
             raise Declined(
                 f"it has answered the same first round together with site {min(lost)}, whose"
-                " update the two sums would reveal; continue the earlier run, or give another"
-                " seed, and with full batches also other initial weights"
+                " update the two sums would reveal; a new run needs another seed, or with full"
+                " batches other initial weights"
             )
 
 
 def _identify_start(node: Node) -> str:
-    """Return a digest of what decides the gradients of a first round: weights and batches."""
-    seed = None if reads_all_rows(node.sim, node.clients) else node.sim.seed
-    return sha256(f"{params_sha256(node.sim.start.float())} {seed}".encode()).hexdigest()
+    """Return a digest of the seed of the batches, or with full batches of the initial weights."""
+    if reads_all_rows(node.sim, node.clients):
+        return params_sha256(node.sim.start.float())
+    return sha256(str(node.sim.seed).encode()).hexdigest()
 
 
 def _load(path: Path) -> dict[str, Any]:

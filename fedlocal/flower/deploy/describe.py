@@ -5,13 +5,15 @@ import json
 import logging
 import re
 import sys
+from os import R_OK, access
 from os.path import exists
 from pathlib import Path
 from typing import Any
 
-from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, require_file
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.reading import read_toml
 
 # Options that count where descriptions are joined, and those that count for a table alone.
 OF_ALL = ("drop", "positive", "indicators")
@@ -129,13 +131,19 @@ def _check_no_budget(table: Path, node: Path | None) -> None:
         require_file(node / NODE_SETTINGS)
     around = [one for one in table.absolute().parents if exists(one / NODE_SETTINGS)]
     near = [Path(), *Path().glob("*/"), *table.parent.glob("*/")]
-    for folder in [node] if node else around or [x for x in near if exists(x / NODE_SETTINGS)]:
-        if (rules := load_rules(folder)) is not None and rules.limits.epsilon:
+    for folder in [node, *around] if node else around or near:
+        if _has_budget(folder / NODE_SETTINGS):
             raise ValueError(
                 f"{folder / NODE_SETTINGS} has a privacy budget, which the exact statistics of a"
-                " description would bypass; use its file of public knowledge, or give --node if"
-                " the table belongs to another node"
+                " description would bypass; use its file of public knowledge"
+                + ", or give --node if the table belongs to another node"
+                * (not (node or around))
             )
+
+
+def _has_budget(file: Path) -> bool:
+    """Return whether a node's settings have a budget, even if other rules are invalid."""
+    return access(file, R_OK) and "allow.epsilon" in flatten(read_toml(file))
 
 
 def as_flags(line: str) -> str:

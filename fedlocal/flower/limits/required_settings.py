@@ -70,8 +70,10 @@ def check_preparation(dataset: DictConfig, limits: Limits) -> None:
         pinned = read_pinned(limits)
     except (ValueError, OSError) as error:
         raise Declined(f"the file of {rule} cannot be used: {kept_at_site(error)}") from error
-    if dataset.preparation is None and pinned.source and not limits.epsilon:
+    if pinned.learnt:
         # The file is a columns.json, which the handshake compares with the server's.
+        if dataset.preparation is not None:
+            raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.columns")
         return
     given = dataset.preparation and replace(read_public(dataset.preparation), name=pinned.name)
     if given != pinned:

@@ -8,6 +8,8 @@ from fedlocal.rounds.simulation import Simulation
 
 # An optimizer that reads the magnitudes of gradients shows it within this many steps.
 _PROBED_STEPS = 2
+# Relative difference of two updates that Adam's eps may cause.
+_TOLERANCE = 0.02
 
 
 def gives_signs(sim: Simulation, plan: RoundPlan) -> bool:
@@ -18,8 +20,10 @@ def gives_signs(sim: Simulation, plan: RoundPlan) -> bool:
     probed = rates[rates != 0][:_PROBED_STEPS].tolist()
     known, key = sim.once(_create_cache), len(probed)
     if key not in known:
-        one, other = (_take_steps(sim, probed, seed) for seed in (0, 1))
-        is_same = torch.isclose(one, other, rtol=1e-3, atol=0) & (one != 0)
+        ones, rng = torch.ones_like(sim.start), torch.Generator().manual_seed(0)
+        small = (0.02 + 0.1 * torch.rand(len(ones), generator=rng)).to(ones)
+        one, other = (_take_steps(sim, probed, first) for first in (ones, small))
+        is_same = torch.isclose(one, other, rtol=_TOLERANCE, atol=0) & (one != 0)
         known[key] = bool(is_same.sum() > len(one) / 2)
     return known[key]
 
@@ -28,11 +32,11 @@ def _create_cache(sim: Simulation) -> dict[int, bool]:
     return {}
 
 
-def _take_steps(sim: Simulation, rates: list[float], seed: int) -> Tensor:
-    """Return the update for positive gradients with random magnitudes from 0.01 to 1."""
+def _take_steps(sim: Simulation, rates: list[float], gradient: Tensor) -> Tensor:
+    """Return the update for this first gradient, and gradients of 1 in any further steps."""
     inner, x = sim.strategy.inner, torch.zeros_like(sim.start)
-    state, rng = inner.begin(inner.init(x), inner.control(x)), torch.Generator().manual_seed(seed)
+    state = inner.begin(inner.init(x), inner.control(x))
     for rate in rates:
-        gradient = 0.01 ** torch.rand(len(x), generator=rng)
-        x, state = inner.step(x, gradient.to(x), state, x.new_tensor(rate))
+        x, state = inner.step(x, gradient, state, x.new_tensor(rate))
+        gradient = torch.ones_like(x)
     return x

@@ -233,7 +233,9 @@ class _ServerRun:
             load_origin(folder), *self._create_origin(cfg)
         )
         progress = None if saved is None else saved.progress
-        self.registry.step_record, sim = open_step_record(sim, folder, progress, was_attempted)
+        self.registry.step_record, sim = open_step_record(
+            sim, self.registry.sites, folder, progress, was_attempted
+        )
         return sim
 
     def _about(self, cfg: DictConfig) -> dict[str, Any]:

@@ -8,12 +8,14 @@ from math import inf
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import ConfigError, instantiate_group
+from fedlocal.data.tables.public_file import read_public
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.noise_reports import read_noise_report
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.metrics import EPSILON
+from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.budget import within_budget
-from fedlocal.rounds.privacy.leakage import say_learnt
+from fedlocal.rounds.privacy.leakage import add_privacy_costs, say_learnt
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 
@@ -36,6 +38,12 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
             sim = within_budget(replace(sim, goal=instantiate_group("goal", cfg.goal)))
     except ValueError as error:
         raise ConfigError(str(error)) from error
+    given = cfg.dataset.get("preparation")
+    if given and not cfg.dataset.learnt and read_public(given).learnt:
+        # A site recognizes the statistics of its own table only by the file's name.
+        advice = "there is no privacy cost if they come from the rows of other people"
+        cost = PrivacyCost("the statistics in dataset.preparation", None, advice)
+        sim = add_privacy_costs(sim, [cost])
     say_learnt(sim)
     return sim
 

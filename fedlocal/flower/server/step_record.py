@@ -15,7 +15,9 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.config.errors import ConfigError
+from fedlocal.flower.noise_reports import read_noise_report
 from fedlocal.flower.refusals import BudgetSpent
+from fedlocal.flower.sites import Site
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.accounting import Account
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, RestartedAccount, restarted
@@ -138,12 +140,17 @@ class StepRecord:
 
 
 def open_step_record(
-    sim: Simulation, folder: Path, progress: Progress | None, was_attempted: bool
+    sim: Simulation,
+    sites: Sequence[Site],
+    folder: Path,
+    progress: Progress | None,
+    was_attempted: bool,
 ) -> tuple[StepRecord, Simulation]:
     """Return the record of a run, and the result of its `apply`.
 
     Args:
         sim: The run as it was planned.
+        sites: Its sites.
         folder: Its folder.
         progress: Progress of its checkpoint, if it has one.
         was_attempted: Whether an earlier command has started the same run in the folder.
@@ -157,6 +164,10 @@ def open_step_record(
         record.save()
     elif record.path.exists():
         record.load()
+    elif done and any(read_noise_report(site.outline)[0] for site in sites):
+        raise ConfigError(
+            f"{record.path} is missing, and epsilon is unknown without it; restore it"
+        )
     else:
         record.reconstruct(restarts, done + (not is_finished))
         log.warning(

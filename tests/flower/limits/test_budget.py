@@ -267,7 +267,7 @@ def test_describe_refuses_under_a_budget(lab, capsys, monkeypatch):
         return output.out
 
     monkeypatch.chdir(lab.home)
-    assert describe(lab.table("north")) and not describe(lab.table("west"))
+    assert describe(lab.table("north")) and not describe(lab.table("west"), "--node", "north")
     table = lab.table("west").rename("train.csv")
     assert describe(table, "--node", "north") and not describe(table)
 

@@ -65,6 +65,7 @@ def check_run(lab, settings, reason):
         ("", f"{SECURE} inner=adam H=1 privacy=example privacy.noise=0", "would consist of signs"),
         ("", f"{SECURE} inner=adam H=1 {PRIVATE}", ""),
         ("", f"{SECURE} inner=adam H=1 strategy.weights=uniform", ""),
+        ("", f"{SECURE} strategy=local_adam strategy.weights=examples H=1", "consist of signs"),
         ("", f"{SECURE} inner=adam H=2", ""),
         ("", f"{SECURE} H=1", ""),
     ],
@@ -77,7 +78,7 @@ def test_a_rule_decides_on_a_run(lab, rules, settings, reason):
 
 def test_a_pinned_description_is_the_only_preprocessing(lab):
     lab.set_rules('preparation = "../columns.json"')
-    check_run(lab, "", "a copy of the site's pinned file")
+    check_run(lab, f"dataset.preparation={lab.home}/columns.json", "file as dataset.columns")
     lab.data = lab.described
     check_run(lab, "", "")
     check_run(lab, "dataset.missing=[age:0]", "omit dataset.missing")
@@ -123,6 +124,7 @@ def test_another_client_app_cannot_ignore_the_limits(lab, tmp_path):
         ),
         (write_budget(8) + "scores = true", "remove scores = true"),
         (write_budget(8) + 'settings = ["model.initial_weights"]', "remove model.initial_weights"),
+        ("[node-config]\n" + write_budget(8), "epsilon has no effect as a rule"),
         ("least_rows = 2.5", "least_rows must be a whole number"),
         ('require = "H>=2"', "require must be a list"),
         *((f'require = ["{one}"]', "must be a list") for one in ("H>2", "H>=x", "H==2", "H=${K}")),
@@ -133,3 +135,9 @@ def test_invalid_limits_are_named(tmp_path, rules, message):
     (tmp_path / "node.toml").write_text(f"[allow]\napps = []\n{rules}")
     with pytest.raises(ValueError, match=message):
         load_rules(tmp_path)
+
+
+def test_a_node_setting_with_the_name_of_a_limit_warns(tmp_path, capsys):
+    (tmp_path / "node.toml").write_text("[allow]\napps = []\n[node-config]\nleast_rows = 20")
+    assert not load_rules(tmp_path).limits.list_keys()
+    assert "node-config.least_rows has no effect as a rule" in capsys.readouterr().err

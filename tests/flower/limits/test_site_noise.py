@@ -187,6 +187,8 @@ def test_a_run_without_reports_and_record_resumes_with_a_warning(lab, caplog):
     """Version 0.5 stored neither."""
     stop_in_round_3(lab)
     (lab.folder / "requested_steps.json").unlink()
+    with pytest.raises(ConfigError, match="is missing, and epsilon is unknown without it"):
+        lab.run(PRIVATE)
     stored = json.loads((lab.folder / "sites.json").read_text())
     for site in stored["sites"]:
         site["outline"] = site["outline"].partition(', "noise"')[0] + "}"
@@ -195,6 +197,13 @@ def test_a_run_without_reports_and_record_resumes_with_a_warning(lab, caplog):
     report = lab.summary()["privacy"]
     assert report["epsilon"] == is_epsilon_of(2, 14, 0.4)
     assert report["rounds_with_noise_from_seed"] == 4 and "noise from its seed" in caplog.text
+
+
+def test_statistics_that_are_given_as_public_knowledge_get_a_warning(lab, caplog):
+    for name, config in lab.configs.items():
+        config["data"] = str(lab.table(name).rename(lab.home / name / "renamed.csv"))
+    lab.run(f"{PRIVATE} rounds=1 dataset.preparation={lab.home}/columns.json")
+    assert "epsilon does not count the statistics in dataset.preparation" in caplog.text
 
 
 @pytest.fixture

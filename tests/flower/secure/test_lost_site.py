@@ -131,8 +131,11 @@ def test_a_new_run_needs_another_seed(lab):
     pin(lab)
     lab.folder = lab.home / "new"
     with pytest.raises(ConfigError, match="the same first round together with site east"):
-        lab.run(f"{RUN} K=3")
+        lab.run(f"{RUN} K=3 model.hidden=[4]")
     lab.run(f"{RUN} K=3 seed=1 rounds=1")
+    assert lab.answered() == [3]
+    lab.folder = lab.home / "private"
+    lab.run(f"{RUN} K=3 privacy=example privacy.noise=2 rounds=1")
     assert lab.answered() == [3]
 
 

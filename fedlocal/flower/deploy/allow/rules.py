@@ -74,7 +74,9 @@ def load_rules(node_folder: Path) -> Rules | None:
             text = f"{stray} has no effect as a rule; rules belong in a section named [{SECTION}]"
             # Every plain value of [node-config] is also a valid setting for a user's app.
             value = flatten(table).get(stray)
-            if section or not (stray.startswith("node-config.") and isinstance(value, Value)):
+            if (section and not _may_be_of_app(stray, table)) or not (
+                stray.startswith("node-config.") and isinstance(value, Value)
+            ):
                 raise ValueError(text)
             print(visible(f"{file}: {text}"), file=sys.stderr)
         return None if section is None else _parse(section, node_folder)
@@ -85,7 +87,7 @@ def load_rules(node_folder: Path) -> Rules | None:
 def _misplaced(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
     """Yield the keys and sections that look like rules."""
     # An app may have node settings named like the two rules that only permit more.
-    rules = KEYS[:2] if prefix == "node-config." else KEYS
+    rules = (*KEYS[:2], *LIMIT_KEYS) if prefix == "node-config." else KEYS
     for key, value in table.items():
         name = key.lower().replace("-", "_").removeprefix(f"{SECTION}.")
         if name in (SECTION, *rules) or (not prefix and get_close_matches(name, [SECTION], 1, 0.7)):
@@ -93,6 +95,12 @@ def _misplaced(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
         for inner in value if isinstance(value, list) else [value]:
             if isinstance(inner, dict):
                 yield from _misplaced(inner, f"{prefix}{key}.")
+
+
+def _may_be_of_app(stray: str, table: Mapping[str, Any]) -> bool:
+    """Return whether a setting has the name of a limit, which apps of version 0.5 could use."""
+    is_budget = {"epsilon", "delta", "preparation"} <= {*table.get("node-config", ())}
+    return stray.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
 
 
 def _parse(section: object, folder: Path) -> Rules:
