@@ -57,9 +57,11 @@ def roster_advice(superlink: Path, submission: Submission) -> str:
             f" just its other sites, at least {FEWEST_SITES}. A new run needs another seed, or its"
             " first sum would reveal the update of a revoked site"
         )
+    if revoked and remaining == site_names(superlink):
+        file = superlink / ROSTER
     pinned = f"{named(map(Site, remaining))} have pinned {file}"
     if revoked:
-        return f"{run} continues without {named(revoked)} if you repeat its command once {pinned}"
+        return f"{run} can resume without {named(revoked)}, provided that {pinned}"
     return "" if file is None else f"{run} continues only while {pinned}"
 
 

@@ -134,6 +134,17 @@ def ask(
         return {}
     plans = {p: one.plan for p, one in asked.items() if NEW_OFFER not in contents[p]}
     record = registry.step_record if kind == "train" and plans else None
+    if (
+        record is not None
+        and len(asked) > 1
+        and (first := record.find_exhausted(plans)) is not None
+    ):
+        # If this site refuses, the others do not pay for a round that cannot count.
+        others = {p: one for p, one in asked.items() if p != first}
+        replies = ask(registry, kind, {first: asked[first]}, contents)
+        # Its budget has been raised, or its reply is lost.
+        del record.steps_left[first]
+        return replies | ask(registry, kind, others, contents)
     if record is not None:
         record.charge(plans)
     partitions = {registry.node_of(p): p for p in asked}

@@ -15,6 +15,7 @@ from fedlocal.config.compose import Composed, compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.unused_settings import with_lengths
 from fedlocal.flower.refusals import BudgetSpent
+from fedlocal.flower.roster import FEWEST_SITES
 from fedlocal.flower.runtime import FlowerEngine, is_masked
 from fedlocal.flower.server.attendance import attendance_lines, site_entries
 from fedlocal.flower.server.continuation import check_continuation, mark_lost_sites
@@ -35,7 +36,7 @@ from fedlocal.flower.server.site_data import (
     build_with_counts,
     check_changes,
 )
-from fedlocal.flower.server.site_noise import check_site_budgets
+from fedlocal.flower.server.site_noise import check_site_budgets, print_epsilons
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.server.step_record import open_step_record
 from fedlocal.flower.sites import Stopped
@@ -62,6 +63,7 @@ from fedlocal.runs.results.run_result import result_of
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import CHECKPOINT, LEDGER, ORIGIN, SITES, STOP, SUMMARY
 
 log = logging.getLogger(__name__)
@@ -113,7 +115,8 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     except NodesMissing:
         if is_masked(job) and not place.is_simulated and not (folder / SUMMARY).exists():
             # The site may never return, and then the run may be unable to continue.
-            run.write_model()
+            if run.write_model() and len(registry.sites) - len(registry.lost) > FEWEST_SITES:
+                log.warning("to continue without a lost site, see docs/secure-aggregation.md")
         raise
     (folder / STOP).unlink(missing_ok=True)
     run.finish()
@@ -142,8 +145,10 @@ class _ServerRun:
             # Before a private run is charged for a restart.
             check_changes(self.job, registry, done)
         job, cfg = self._with_sites()
-        if registry.step_record is not None:
-            check_site_budgets(job.slots, {} if is_finished else registry.greetings, done)
+        if registry.step_record is not None and (done or not is_finished):
+            registry.step_record.steps_left = check_site_budgets(
+                job.slots, registry.greetings, done
+            )
         while True:
             # The closing message needs the last checkpoint.
             keep = any(site.keeps_models for site in registry.sites) or job.checkpoint.keep
@@ -161,6 +166,8 @@ class _ServerRun:
         folder, sites = self.place.folder, self.registry.sites
         if (folder / LEDGER).exists():
             self._print_attendance(load_ledger(folder / LEDGER).records)
+        if self.registry.step_record is not None:
+            print_epsilons(read_json(folder / SUMMARY)["privacy"])
         if not any(site.keeps_models for site in sites):
             return
         job, saved = self._with_sites()[0], self._checkpoint()
@@ -189,11 +196,13 @@ class _ServerRun:
                 return
         self._deliver(job, saved, is_finished=False)
 
-    def write_model(self) -> None:
-        """Write the model of a masked run's last completed round, if it has one."""
-        if (saved := self._checkpoint()) is not None and saved.progress.history:
-            sim = self._with_sites()[0].simulation
-            _build_result(sim, saved.progress).save_files(self.place.folder)
+    def write_model(self) -> bool:
+        """Write the model of a masked run's last completed round; return whether it has one."""
+        if (saved := self._checkpoint()) is None or not saved.progress.history:
+            return False
+        sim = self._with_sites()[0].simulation
+        _build_result(sim, saved.progress).save_files(self.place.folder)
+        return True
 
     def _leave_out_lost_sites(self, is_finished: bool) -> None:
         saved = self._checkpoint()

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf
+from typing import Any
 
 from omegaconf import DictConfig
 
@@ -18,6 +19,7 @@ from fedlocal.rounds.privacy.budget import within_budget
 from fedlocal.rounds.privacy.leakage import add_privacy_costs, say_learnt
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.escaping import visible
 
 log = logging.getLogger(__name__)
 
@@ -48,12 +50,19 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
     return sim
 
 
-def check_site_budgets(sim: Simulation, greetings: Mapping[int, Greeting], done: int) -> None:
-    """Warn of sites whose budgets will end the run; refuse a run that cannot have one round."""
+def check_site_budgets(
+    sim: Simulation, greetings: Mapping[int, Greeting], done: int
+) -> dict[int, float]:
+    """Return the steps that each site's budget allows, and warn if they will end the run.
+
+    Raises:
+        ConfigError: The run cannot have a single round.
+    """
     assert isinstance(sim.account, SiteAccount)
     first, before, end = map(sim.account.planned.after, (1, done, sim.rounds))
+    budgets = {p: read_noise_report(one.machine.outline)[1] for p, one in greetings.items()}
     for client, greeting in sorted(greetings.items()):
-        _, (left, noise) = read_noise_report(greeting.machine.outline)
+        left, noise = budgets[client]
         if left >= (needed := end[client] - before[client]):
             continue
         found = f"the budget of site {greeting.name} covers {left:.0f} of the {needed} steps ahead"
@@ -62,3 +71,11 @@ def check_site_budgets(sim: Simulation, greetings: Mapping[int, Greeting], done:
         if done == 0 and left < first[client]:
             raise ConfigError(f"{found}, which is less than a round; {advice}")
         log.warning("%s, so the run will end early; %s", found, advice)
+    return {client: budget.steps for client, budget in budgets.items()}
+
+
+def print_epsilons(report: Mapping[str, Any]) -> None:
+    """Print each site's epsilon in a privacy report, if it has any."""
+    sites = [one for one in report.get("sites", ()) if one["epsilon"] is not None]
+    if each := ", ".join(f"{one['name']} {float(one['epsilon']):.3g}" for one in sites):
+        print(visible(f"epsilon of this run at delta {report['delta']:g}: {each}"), flush=True)

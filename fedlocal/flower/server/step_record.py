@@ -48,11 +48,13 @@ class StepRecord:
         sim: The run as it was planned.
         path: The record's file.
         facts: Further entries of the privacy report.
+        steps_left: Steps that the sites' own budgets allow according to their handshakes.
     """
 
     sim: Simulation
     path: Path
     facts: dict[str, object] = field(default_factory=dict)
+    steps_left: dict[int, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         account = self.sim.account
@@ -91,6 +93,10 @@ class StepRecord:
         rounds = done if ENDED in facts else min(done + count, self.sim.rounds)
         return replace(self.sim, account=account, rounds=rounds)
 
+    def find_exhausted(self, plans: Mapping[int, RoundPlan]) -> int | None:
+        """Return the partition of a site whose budget is not expected to cover its request."""
+        return next((p for p in plans if plans[p].steps.sum() > self.steps_left.get(p, inf)), None)
+
     def charge(self, plans: Mapping[int, RoundPlan]) -> None:
         """Record the steps of requests, by partition, before they are sent.
 
@@ -107,6 +113,7 @@ class StepRecord:
                 " privacy; remove the cause in the warnings above, then repeat the command"
             )
         self._attempts.update((index, partition) for partition in plans)
+        self.steps_left = {p: left - steps[p] for p, left in self.steps_left.items()}
         self._requested.steps += steps
         self._requested.last_round = max(self._requested.last_round, index + 1)
         self.save()

@@ -79,14 +79,15 @@ def test_three_runs_with_a_kill_between_record_and_reply(lab, monkeypatch):
 
 
 @pytest.mark.parametrize("masks", ["", SECURE])
-def test_the_run_ends_with_the_last_model_that_the_budget_allows(lab, masks, caplog):
+def test_the_run_ends_with_the_last_model_that_the_budget_allows(lab, masks, caplog, capsys):
     settings = f"{PRIVATE} H=10 {masks} evaluate.every=100 dataset.test={lab.table('north')}"
     lab.run(settings)
     summary, done = lab.summary(), lab.rounds_done()
     within, beyond = (compute_filter_epsilon(4, (2, 0.4, 10 * n)) for n in (done, done + 1))
     assert within <= 8 < beyond and read_record(lab)["requests"] == done == summary["round"]
-    assert [one["steps"] / 10 for one in summary["privacy"]["sites"]] == [done + 1, done + 1, done]
+    assert [one["steps"] / 10 for one in summary["privacy"]["sites"]] == [done] * 3
     assert "site west refuses" in summary["privacy"]["ended_by"] and summary["test_loss"] > 0
+    assert f", west {summary['epsilon']:.3g}\n" in capsys.readouterr().out
     assert "so the run will end early" in caplog.text
     assert "allow.epsilon=8" in (lab.home / "west/audit.jsonl").read_text()
     assert read_guarantee(lab.model_at("west") / "model.safetensors")[0] == summary["epsilon"]
@@ -100,6 +101,14 @@ def test_the_run_ends_with_the_last_model_that_the_budget_allows(lab, masks, cap
     advised = re.search(r"privacy\.noise=\S+", str(error.value))[0]
     lab.run_in("next", f"{settings} {advised}")
     assert lab.rounds_done() == 6
+
+
+@pytest.mark.parametrize(("budget", "steps"), [(50, [60, 60, 60]), (1, [30, 30, 20])])
+def test_a_budget_that_changes_during_a_run_applies_at_once(lab, budget, steps):
+    lab.events[2] = lambda: lab.set_rules(write_budget(budget))
+    lab.run(f"{PRIVATE} H=10 {SECURE}")
+    assert [one["steps"] for one in lab.summary()["privacy"]["sites"]] == steps
+    assert lab.answered() == [3] * (steps[2] // 10)
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def lose(lab, name, settings="", after=2):
     revoke_sites(link, [name])
     lab.down.add(name)
     lab.assigned = list_run_sites(link, submission)
-    assert "continues without site" in roster_advice(link, submission)
+    assert "can resume without site" in roster_advice(link, submission)
 
 
 def pin(lab, *names):
