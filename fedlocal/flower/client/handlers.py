@@ -51,6 +51,7 @@ from fedlocal.flower.refusals import (
     with_sender,
     write_refusal,
 )
+from fedlocal.flower.run_parts import explain_mismatch
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.secure.messages import NEW_OFFER, write_masked
 from fedlocal.flower.transport import Machine
@@ -93,8 +94,10 @@ def answer_as(
     """Return the reply of a given node; see `answer`."""
     kept = RecordDict(dict(node_request.kept))
     try:
-        reply = _mismatch(digest, read_run_spec(node_request.content).digest)
-        if reply is None:
+        digests = [digest, read_run_spec(node_request.content).digest]
+        if reason := explain_mismatch(node.sim, digests, node_request.content, kept):
+            reply = write_refusal(DIFFERENT, reason)
+        else:
             reply = _reply(node, node_request._replace(kept=kept), site, limits)
     except StaleError as error:
         reply = write_refusal(STALE, str(error))
@@ -211,16 +214,6 @@ def _own_data(node: Node | MethodNode, node_request: NodeRequest) -> tuple[int, 
         return 0, 0
     run, rows = read_token(node_request.content), _held(node.sim, node_request.partition)
     return rows, data_version(run, node.data_digest, rows, node_request.state, node_request.kept)
-
-
-def _mismatch(own: str, other: str) -> RecordDict | None:
-    if own == other:
-        return None
-    return write_refusal(
-        DIFFERENT,
-        f"this machine's run has the digest {own[:12]}, the server's {other[:12]}; both need the"
-        " same fedlocal, the same overrides, the same torch and the same data",
-    )
 
 
 def _held(sim: AnySimulation, client: int) -> int:

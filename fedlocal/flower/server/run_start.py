@@ -10,6 +10,7 @@ from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.flower.records import RunSpec
+from fedlocal.flower.run_parts import describe_parts
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.server.node_overrides import with_preparation
@@ -46,7 +47,9 @@ def create_registry(
         _check_slots(sim, is_masked(job))
     run_spec = RunSpec(with_preparation(overrides), digest_shared_run(sim))
     own = outline(job.preparation)
-    return SiteRegistry(grid, run_spec, timeout_seconds, patience_seconds, outline=own)
+    return SiteRegistry(
+        grid, run_spec, timeout_seconds, patience_seconds, outline=own, parts=describe_parts(sim)
+    )
 
 
 def _check_slots(sim: Simulation, has_masks: bool) -> None:

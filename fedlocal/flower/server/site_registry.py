@@ -13,6 +13,7 @@ from flwr.serverapp import Grid
 
 from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
 from fedlocal.flower.records import RunSpec
+from fedlocal.flower.run_parts import PARTS
 from fedlocal.flower.server.objections import objection_to
 from fedlocal.flower.server.step_record import StepRecord
 from fedlocal.flower.sites import CONTINUED, RESUMABLE, Site, Stopped, named, save_sites
@@ -55,6 +56,7 @@ class SiteRegistry:
         names: The sites' names in the deployment, for those that have not answered yet.
         outline: How the server reads tables; every site must read them alike.
         folder: The run's folder, for `sites.json` and the request to stop; None for neither.
+        parts: The `describe_parts` of the server's run; "" requires equal digests.
         greetings: The latest handshake of each site that has a node, by partition id.
         lost: Partition ids of the sites without which a masked run continues.
         step_record: Counts the requests to sites that add their own noise; else None.
@@ -69,6 +71,7 @@ class SiteRegistry:
     names: Sequence[str] = ()
     outline: str = ""
     folder: Path | None = None
+    parts: str = ""
     greetings: dict[int, Greeting] = field(default_factory=dict, init=False)
     lost: set[int] = field(default_factory=set, init=False)
     step_record: StepRecord | None = field(default=None, init=False)
@@ -208,6 +211,8 @@ class SiteRegistry:
 
     def _greet(self, nodes: list[int]) -> None:
         handshake = self.add_lost_sites(write_handshake(self.run_spec, self.token))
+        if self.parts:
+            handshake[PARTS] = ConfigRecord({PARTS: self.parts})
         contents = dict.fromkeys(nodes, handshake)
         replies = exchange(self.grid, "query", contents, "hello", self.timeout_seconds)
         answers = {node: read_greeting(node, content) for node, content in replies.items()}

@@ -23,12 +23,14 @@ from fedlocal.rounds.extensions.server_training import ServerTrains
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.source_code import identify_code, list_edited_files, strip_digest
 from fedlocal.utils.version import __version__
-from fedlocal.vectors.trees import leaves
 
 # Number of values that are hashed at a time.
 _BLOCK = 1 << 18
 # Prefix of a data digest that covers the scans of token files instead of their windows.
 _SCANNED = "scanned:"
+# Names of the tensors in `list_run_parts`.
+_INITIAL, _FROZEN = "the initial weights", "the frozen tensor "
+_OWN = "the personal parameters", "the buffers"
 
 
 def params_sha256(params: Tensor) -> str:
@@ -218,31 +220,47 @@ def run_digest(sim: Simulation, version: str = __version__) -> str:
     it. It covers method, model, loss, batches, augmentation, precision and clipping, and the values
     of frozen tensors and of personal parts.
     """
-    fixed = sim.objective.constants
-    agreed = (
-        version,
-        sim.strategy,
-        sim.objective.layout,
-        sim.buffers,
-        sim.personal_steps,
-        sim.objective.l2,
-        describe_loss(sim.objective.loss),
-        params_sha256(sim.start),
-        str(sim.start.dtype),
-        len(sim.clients),
-        sim.batch_size,
-        sim.seed,
-        sim.clients.pixels,
-        sim.objective.augment,
-        sim.objective.precision,
-        sim.objective.clip_norm,
-        *(f"{name} {describe_loss(tensor)}" for name, tensor in fixed.items()),
-        *map(describe_loss, leaves(sim.own)),
-        *filter(None, [sim.objective.private]),
-        *[f"accumulate={parts}" for parts in [sim.objective.accumulate] if parts > 1],
-        *["frozen_dtype"] * bool(UpcastingForward.find_all(sim.objective.model)),
-    )
+    agreed = (version, *(_describe_part(*each) for each in list_run_parts(sim).items()))
     return hashlib.sha256(repr(agreed).encode()).hexdigest()
+
+
+def list_run_parts(sim: Simulation) -> dict[str, Any]:
+    """Return the settings and tensors of `run_digest` in its order, by their names in messages."""
+    objective = sim.objective
+    optional = {
+        "privacy": objective.private,
+        "accumulate": objective.accumulate > 1 and f"accumulate={objective.accumulate}",
+        "model.frozen_dtype": bool(UpcastingForward.find_all(objective.model)) and "frozen_dtype",
+    }
+    return {
+        "the method": sim.strategy,
+        "the model's layers": objective.layout,
+        "model.buffers": sim.buffers,
+        "model.personal_steps": sim.personal_steps,
+        "model.l2": objective.l2,
+        "the loss": describe_loss(objective.loss),
+        _INITIAL: sim.start,
+        "dtype": str(sim.start.dtype),
+        "K": len(sim.clients),
+        "batch_size": sim.batch_size,
+        "seed": sim.seed,
+        "the scaling of images": sim.clients.pixels,
+        "augment": objective.augment,
+        "precision": objective.precision,
+        "clip_norm": objective.clip_norm,
+        **{_FROZEN + name: tensor for name, tensor in objective.constants.items()},
+        **{name: one for name, one in zip(_OWN, sim.own, strict=True) if isinstance(one, Tensor)},
+        **{name: value for name, value in optional.items() if value},
+    }
+
+
+def _describe_part(name: str, part: Any) -> Any:
+    """Return a part of a run in the form that stored digests have."""
+    if name == _INITIAL:
+        return params_sha256(part)
+    if name.startswith(_FROZEN):
+        return f"{name.removeprefix(_FROZEN)} {describe_loss(part)}"
+    return describe_loss(part) if name in _OWN else part
 
 
 def describe_loss(value: Any) -> str:

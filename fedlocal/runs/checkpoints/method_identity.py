@@ -56,11 +56,33 @@ def digest_shared_run(sim: AnySimulation) -> str:
 
 def describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
     """Return a text for each setting that the numbers of the run depend on."""
-    method, data = sim.method, sim.data
+    tensors, frozen = _read_model(sim)
+    return _describe_settings(sim, _sha256((describe_loss(tensors), frozen))[:12])
+
+
+def list_method_parts(sim: MethodSimulation) -> dict[str, Any]:
+    """Return the settings, tensors and examples of `digest_shared_run`, by their names."""
+    (tensors, frozen), source = _read_model(sim), sim.data.source
+    parts: dict[str, Any] = _describe_settings(sim, repr(frozen))
+    for name, one in tensors.items():
+        parts[f"the tensor {name}"] = one if isinstance(one, Tensor) else describe_loss(one)
+    if sim.clients.here is not None:
+        return parts
+    if isinstance(source, TensorSource):
+        return parts | {"the inputs": source.x, "the targets": source.y}
+    return parts | {"the examples": _digest_source(source)}
+
+
+def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
+    """Return the initial model's state, and the names of its frozen parameters."""
     model = sim.create_model(0) if sim.model is None else sim.model
-    tensors = model.state_dict(keep_vars=True)
     frozen = [name for name, one in model.named_parameters() if not one.requires_grad]
     frozen += ["frozen_dtype"] * bool(UpcastingForward.find_all(model))
+    return model.state_dict(keep_vars=True), frozen
+
+
+def _describe_settings(sim: MethodSimulation, model: str) -> dict[str, str]:
+    method, data = sim.method, sim.data
     settings = {
         "clients": len(sim.clients),
         "dtype": sim.like.dtype,
@@ -73,7 +95,7 @@ def describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
     return {
         "strategy": describe_loss(type(method)),
         **{f"strategy.{name}": describe_loss(value) for name, value in vars(method).items()},
-        "initial model": _sha256((describe_loss(tensors), frozen))[:12],
+        "initial model": model,
         "loss": describe_loss(sim.loss),
         **{name: repr(value) for name, value in settings.items()},
     }

@@ -1,0 +1,125 @@
+"""Compare a node's run with the server's, part by part, when their digests differ.
+
+Processors round differently, so the initial weights and preprocessed data of two machines may
+differ in their last bits. Floating-point tensors are therefore compared by sketches, and all other
+parts exactly.
+"""
+
+import json
+from functools import cache
+from hashlib import sha256, shake_128
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import ConfigRecord, RecordDict
+from torch import Tensor, nn
+
+from fedlocal.data.windows.lazy_windows import fingerprint_of
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.objective.network.frozen import split_into_blocks
+from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.fingerprint import (
+    digest_with_partition,
+    examples_digest,
+    list_run_parts,
+)
+from fedlocal.runs.checkpoints.method_identity import list_method_parts
+from fedlocal.utils.version import __version__
+
+# Record of the handshake with the server's parts, and of a node with two digests that agree.
+PARTS = "run-parts"
+# Values that one row of a sketch covers.
+_BLOCK = 1 << 16
+# Largest difference of a projection, relative to the block's norm, by the bytes of a value. In 16
+# bits, a difference in the last bit of float32 occasionally changes a value by half a percent.
+_TOLERANCES = {2: 1e-3, 4: 1e-5, 8: 1e-5}
+_NAMED = 3
+
+
+def describe_parts(sim: AnySimulation) -> str:
+    """Return a digest and a sketch of each part that all machines build, as JSON."""
+    return json.dumps({name: _describe_part(part) for name, part in _list_parts(sim).items()})
+
+
+def explain_mismatch(
+    sim: AnySimulation, digests: list[str], content: RecordDict, kept: RecordDict
+) -> str:
+    """Return why a node's run is not the server's; "" if they differ at most by rounding.
+
+    Args:
+        sim: The node's run.
+        digests: The digests of that run and of the server's.
+        content: The server's message; only a handshake has the parts.
+        kept: The node's records, which remember a successful comparison.
+    """
+    own, other = digests
+    if own == other or kept.config_records.get(PARTS, {}).get(PARTS) == digests:
+        return ""
+    advice = "both need the same fedlocal, the same overrides, the same torch and the same files"
+    if PARTS not in content:
+        return f"this machine's run has the digest {own[:12]}, the server's {other[:12]}; {advice}"
+    if names := find_differences(sim, str(content.config_records[PARTS][PARTS])):
+        more = f" and {len(names) - _NAMED} more" * (len(names) > _NAMED)
+        return f"its run differs from the server's in {', '.join(names[:_NAMED])}{more}; {advice}"
+    kept[PARTS] = ConfigRecord({PARTS: digests})
+    return ""
+
+
+def find_differences(sim: AnySimulation, described: str) -> list[str]:
+    """Return the parts in which a run differs from the `describe_parts` of another."""
+    own, other = _list_parts(sim), json.loads(described)
+    shared = own.keys() & other.keys()
+    return [x for x in own | other if x not in shared or not _is_close(own[x], *other[x])]
+
+
+def _list_parts(sim: AnySimulation) -> dict[str, Any]:
+    parts = list_method_parts(sim) if isinstance(sim, MethodSimulation) else _list_slot_parts(sim)
+    if sim.clients.here is None:
+        parts["the partition"] = digest_with_partition([], sim.clients, by_scans=False)
+    return parts | {"the version": __version__}
+
+
+def _list_slot_parts(sim: Simulation) -> dict[str, Any]:
+    parts, clients = list_run_parts(sim), sim.clients
+    if isinstance(account := sim.account, SiteAccount):
+        # The node's objective has the noise that it has calibrated for itself.
+        parts["privacy"] = account.facts["clip"], account.noise, account.calibration
+    if clients.here is None:
+        parts |= {"the inputs": clients.x, "the targets": clients.y}
+    return parts
+
+
+def _describe_part(part: Any) -> tuple[str, list[list[float]]]:
+    if not isinstance(part, Tensor):
+        return sha256(repr(part).encode()).hexdigest(), []
+    # Subclasses stand for files, whose digests need no arithmetic.
+    is_plain = type(part) in (Tensor, nn.Parameter) and part.is_floating_point()
+    if not is_plain or part.itemsize not in _TOLERANCES:
+        return fingerprint_of(part) or examples_digest(part if part.dim() else part[None]), []
+    pieces = (rows.reshape(-1).cpu() for rows in split_into_blocks(part.detach()))
+    sketch = [_sketch_block(block) for piece in pieces for block in piece.split(_BLOCK)]
+    return f"{part.dtype}{list(part.shape)}", sketch
+
+
+def _sketch_block(block: Tensor) -> list[float]:
+    """Return the norm and three random projections, which change by about a difference's norm."""
+    values = block.double().nan_to_num(1.0, 2.0, 3.0)
+    return [float(values.norm()), *(_draw_directions()[:, : len(values)] @ values).tolist()]
+
+
+@cache
+def _draw_directions() -> Tensor:
+    """Return uniform numbers with variance 1, [3, `_BLOCK`], which are equal on all machines."""
+    numbers = np.frombuffer(shake_128(b"fedlocal sketch").digest(6 * _BLOCK), "<i2")
+    return torch.from_numpy(numbers.reshape(3, _BLOCK) * (3**0.5 / 2**15))
+
+
+def _is_close(part: Any, digest: str, sketch: list[list[float]]) -> bool:
+    own_digest, own = _describe_part(part)
+    if own_digest != digest or not own:
+        return own_digest == digest
+    return bool(
+        (abs(np.subtract(own, sketch)) <= _TOLERANCES[part.itemsize] * np.array(own)[:, :1]).all()
+    )
