@@ -10,12 +10,14 @@ preparation: null   # the server's preprocessing file of public knowledge; repla
 input_shape: null   # shape of one input, such as [8,8]; null takes it from columns.json
 num_classes: null   # null for regression, or to take the number from columns.json
 test: null          # the server's test data: a table, an .npz file or a folder of images
-# These keys work as in dataset=csv, and add to the settings in columns.json.
+# These keys work as in dataset=csv, and add to the preprocessing file. With columns.json, pass
+# missing and units to `fedlocal-deploy describe` instead.
 group: null
 missing: []
 units: []
 positive: null
 indicators: false
+reading: 2          # loader version; runs of earlier versions keep 1 (docs/formats.md)
 # Internal keys. The server sets them once the SuperNodes are connected, as does each SuperNode.
 sizes: null
 tested: null

@@ -18,7 +18,9 @@ PASSED_IF_ACCEPTED = {
     "dataset/leaf": "preparation reading",
     "dataset/libsvm": "task",
     "dataset/npz": "task reading",
-    "dataset/on_nodes": "columns preparation group missing units positive indicators tested learnt",
+    "dataset/on_nodes": (
+        "columns preparation group missing units positive indicators tested learnt reading"
+    ),
     "dataset/text": "reading preparation",
     "dataset/text_csv": "target reading preparation encoding",
     "dataset/tokens": "reading",

@@ -94,8 +94,36 @@ def test_test_files_and_machines_have_the_codes(saved, tmp_path, caplog):
     (tmp_path / "columns.json").write_text(join({"a": describe(path, missing=["-999"])}).to_json())
     assert read_local(other).x_train[0, 0] == pytest.approx(median)
     assert "9999 to 9999 in" in caplog.text
-    found = on_nodes(1, own=str(other), missing=[9999]).x_train
+    found = on_nodes(1, own=str(other), missing=[9999], reading=1).x_train
     assert found[:, 0].tolist() == pytest.approx([median] * 2)
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_refused"),
+    [
+        ({"missing": ["chol:-999"]}, True),
+        ({"units": ["weight: 1 lb = 0.4536 kg"]}, True),
+        ({"group": "ward"}, True),
+        ({"positive": "0"}, False),
+        ({"indicators": True}, False),
+    ],
+    ids=str,
+)
+def test_a_setting_of_a_run_acts_as_in_describe_or_is_refused(saved, tmp_path, setting, is_refused):
+    chol, weight = np.r_[CHOL[:180], [-999, np.nan] * 10], [f"{x:g} lb" for x in CHOL]
+    path = saved(patients(chol, weight=weight, ward=np.arange(200) % 25))
+
+    def load(described, given):
+        (tmp_path / "columns.json").write_text(join({"a": describe(path, **described)}).to_json())
+        data = on_nodes(1, own=str(path), **given)
+        return data.x_train.tolist(), data.y_train.tolist()
+
+    assert load(setting, setting) == load(setting, {})
+    if is_refused:
+        with pytest.raises(ValueError, match=f"describe the tables again with .* --{min(setting)}"):
+            load({}, setting)
+    else:
+        assert load({}, setting) == load(setting, {}) != load({}, {})
 
 
 def test_indicators_mark_missing_numbers(saved):

@@ -78,3 +78,17 @@ def test_a_reference_gives_the_partition_in_every_process(ends, cli, engine_in_p
     assert cli(*given).code == 0
     assert load_origin(Path("new")).config["partition"]["alpha"] == 0.1
     assert "(finished before)" in cli(*given).out
+
+
+def test_a_run_keeps_a_code_that_its_statistics_lack(lab, caplog):
+    settings = "dataset.missing=[age:0] dataset.indicators=true"
+    lab.run(f"{settings} dataset.reading=1 rounds=2")
+    # Make it the origin of an earlier version, which had no such key.
+    origin = load_origin(lab.folder)
+    origin.overrides.remove("dataset.reading=1")
+    del origin.config["dataset"]["reading"]
+    save_origin(lab.folder, origin._replace(versions=origin.versions | {"fedlocal": "0.5.0"}))
+    caplog.clear()
+    lab.run(f"{settings} rounds=4")
+    assert "describe the tables again" in caplog.text
+    assert lab.weights() == lab.undisturbed(f"{settings} dataset.reading=1 rounds=4")

@@ -60,6 +60,8 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         "fedlocal.data.text_csv": {"reading": 5},
         "fedlocal.data.huggingface": {"reading": 4},
         "fedlocal.data.leaf": {"reading": 2},
+        # A run could add codes and units to a columns.json whose statistics were without them.
+        "fedlocal.data.on_nodes": {"reading": 1},
     },
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.

@@ -81,7 +81,7 @@ def test_a_pinned_description_is_the_only_preprocessing(lab):
     check_run(lab, f"dataset.preparation={lab.home}/columns.json", "file as dataset.columns")
     lab.data = lab.described
     check_run(lab, "", "")
-    check_run(lab, "dataset.missing=[age:0]", "omit dataset.missing")
+    check_run(lab, "dataset.missing=[age:0] dataset.reading=1", "omit dataset.missing")
 
 
 def test_a_roster_has_one_weighting(lab):

@@ -1,5 +1,6 @@
 """Data that stay on the nodes: each client is a machine with a local file or folder."""
 
+import logging
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -15,12 +16,14 @@ from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.loaders.nodes.local_tables import shared_columns
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import BadCell
-from fedlocal.data.tables.inputs import Category
+from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import COLUMNS, Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.sheets import SUFFIXES
+
+log = logging.getLogger(__name__)
 
 
 class SetupError(ValueError):
@@ -59,6 +62,7 @@ def on_nodes(
     tested: Sequence[int] | None = None,
     stream: bool = False,
     workers: int = 0,
+    reading: int = 2,
 ) -> Dataset:
     """Load the data of a deployment on the machine that holds it, and placeholders elsewhere.
 
@@ -90,6 +94,8 @@ def on_nodes(
             that number.
         stream: Whether the images of a folder stay on disk; see `fedlocal.data.imagefolder`.
         workers: Number of processes that decode streamed images on each machine.
+        reading: Loader version. 1 only warns of settings that invalidate the statistics in
+            `columns`, and with `indicators` also marks columns without missing values.
 
     Raises:
         FileNotFoundError: Nothing at `own`, `test` or `columns`.
@@ -104,7 +110,9 @@ def on_nodes(
     common = columns if preparation is None else read_public(preparation)
     common = shared_columns(own or test, common)
     if (group, positive, indicators) != (None, None, False) or missing or units:
-        common = _with_settings(common, group, Notation.of(missing, units), positive, indicators)
+        common = _with_settings(
+            common, group, Notation.of(missing, units), positive, indicators, reading
+        )
     shared = common.alone() if isinstance(common, Public) else common
     if input_shape is None:
         if shared is None:
@@ -170,6 +178,7 @@ def _with_settings(
     notation: Notation,
     positive: object,
     indicators: bool,
+    reading: int,
 ) -> Preparation | Public:
     """Return the shared preprocessing of the tables, extended by the run's settings."""
     if common is None:
@@ -183,6 +192,12 @@ def _with_settings(
     numbers = [column.name for column in common.columns if not isinstance(column, Category)]
     if not any("*" in name for name in names):
         notation = notation.for_columns([*names, target.name])
+    if isinstance(common, Preparation) and common.learnt:
+        _check_statistics(common, notation, group, reading)
+        if reading > 1:
+            numbers = [
+                one.name for one in common.columns if isinstance(one, Number) and one.missing
+            ]
     return replace(
         common,
         target=target.with_positive(positive),
@@ -190,6 +205,29 @@ def _with_settings(
         marked=(*numbers,) if indicators else common.marked,
         group=common.group if group is None else str(group),
     )
+
+
+def _check_statistics(
+    described: Preparation, notation: Notation, group: str | None, reading: int
+) -> None:
+    """Refuse settings with which `describe` could have computed other statistics.
+
+    Checking whether they change a cell would let the server query the site's rows.
+    """
+    inputs = {column.name.casefold() for column in described.columns}
+    is_new = {
+        "missing": {*notation.missing} - {*described.notation.missing},
+        "units": {*notation.conversions} - {*described.notation.conversions},
+        "group": group is not None and str(group).casefold() in inputs,
+    }
+    for key in filter(is_new.get, is_new):
+        reason = (
+            f"the statistics in {COLUMNS} were computed without this dataset.{key}; describe the"
+            f" tables again with `fedlocal-deploy describe --{key}`, and merge the descriptions"
+        )
+        if reading > 1:
+            raise SetupError(reason)
+        log.warning("%s", reason)
 
 
 def _ties(

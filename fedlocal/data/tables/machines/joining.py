@@ -123,7 +123,8 @@ def _notation(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
     if len({frozenset(each.missing) for each in own.values()}) > 1:
         log.warning(
             "the descriptions differ in --missing; every missing-value code is applied on all"
-            " machines"
+            " machines, and the statistics are wrong if a table has a code that its description"
+            " lacks; describe all tables again with the same --missing"
         )
     units = {}
     for name, parts in columns.items():
