@@ -1,4 +1,5 @@
 # On the SuperLink's machine, beside the folder superlink/ of `fedlocal-deploy init`:
+#   sudo chown -R 10001 superlink
 #   docker compose -f compose.superlink.yaml up -d
 # A run is started inside, since from outside the port is for nodes only:
 #   docker compose -f compose.superlink.yaml exec superlink fedlocal-deploy run /deployment --folder /deployment/runs/1
@@ -6,6 +7,7 @@ services:
   superlink:
     image: fedlocal
     command: [superlink, /deployment]
+    working_dir: /deployment
     init: true
     restart: unless-stopped
     environment:

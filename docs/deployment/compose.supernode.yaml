@@ -1,4 +1,5 @@
 # On a SuperNode's machine, beside its folder 0/ of `fedlocal-deploy init` and its data:
+#   sudo chown -R 10001 0
 #   docker compose -f compose.supernode.yaml up -d
 services:
   supernode:
@@ -7,3 +8,5 @@ services:
     init: true
     restart: unless-stopped
     volumes: ["./0:/deployment", "./data:/data:ro"]
+    # With an NVIDIA GPU and the NVIDIA Container Toolkit, uncomment:
+    # deploy: {resources: {reservations: {devices: [{driver: nvidia, count: 1, capabilities: [gpu]}]}}}

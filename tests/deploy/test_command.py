@@ -23,6 +23,11 @@ def words(output, program):
     return shlex.split(line)
 
 
+def find_node_config(output):
+    flags = words(output, "flower-supernode")
+    return flags[flags.index("--node-config") + 1]
+
+
 @pytest.mark.smoke
 def test_init_then_doctor_then_renew(capsys, tmp_path):
     folder = tmp_path / "d"
@@ -48,7 +53,7 @@ def test_sites_have_names(capsys, tmp_path):
     assert "fedlocal-deploy supernode west" in output
     assert called(capsys, "doctor", folder)[1].endswith("none failed\n")
     _, output = called(capsys, "supernode", folder / "nodes/Zürich", "--dry-run")
-    config = words(output, "flower-supernode")[-1]
+    config = find_node_config(output)
     assert config.startswith("partition-id=1 num-partitions=2 site-name='Zürich' ")
     _, output = called(capsys, "status", folder / "superlink", "--json")
     assert [site["name"] for site in json.loads(output)["sites"]] == ["west", "Zürich"]
@@ -69,7 +74,7 @@ def test_doctor_fails_with_a_line(capsys, deployment):
     code, output = called(capsys, "doctor", deployment)
     assert code == 1
     assert "FAIL  authority's key: " in output
-    assert output.endswith("14 checks, 1 failed\n")
+    assert output.endswith("15 checks, 1 failed\n")
 
 
 def test_describe_a_table_and_join_all(capsys, tmp_path):
@@ -121,7 +126,7 @@ def test_flags_go_before_the_folder(capsys, deployment, monkeypatch):
         file.write('data = "d.csv"\ngpu = "a"\n')
     code, output = called(capsys, "supernode", "nodes/0", "--dry-run", "--set", "worker=w")
     assert code == 0
-    assert words(output, "flower-supernode")[-1] == (
+    assert find_node_config(output) == (
         f"partition-id=0 num-partitions=2 data='{deployment}/nodes/0/d.csv' gpu='a'"
         f" worker='{deployment}/w' state='{deployment}/nodes/0/state'"
         f" site-folder='{deployment}/nodes/0'"
@@ -137,7 +142,7 @@ def test_flags_go_before_the_folder(capsys, deployment, monkeypatch):
     line = words(output, "flower-supernode")
     assert line[line.index("--superlink") + 1] == "b:9"
     assert line[line.index("--port") + 1] == "77"
-    assert line[-1] == (
+    assert find_node_config(output) == (
         f"partition-id=4 num-partitions=5 data='{deployment}/e.csv' gpu=true state='/s' worker=''"
         f" rate=0.5 name='a=b' n=3 site-folder='{deployment}/nodes/0'"
     )

@@ -38,6 +38,8 @@ def test_secrets_are_secret_whatever_the_umask(tmp_path):
     assert set(found) == {
         *("ca.crt", "superlink/ca.crt", "superlink/server.crt", "superlink/superlink.toml"),
         *("superlink/nodes", "superlink/nodes/0.pub", "nodes/0/ca.crt", "nodes/0/node.toml"),
+        *(".gitignore", "superlink/.gitignore", "nodes/0/.gitignore"),
+        *("superlink/constraints.txt", "nodes/0/constraints.txt"),
     }
 
 

@@ -57,6 +57,7 @@ def _parser() -> argparse.ArgumentParser:
         required=True, metavar="COMMAND", dest="command", parser_class=_Command
     )
 
+    _add_demo(commands)
     init = commands.add_parser(
         "init", help="create keys and certificates, in one folder per machine"
     )
@@ -103,6 +104,7 @@ def _parser() -> argparse.ArgumentParser:
         help="validity of the new certificate in days (default: %(default)s)",
     )
 
+    commands.add_parser("freeze", help="print this machine's versions, for constraints.txt")
     _add_membership(commands)
     digest = commands.add_parser("hash", help="print an app's hash, for [allow] in node.toml")
     digest.add_argument(
@@ -196,6 +198,23 @@ def _parser() -> argparse.ArgumentParser:
         help="skip the checks of TLS and authentication, for programs started with --insecure",
     )
     return parser
+
+
+def _add_demo(commands: Any) -> None:
+    demo = commands.add_parser("demo", help="try a deployment with three sites on this machine")
+    demo.add_argument(
+        "--data",
+        type=Path,
+        nargs=3,
+        metavar="TABLE",
+        help="one table for each site (default: generated tables)",
+    )
+    demo.add_argument(
+        "--target", metavar="COLUMN", help="column of --data to predict (default: as for describe)"
+    )
+    demo.add_argument(
+        "--folder", type=Path, help="new or empty folder for all files (default: under outputs/)"
+    )
 
 
 def _add_membership(commands: Any) -> None:

@@ -12,6 +12,8 @@ from fedlocal.flower.deploy import checks, folders, membership_commands
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.allow.rules import NO_RULES, load_rules
 from fedlocal.flower.deploy.arguments import parse
+from fedlocal.flower.deploy.constraints import format_constraints
+from fedlocal.flower.deploy.demo import run_demo
 from fedlocal.flower.deploy.describe import describe
 from fedlocal.flower.deploy.doctor import examine
 from fedlocal.flower.deploy.machine_settings import (
@@ -29,6 +31,7 @@ from fedlocal.utils.systems import is_windows
 
 # A SuperLink that ends within so many seconds has failed to start, and is not started again.
 _STARTING_SECONDS = 30.0
+_NEED_LINUX = ("demo", "superlink", "supernode", "run")
 _ENDED = (
     "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason. If"
     " all checks pass, wait: after a node or its SuperLink was killed, the node can reconnect"
@@ -41,7 +44,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; exit with code 2 for user errors, 1 if a check or a program failed."""
     options = parse(arguments)
     commands = {
+        "demo": run_demo,
         "init": _init,
+        "freeze": _print_constraints,
         "renew": _renew,
         "request": membership_commands.request,
         "admit": membership_commands.admit,
@@ -54,12 +59,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "doctor": _doctor,
     }
     try:
-        if is_windows() and options.command in ("superlink", "supernode", "run"):
+        if is_windows() and options.command in _NEED_LINUX:
             raise ValueError(f"{options.command} needs Linux; on Windows run it in WSL 2")
         sys.exit(commands.get(options.command, _operate)(options))
     except (ValueError, OSError) as error:
         print(f"fedlocal-deploy: {visible(str(error))}", file=sys.stderr)
-        sys.exit(2)
+        sys.exit(1 if isinstance(error, ChildProcessError) else 2)
 
 
 def _init(options: argparse.Namespace) -> int:
@@ -83,6 +88,11 @@ def _init(options: argparse.Namespace) -> int:
         f"    fedlocal-deploy supernode {first}\n"
         f"{shown}/ca.key stays here; it is needed again to renew."
     )
+    return 0
+
+
+def _print_constraints(_options: argparse.Namespace) -> int:
+    print(format_constraints(), end="")
     return 0
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from fedlocal.flower.deploy import checks, folders, network_checks
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.allow.rules import NO_RULES, Rules, load_rules
+from fedlocal.flower.deploy.constraints import CONSTRAINTS, check_versions
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -68,7 +69,7 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
 
 def _superlink(folder: Path, insecure: bool) -> list[Check]:
     ca = None if insecure else folder / folders.CA
-    found = [_check("programs", _installed)]
+    found = [_check("programs", _installed), *_check_constraints(folder)]
     if not insecure:
         found += _superlink_files(folder)
     return [*found, _check("port", lambda: network_checks.port(load_port(folder), ca))]
@@ -91,12 +92,20 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
     ca = None if insecure else folder / folders.CA
     return [
         _check("programs", _installed),
+        *_check_constraints(folder),
         *([] if insecure else _node_files(folder)),
         *_node_settings(settings),
         Check("rules", True, str(rules or NO_RULES)),
         *([] if rules is None else _check_limits(rules)),
         *_connection(settings.superlink, ca),
     ]
+
+
+def _check_constraints(folder: Path) -> list[Check]:
+    if not (folder / CONSTRAINTS).exists():
+        return []
+    found = _check("versions", lambda: check_versions(folder / CONSTRAINTS))
+    return [found if found.ok else Caution(found.name, True, found.text)]
 
 
 def _check_limits(rules: Rules) -> list[Check]:
@@ -177,6 +186,7 @@ def _deployment(folder: Path) -> list[Check]:
     found = [
         _check("authority's key", lambda: checks.secret(folder / folders.CA_KEY)),
         *_superlink_files(superlink),
+        *_check_constraints(superlink),
     ]
     # With a roster, the server assigns the partitions.
     if nodes and not (superlink / ROSTER).exists():
@@ -198,7 +208,9 @@ def _installed() -> str:
         programs.flower(name)
     missing = [name for name, version in software().items() if version == "not installed"]
     if missing:
-        raise ValueError(f"not installed here: {', '.join(missing)}; uv pip install fedlocal")
+        raise ValueError(
+            f"not installed here: {', '.join(missing)}; run `uv pip install .` in fedlocal's clone"
+        )
     return ", ".join(f"{name} {version}" for name, version in software().items())
 
 

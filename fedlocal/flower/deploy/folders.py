@@ -7,6 +7,7 @@ DIR/                  stays where it was made
   nodes/0/ ...        each goes to one SuperNode's machine
     ca.crt node.key node.toml
 
+Each machine's folder also has constraints.txt with the pinned versions, and a .gitignore.
 Sites with names have them in place of the numbers. `membership.py` adds and removes sites.
 """
 
@@ -16,6 +17,7 @@ from pathlib import Path
 import tomli_w
 
 from fedlocal.flower.deploy import certificates
+from fedlocal.flower.deploy.constraints import CONSTRAINTS, format_constraints
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -31,6 +33,7 @@ CA, CA_KEY = "ca.crt", "ca.key"
 SERVER, SERVER_KEY = "server.crt", "server.key"
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
 SUPERLINK, NODES = "superlink", "nodes"
+GITIGNORE = ".gitignore"
 
 NODE_COMMENT = (
     "# Every key of node-config reaches the app. Add `data` here for the local data (a\n"
@@ -67,13 +70,12 @@ def create_deployment(
     if names and len(names) != num_nodes:
         raise ValueError(f"there are {len(names)} names for {num_nodes} nodes")
     check_names(names)
-    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise FileExistsError(f"{folder} exists and is not empty; nothing is overwritten")
+    check_empty(folder)
     authority = certificates.new_authority()
     server = certificates.server_certificate(authority, hosts, days)
-    for private in (folder, folder / SUPERLINK, folder / NODES):
-        private.mkdir(mode=0o700, parents=True, exist_ok=True)
-        private.chmod(0o700)
+    for private in (folder, folder / SUPERLINK):
+        create_private_folder(private)
+    (folder / NODES).mkdir(mode=0o700)
     ca = certificates.certificate_pem(authority)
     _write(folder / CA_KEY, certificates.key_pem(authority), secret=True)
     for holder in (folder, folder / SUPERLINK):
@@ -86,11 +88,27 @@ def create_deployment(
         config = {"partition-id": index, "num-partitions": num_nodes}
         name, own = (names[index], {"site-name": names[index]}) if names else (str(index), {})
         _create_node(folder, name, ca, NodeSettings(address(hosts[0], port), config | own))
+    pins = format_constraints()
+    for machine in (folder / SUPERLINK, *node_folders(folder)):
+        _write(machine / CONSTRAINTS, pins)
+
+
+def check_empty(folder: Path) -> None:
+    """Raise FileExistsError unless the folder is new or empty."""
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise FileExistsError(f"{folder} exists and is not empty; nothing is overwritten")
+
+
+def create_private_folder(folder: Path) -> None:
+    """Create a folder that only its owner can read, and that git ignores wherever it is copied."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    folder.chmod(0o700)
+    _write(folder / GITIGNORE, "*\n")
 
 
 def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
     node = folder / NODES / name
-    node.mkdir(mode=0o700)
+    create_private_folder(node)
     private, public = certificates.node_key_pair()
     _write(node / CA, ca)
     _write(node / NODE_KEY, private, secret=True)

@@ -55,7 +55,12 @@ def create_site(folder: Path, name: str) -> str:
                 f" also give --name, and then copy {NODE_SETTINGS} with the site's rules there"
             )
     private, public = certificates.node_key_pair()
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if folder.is_dir():
+        # The folder may hold a project whose other files belong in git.
+        with (folder / folders.GITIGNORE).open("a", encoding="utf-8") as ignored:
+            ignored.write(f"\n/{NODE_KEY}\n")
+    else:
+        folders.create_private_folder(folder)
     write_atomically(folder / NODE_KEY, private, 0o600)
     write_atomically(folder / NODE_SETTINGS, f"[node-config]\n{folders.NODE_COMMENT}", 0o644)
     request = {"format": FORMAT, "name": name, "key": public.decode().strip()}

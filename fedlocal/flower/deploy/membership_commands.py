@@ -6,6 +6,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy import membership
 from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.machine_settings import REQUEST
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions
 from fedlocal.flower.roster import FEWEST_SITES, ROSTER, Roster, fingerprint, load_roster
@@ -57,6 +58,8 @@ def _announce(superlink: Path, roster: Roster) -> int:
     """Tell the operator and a running SuperLink of the new roster."""
     _show(roster)
     print(visible(f"send {superlink / ROSTER} to every site, for `fedlocal-deploy pin`"))
+    if (superlink / CONSTRAINTS).exists():
+        print(visible(f"each site also copies {superlink / CONSTRAINTS} into its folder"))
     if is_in_use(superlink / SUBMITTED):
         from fedlocal.flower.deploy.control_api import ControlApi
 

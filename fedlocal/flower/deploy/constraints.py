@@ -1,0 +1,70 @@
+"""Pin the versions of fedlocal and its direct dependencies, and compare a machine with the pins.
+
+The pins are constraints, which install nothing by themselves: fedlocal is not on PyPI, so it must
+never be installed by its name.
+"""
+
+import re
+import sysconfig
+from importlib.metadata import PackageNotFoundError, requires, version
+from pathlib import Path
+
+from fedlocal.utils.reading import read_text
+from fedlocal.utils.version import __version__
+
+CONSTRAINTS = "constraints.txt"
+_PIN = re.compile(r"([\w.-]+)==([\w.!]+)")
+
+
+def format_constraints() -> str:
+    """Return a requirements file with this machine's versions, also of the installed extras."""
+    versions = {name: _find_version(name) for name in ("fedlocal", *sorted(_list_dependencies()))}
+    return (
+        f"# For Python {sysconfig.get_python_version()}. In a clone of fedlocal:"
+        f" uv pip install -c {CONSTRAINTS} .\n"
+        "# Do not pass this file to -r: fedlocal is not on PyPI.\n"
+    ) + "".join(f"{name}=={found}\n" for name, found in versions.items() if found)
+
+
+def check_versions(file: Path) -> str:
+    """Check that this machine has the pinned versions; the packages of extras may be absent."""
+    required = _list_dependencies(with_extras=False)
+    differences = [
+        f"{name} is {found or 'not installed'} here and pinned to {pinned}"
+        for name, pinned in _read_pins(file).items()
+        if (found := _find_version(name)) != pinned and (found or name in required)
+    ]
+    if differences:
+        raise ValueError(
+            f"{'; '.join(differences)}; in a clone of the coordinator's commit, run"
+            f" `uv pip install -c {file.absolute()} .`"
+        )
+    return f"as in {file.name}"
+
+
+def _read_pins(file: Path) -> dict[str, str]:
+    lines = [line.partition("#")[0].strip() for line in read_text(file).splitlines()]
+    pins = [_PIN.fullmatch(line) for line in lines if line]
+    if not pins or not all(pins):
+        raise ValueError(
+            f"{file} must consist of lines NAME==VERSION; the coordinator writes it with"
+            " `fedlocal-deploy freeze`"
+        )
+    return {pin[1]: pin[2] for pin in pins if pin}
+
+
+def _list_dependencies(with_extras: bool = True) -> set[str]:
+    try:
+        lines = requires("fedlocal") or []
+    except PackageNotFoundError:
+        # A clone on the Python path has no metadata.
+        lines = ["flwr", "torch"]
+    return {re.split(r"[^\w.-]", one)[0] for one in lines if with_extras or "extra ==" not in one}
+
+
+def _find_version(package: str) -> str | None:
+    """Return the installed version without a suffix such as +cpu, which depends on the hardware."""
+    try:
+        return (__version__ if package == "fedlocal" else version(package)).partition("+")[0]
+    except PackageNotFoundError:
+        return None
