@@ -26,6 +26,8 @@ UNIX_ONLY = re.compile(
 )
 # The files with such calls, and why Windows does not make them.
 GUARDED = {
+    "fedlocal/flower/deploy/demo.py": "fedlocal-deploy demo is refused",
+    "fedlocal/flower/limits/budget.py": "fedlocal-deploy supernode is refused",
     "fedlocal/cli/processes.py": "hydra.launcher.n_jobs is refused",
     "hydra_plugins/fedlocal_sweeps.py": "hydra.launcher.n_jobs is refused",
     "fedlocal/flower/engine.py": "check_system",

@@ -18,6 +18,7 @@ from fedlocal.flower.deploy.machine_settings import (
 from fedlocal.flower.deploy.proxy import software
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.roster import ROSTER, load_roster
+from fedlocal.utils.systems import is_windows
 
 
 @dataclass(frozen=True)
@@ -136,6 +137,8 @@ def _describe_spent(limits: Limits) -> str:
     from fedlocal.flower.limits.budget import describe_budget
     from fedlocal.rounds.privacy.accounting import check_installed
 
+    if is_windows():
+        raise ValueError("a node needs Linux; on Windows run it in WSL 2")
     check_installed()
     return describe_budget(limits)
 
