@@ -62,15 +62,15 @@ def site(tmp_path, monkeypatch):
     sys.modules.pop("echo_app", None)
 
 
-def test_only_a_node_with_rules_gets_the_launcher(deployment):
+def test_the_launcher_gets_the_folder_only_of_a_node_with_rules(deployment):
     node = deployment / "nodes/0"
     before = supernode_program(node, load_node(node), 9000).command
-    assert load_rules(node) is None and "--isolation" not in before
+    assert load_rules(node) is None and before[-3:] == ["--isolation", "process", "--launcher"]
     with (node / "node.toml").open("a") as file:
         file.write(f"[allow]\napps = ['{'A' * 64}']\nscores = true\nsettings = ['a.b']")
     assert load_rules(node) == Rules(frozenset({"a" * 64}), False, True, frozenset({"a.b"}))
     after = supernode_program(node, load_node(node), 9000).command
-    assert after == [*before, "--isolation", "process", "--launcher", str(node)]
+    assert after == [*before, str(node)]
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,8 @@ def test_nothing_runs_without_the_log(site):
 def test_the_launcher_needs_no_torch_and_ends_without_its_parent():
     code = """
 import sys
-from fedlocal.flower.deploy.allow.launcher import launch_tasks
+from fedlocal.flower.deploy.allow.launcher import launch_programs, launch_tasks
+launch_programs("127.0.0.1:1", parent=-1)
 launch_tasks(None, "127.0.0.1:1", parent=-1)
 assert "torch" not in sys.modules
 """

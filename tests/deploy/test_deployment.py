@@ -169,7 +169,7 @@ def strangers_are_refused(deployment, tmp_path):
             at = words.index("--auth-supernode-private-key")
             words = words[:at] + words[at + 2 :]
         # They never get as far as to start an app.
-        return [*words, "--isolation", "process"], str(folder / "log")
+        return words[: words.index("--launcher")], str(folder / "log")
 
     strangers = [
         stranger("unregistered", node_key=(other / "node.key").read_bytes()),

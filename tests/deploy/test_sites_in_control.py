@@ -51,7 +51,7 @@ def set_up_with_own_keys(hosts, requires_masks, limits=""):
     for name in NAMES:
         shutil.copy(link / "superlink/roster.json", hosts.home / name)
         typed(hosts, name, f"pin {name} roster.json")
-    # South has no rules, and runs Flower's own launcher.
+    # South has no rules.
     for name in ("north", "west"):
         required = json.dumps(name == requires_masks)
         with (hosts.home / name / name / "node.toml").open("a") as file:

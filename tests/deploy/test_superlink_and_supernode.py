@@ -63,7 +63,13 @@ def test_supernode(deployment, monkeypatch):
         *("--root-certificates", f"{node}/ca.crt", "--auth-supernode-private-key"),
         *(f"{node}/node.key", "--superlink", "127.0.0.1:8000", "--host", "127.0.0.1", "--port"),
         *("9", "--node-config", "partition-id=1 num-partitions=2"),
+        *("--isolation", "process", "--launcher"),
     ]
+
+
+def test_a_deployed_server_polls_once_a_second(deployment):
+    program = programs.superlink_program(deployment / "superlink", 8123, "127.0.0.1")
+    assert program.environment["FEDLOCAL_POLL_SECONDS"] == "1"
 
 
 def test_registration(deployment):

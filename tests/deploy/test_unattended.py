@@ -140,8 +140,8 @@ def megabytes(hosts, host):
     for pid in hosts.pids(host):
         with suppress(psutil.NoSuchProcess):
             process = psutil.Process(pid)
-            # Flower starts a ClientApp process for every message.
-            if "flwr-clientapp" not in " ".join(process.cmdline()):
+            # The launcher forks a process for every message.
+            if process.cmdline() != psutil.Process(process.ppid()).cmdline():
                 memory += process.memory_info().rss
     disk = 0
     for path in (hosts.home / host).rglob("*"):

@@ -24,6 +24,8 @@ CONNECTION = "fedlocal"
 STATE = "state.db"
 # Addresses to listen on that are also reachable through loopback.
 LISTEN = ("0.0.0.0", "127.0.0.1", "::")
+# Environment variable with the ServerApp's shortest pause between two polls for replies.
+POLL_SECONDS = "FEDLOCAL_POLL_SECONDS"
 
 _HERE = Path(__file__).parent
 _SCRIPTS = Path(sysconfig.get_path("scripts"))
@@ -55,7 +57,8 @@ def superlink_program(
             "--disable-runtime-dependency-installation",
             *("--database", str(folder / STATE), "--host", "127.0.0.1", "--port", str(free_port())),
         ],
-        environment(home_of(folder)),
+        # An idle node asks for messages every 3 s, so more polls for replies save little time.
+        environment(home_of(folder)) | {POLL_SECONDS: os.environ.get(POLL_SECONDS, "1")},
     )
 
 
@@ -72,7 +75,7 @@ def register_program(folder: Path, port: int, listen: str, keys: Sequence[Path])
 def supernode_program(
     folder: Path, settings: NodeSettings, port: int, *, insecure: bool = False
 ) -> Program:
-    """Return a SuperNode; if node.toml has rules, with the launcher that enforces them.
+    """Return a SuperNode with its launcher, which enforces rules if node.toml has them now.
 
     Args:
         folder: The node's folder.
@@ -84,7 +87,6 @@ def supernode_program(
         ValueError: The rules are invalid.
     """
     folder = folder.absolute()
-    launcher = ["--isolation", "process", "--launcher", str(folder)]
     protection = [
         *("--root-certificates", str(folder / folders.CA)),
         *("--auth-supernode-private-key", str(folder / folders.NODE_KEY)),
@@ -95,7 +97,8 @@ def supernode_program(
             *(["--insecure"] if insecure else protection),
             *("--superlink", settings.superlink, "--host", "127.0.0.1", "--port", str(port)),
             *("--node-config", config_text(settings.node_config)),
-            *([] if load_rules(folder) is None else launcher),
+            *("--isolation", "process", "--launcher"),
+            *([] if load_rules(folder) is None else [str(folder)]),
         ],
         environment(home_of(folder)),
     )

@@ -7,10 +7,11 @@ watchdog exits with code 1, so that the supervisor restarts the program.
 
 The watchdog also exits when its parent process, whose id is in `FEDLOCAL_PARENT`, is killed.
 
-Usage: `python -P watchdog.py [--proxy | --open-proxy HOST:PORT] PATH FLAGS... [--launcher DIR]`.
+Usage: `python -P watchdog.py [--proxy | --open-proxy HOST:PORT] PATH FLAGS... [--launcher [DIR]]`.
 A proxy (`proxy_server.py`) listens at HOST:PORT, and forwards permitted calls to the server.
-A launcher (`allow/launcher.py`) is the SuperExec of the node with the folder DIR. Its flag comes
-last, because a worker recognizes its node by the position of PATH.
+A launcher (`allow/launcher.py`) is the SuperExec of a node, and enforces the rules in the folder
+DIR if that is given. Its flag comes last, because a worker recognizes its node by the position of
+PATH.
 """
 
 import os
@@ -49,11 +50,13 @@ def main() -> None:
         from fedlocal.flower.deploy.message_download import download_messages_first
 
         download_messages_first()
-    if sys.argv[-2:-1] == ["--launcher"]:
-        *sys.argv, _, folder = sys.argv
-        launcher = _start_launcher(folder, sys.argv)
+    if "--launcher" in sys.argv:
+        at = sys.argv.index("--launcher")
+        launcher = _start_launcher(sys.argv[:at], *sys.argv[at + 1 :])
+        del sys.argv[at:]
         threading.Thread(target=_end_with_launcher, args=(launcher,), daemon=True).start()
-    threading.Thread(target=_end_with_helpers, args=(proxy,), daemon=True).start()
+    else:
+        threading.Thread(target=_end_with_helpers, args=(proxy,), daemon=True).start()
     if _PARENT in os.environ:
         threading.Thread(target=_end_with_parent, daemon=True).start()
     try:
@@ -74,11 +77,11 @@ def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Po
     )
 
 
-def _start_launcher(folder: str, flags: list[str]) -> subprocess.Popen[bytes]:
+def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
     address = ":".join(flags[flags.index(flag) + 1] for flag in ("--host", "--port"))
     # -P: files in the working directory must not be importable.
     command = [sys.executable, "-P", "-m", _LAUNCHER]
-    return subprocess.Popen([*command, folder, address, str(os.getpid())])
+    return subprocess.Popen([*command, address, str(os.getpid()), *folder])
 
 
 def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:

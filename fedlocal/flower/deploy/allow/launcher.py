@@ -1,11 +1,15 @@
-"""The launcher, which replaces `flower-superexec` at a node with rules.
+"""The launcher, which replaces `flower-superexec` at every node.
 
 It forks a process for each task, so it never imports an app itself, and imports Flower only once.
-The watchdog starts it, and each of the two exits when the other one has.
+At a node with rules, that process checks the task and replies. At a node without rules, it runs
+Flower's own program for the task. The watchdog starts the launcher, and each of the two exits when
+the other one has.
 
-Usage: `python -P -m fedlocal.flower.deploy.allow.launcher NODE_FOLDER HOST:PORT PARENT_ID`.
+Usage: `python -P -m fedlocal.flower.deploy.allow.launcher HOST:PORT PARENT_ID [NODE_FOLDER]`. The
+folder is given if the node has rules.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -13,27 +17,82 @@ import time
 import traceback
 from collections.abc import Callable
 from functools import partial
+from importlib.metadata import distribution
 from pathlib import Path
 from typing import NoReturn
 
 import numpy as np
 
+from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 from fedlocal.flower.deploy.allow.reply import reply_to
-from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi
+from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, wait_for_messages
 
 _IDLE_SECONDS, _BUSY_SECONDS = 0.5, 0.1
 
 
 def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
-    """Serve the node's tasks one after the other, for as long as the parent process lives."""
+    """Serve the node's tasks under its rules, one at a time, while the parent process lives."""
     api = RuntimeApi(address)
     while os.getppid() == parent:
         if (claim := api.acquire()) is None:
             time.sleep(_IDLE_SECONDS)
-        elif child := os.fork():
+        elif child := _fork():
             _wait(child, parent)
         else:
             _run_and_exit(partial(api.serve, claim, partial(reply_to, node_folder, claim.kind)))
+
+
+def launch_programs(address: str, parent: int) -> None:
+    """Run Flower's program for each task, concurrently since a task may wait for another one."""
+    api, children = RuntimeApi(address), list[int]()
+    client_main = distribution("flwr").entry_points[CLIENT_TASK].load()
+    while os.getppid() == parent:
+        if claim := api.acquire():
+            command = api.build_command(claim)
+            children.append(_fork() or _run_program(command, client_main))
+        time.sleep(_IDLE_SECONDS)
+        children = [child for child in children if not os.waitpid(child, os.WNOHANG)[0]]
+
+
+def _fork() -> int:
+    # Otherwise a garbage collection in the child would visit, and so copy, all inherited objects.
+    gc.freeze()
+    if child := os.fork():
+        gc.unfreeze()
+    else:
+        # Otherwise every task would inherit the same state, and an app would repeat its noise.
+        np.random.seed()
+    return child
+
+
+def _run_program(command: list[str], client_main: Callable[[], None]) -> NoReturn:
+    """Turn the forked process into one of Flower's programs."""
+    # The system libraries of macOS may crash in a forked process.
+    if command[0] != CLIENT_TASK or sys.platform != "linux":
+        os.execvp(command[0], command)
+    inherited = _list_packages()
+    _unload_fedlocal()
+    sys.argv = command
+    try:
+        sys.exit(client_main())
+    except SystemExit:
+        # Python's cleanup doubles the CPU time. Only an app's own code may rely on it.
+        if _list_packages() <= inherited:
+            sys.stdout.flush()
+            os._exit(0)
+        raise
+
+
+def _list_packages() -> set[str]:
+    return {name.partition(".")[0] for name in [*sys.modules]} - sys.stdlib_module_names
+
+
+def _unload_fedlocal() -> None:
+    """Remove fedlocal's modules and import hooks, since an app may contain its own copy."""
+    names = {name for name in sys.modules if name.partition(".")[0] == "fedlocal"}
+    sys.meta_path[:] = [finder for finder in sys.meta_path if finder.__module__ not in names]
+    for name in names:
+        del sys.modules[name]
 
 
 def _wait(child: int, parent: int) -> None:
@@ -47,8 +106,6 @@ def _run_and_exit(task: Callable[[], None]) -> NoReturn:
     """Run a task in the forked process. If it crashes, the node itself replies with an error."""
     try:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        # Otherwise every task would inherit the same state, and an app would repeat its noise.
-        np.random.seed()
         task()
         sys.stdout.flush()
     except BaseException:
@@ -58,4 +115,8 @@ def _run_and_exit(task: Callable[[], None]) -> NoReturn:
 
 
 if __name__ == "__main__":
-    launch_tasks(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))
+    wait_for_messages()
+    if len(sys.argv) > 3:
+        launch_tasks(Path(sys.argv[3]), sys.argv[1], int(sys.argv[2]))
+    else:
+        launch_programs(sys.argv[1], int(sys.argv[2]))

@@ -1,5 +1,6 @@
 """Calls to a SuperNode's undocumented Runtime API (docs/decisions/0012-private-apis.md)."""
 
+import os
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -42,13 +43,18 @@ class RuntimeApi:
             return None
         return Claim(found.task.type, found.token) if found.token else None
 
+    def build_command(self, claim: Claim) -> list[str]:
+        """Return the command of Flower's own program for a task; it ends with this process."""
+        flags = ["--runtime-api-address", self._address, "--parent-pid", str(os.getpid())]
+        return [claim.kind, *flags, "--token", claim.token, "--insecure"]
+
     def serve(self, claim: Claim, reply_to: Callable[[bytes, Message, Context], Message]) -> None:
         """Pull a task's app, message and context into memory, and push the reply and the context.
 
         Call this in a process of the task's own, which gets SIGINT if the node revokes the task.
         """
         token, retry = RuntimeTokenHttpInterceptor(claim.token), make_simple_http_retry_invoker()
-        client = _Waiting.from_server_address(
+        client = RuntimeHttpClient.from_server_address(
             self._address, True, None, [token], retry_invoker=retry
         )
         heartbeat = HeartbeatSender(make_task_heartbeat_fn_http(client))
@@ -61,11 +67,14 @@ class RuntimeApi:
         push_task_output(client, context, "failed" if reply.has_error() else "completed", "")
 
 
-class _Waiting(RuntimeHttpClient):
-    """A client that waits for a task's message, which the node stores after creating the task."""
+def wait_for_messages() -> None:
+    """Make this process wait for a task's message, which a node stores after creating the task."""
+    pull = RuntimeHttpClient.PullMessages
 
-    def PullMessages(self, request: Any) -> Any:
+    def pull_when_stored(self: RuntimeHttpClient, request: Any) -> Any:
         end = time.monotonic() + _MESSAGE_SECONDS
-        while not (found := super().PullMessages(request)).messages_list and time.monotonic() < end:
+        while not (found := pull(self, request)).messages_list and time.monotonic() < end:
             time.sleep(0.1)
         return found
+
+    RuntimeHttpClient.PullMessages = pull_when_stored
