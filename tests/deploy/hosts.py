@@ -46,6 +46,7 @@ class Hosts:
         self.home, self._prefix = home, prefix
         self.services: dict[str, subprocess.Popen] = {}
         self.supervised = set[str]()
+        self.variables: dict[str, dict[str, str]] = {}
         self._others: list[subprocess.Popen] = []
 
     def namespace(self, host: str) -> str:
@@ -92,6 +93,7 @@ class Hosts:
     def command(self, host: str, *words: str, log: str = "") -> subprocess.Popen:
         """Start `fedlocal-deploy` on a host."""
         variables = {k: v for k, v in os.environ.items() if not k.lower().endswith("_proxy")}
+        variables |= self.variables.get(host, {})
         with (self.home / f"{log or host}.log").open("ab") as output:
             process = subprocess.Popen(
                 ["ip", "netns", "exec", self.namespace(host), DEPLOY, *words],

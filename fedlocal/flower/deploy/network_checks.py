@@ -4,16 +4,20 @@ import json
 import socket
 import ssl
 import time
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 from fedlocal.flower.deploy.folders import CA
-from fedlocal.flower.deploy.machine_settings import host_and_port, require_file
+from fedlocal.flower.deploy.machine_settings import address, host_and_port, require_file
 from fedlocal.flower.deploy.proxy import ABOUT, software
 
 # Flower refuses a signature of a node whose clock is 5 s ahead of the SuperLink's, or 305 s behind.
 AHEAD_SECONDS, BEHIND_SECONDS = 4.0, 300.0
+# Flower's programs reach these addresses without an HTTP proxy (`isolation.without_proxy`).
+_DIRECT = ("127.0.0.1", "::1")
+_PROXY_ADVICE = "correct HTTPS_PROXY, or add the SuperLink's host to NO_PROXY"
 
 
 class About(NamedTuple):
@@ -28,7 +32,7 @@ class About(NamedTuple):
 
 
 def ask(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> About:
-    """Query a running SuperLink.
+    """Query a running SuperLink, through the HTTP proxy that a node would use.
 
     Args:
         host: Name or address.
@@ -40,24 +44,38 @@ def ask(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> About:
         OSError: No answer, or ssl.SSLError: a certificate of another authority.
         ValueError: Another program answers.
     """
-    if ca is None:
-        connection = HTTPConnection(host, port, timeout=timeout)
-    else:
-        context = ssl.create_default_context(cafile=str(ca))
-        connection = HTTPSConnection(host, port, timeout=timeout, context=context)
+    # A node uses httpx too, so both read the proxy variables in the same way.
+    import httpx
+
+    url = f"{'https' if ca else 'http'}://{address(host, port)}{ABOUT}"
+    verify = ca is not None and ssl.create_default_context(cafile=str(ca))
     try:
-        connection.request("GET", ABOUT)
-        answer = connection.getresponse()
-        content = json.loads(answer.read(100_000))
+        client = httpx.Client(verify=verify, timeout=timeout, trust_env=host not in _DIRECT)
+    except (ImportError, ValueError, httpx.InvalidURL) as error:
+        # The error may quote the proxy's password.
+        raise OSError(f"a proxy variable has an unsupported URL; {_PROXY_ADVICE}") from error
+    try:
+        with client, client.stream("GET", url) as answer:
+            content = json.loads(next(answer.iter_bytes(100_000), b""))
         return About(dict(content["software"]), float(content["time"]))
-    except ssl.SSLError:
-        raise
-    except (HTTPException, ValueError, KeyError, TypeError) as error:
+    except httpx.ProxyError as error:
+        raise OSError(
+            f"the HTTP proxy answers '{error}' for {address(host, port)}; check that the SuperLink"
+            f" runs and that the proxy allows its port, {_PROXY_ADVICE}"
+        ) from error
+    except (httpx.TimeoutException, httpx.NetworkError) as error:
+        raise _find_os_error(error) from None
+    except (httpx.HTTPError, httpx.InvalidURL, ValueError, KeyError, TypeError) as error:
         raise ValueError(
             f"the program at port {port} of {host} is not a SuperLink that fedlocal-deploy started"
         ) from error
-    finally:
-        connection.close()
+
+
+def _find_os_error(error: BaseException) -> OSError:
+    """Return the socket or TLS error that httpx has wrapped."""
+    if isinstance(error, OSError):
+        return error
+    return _find_os_error(error.__context__) if error.__context__ else OSError(str(error))
 
 
 def port(listen_port: int, ca: Path | None) -> str:
@@ -77,9 +95,12 @@ def port(listen_port: int, ca: Path | None) -> str:
     return f"{listen_port}, where the SuperLink is running"
 
 
-def reachable(superlink: str) -> str:
-    """Check that a program listens at the SuperLink's address."""
+def reachable(superlink: str, is_encrypted: bool = True) -> str:
+    """Check that a program listens at the SuperLink's address, or at that of the HTTP proxy."""
     host, number = host_and_port(superlink)
+    proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
+    if proxy and host not in _DIRECT and not proxy_bypass(superlink):
+        return f"the HTTP proxy {_reach_proxy(proxy)}, for {superlink}"
     try:
         with socket.create_connection((host, number), timeout=5):
             return superlink
@@ -95,6 +116,18 @@ def reachable(superlink: str) -> str:
         raise ValueError(
             f"nothing listens at {superlink} ({error}); is the SuperLink started, on this port?"
         ) from error
+
+
+def _reach_proxy(proxy: str) -> str:
+    """Connect to an HTTP proxy; return its address, without the user name and the password."""
+    try:
+        url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
+        host, number = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
+        with socket.create_connection((host, number), timeout=5):
+            return address(host, number)
+    except (OSError, ValueError) as error:
+        reason = error if isinstance(error, OSError) else "invalid URL"
+        raise ValueError(f"the HTTP proxy cannot be reached ({reason}); {_PROXY_ADVICE}") from error
 
 
 def answer(superlink: str, ca: Path | None) -> About:

@@ -18,11 +18,14 @@ import threading
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
 import uvicorn
+
+from fedlocal.flower.deploy.reconnections import Reconnections
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Scope]]
@@ -34,7 +37,9 @@ _LOOPBACK = "127.0.0.1"
 # A SuperLink refuses nodes until their keys are registered, and after it was killed for a minute.
 # A refused node ends. So for this long the proxy answers "unavailable", and the node retries.
 STARTING_SECONDS = 75.0
-_NODE_REFUSED = (b"/v1/fleet/activate-node", 412)
+_ACTIVATE, _REFUSED = b"/v1/fleet/activate-node", 412
+# A request for activation has a key of some 200 bytes. A longer one is not read into memory.
+_ACTIVATION_BYTES = 4096
 # A node also ends at an internal error of the SuperLink, such as a locked database. So many of them
 # in a row, for one kind of request, are answered with "unavailable".
 MOST_ERRORS = 50
@@ -67,8 +72,9 @@ def main() -> None:
     host, _, port = address.rpartition(":")
     while not _listens(server.port):
         time.sleep(0.05)
+    folder = Path(server.database or "").parent
     uvicorn.run(
-        proxy(forward(client(url, server.ssl_ca_certfile)), is_open=state == "open"),
+        proxy(forward(client(url, server.ssl_ca_certfile), folder), is_open=state == "open"),
         host=host.strip("[]"),
         port=int(port),
         ssl_certfile=server.ssl_certfile,
@@ -82,10 +88,10 @@ def main() -> None:
 
 
 def _flags(given: list[str]) -> argparse.Namespace:
-    """Parse the port and the certificate among the flags of flower-superlink."""
+    """Parse the port, the database and the certificate among the flags of flower-superlink."""
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--port", type=int, required=True)
-    for name in ("--ssl-certfile", "--ssl-keyfile", "--ssl-ca-certfile"):
+    for name in ("--database", "--ssl-certfile", "--ssl-keyfile", "--ssl-ca-certfile"):
         parser.add_argument(name)
     return parser.parse_known_args(given)[0]
 
@@ -116,27 +122,40 @@ def client(server: str, ca: str | None) -> httpx.AsyncClient:
     )
 
 
-def forward(server: httpx.AsyncClient) -> App:
+def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
     """Return an app that answers HTTP requests as the server does, and refuses anything else."""
     started, errors = time.monotonic(), Counter[bytes]()
+    reconnections = Reconnections(superlink_folder)
+
+    async def activate(request: httpx.Request) -> httpx.Response:
+        body, now = await request.aread(), time.monotonic()
+        is_starting = now - started < STARTING_SECONDS
+        if not is_starting and reconnections.must_wait(body, now):
+            return httpx.Response(503, stream=httpx.ByteStream(b""))
+        response = await server.send(request, stream=True)
+        if (is_refused := response.status_code == _REFUSED) or response.is_success:
+            reconnections.record_answer(body, is_refused, now)
+        if is_refused and (is_starting or reconnections.must_wait(body, now)):
+            response.status_code = 503
+        return response
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await send({"type": "websocket.close", "code": 1008})
             return
+        path, request = scope["raw_path"], _request(server, scope, receive)
         try:
-            response = await server.send(_request(server, scope, receive), stream=True)
+            answer = activate if _is_activation(scope) else partial(server.send, stream=True)
+            response = await answer(request)
         except httpx.TransportError:
             await send({"type": "http.response.start", "status": 503, "headers": []})
             await send({"type": "http.response.body"})
             return
-        path, starting = scope["raw_path"], time.monotonic() - started < STARTING_SECONDS
         if response.status_code == 500 and path.startswith(b"/v1/fleet/"):
             errors[path] += 1
         else:
             del errors[path]
-        is_early = starting and (path, response.status_code) == _NODE_REFUSED
-        if is_early or 0 < errors[path] <= MOST_ERRORS:
+        if 0 < errors[path] <= MOST_ERRORS:
             response.status_code = 503
         try:
             answering = asyncio.create_task(_answer(response, send))
@@ -150,6 +169,12 @@ def forward(server: httpx.AsyncClient) -> App:
             await response.aclose()
 
     return app
+
+
+def _is_activation(scope: Scope) -> bool:
+    headers = dict(scope["headers"])
+    is_short = int(headers.get(b"content-length", 0)) <= _ACTIVATION_BYTES
+    return scope["raw_path"] == _ACTIVATE and is_short and b"transfer-encoding" not in headers
 
 
 def _request(server: httpx.AsyncClient, scope: Scope, receive: Receive) -> httpx.Request:

@@ -1,0 +1,49 @@
+"""Decide whether a node that the SuperLink refuses should try again.
+
+Flower counts a killed node as connected for up to a minute. Meanwhile it refuses the restarted node
+with the same error as an unknown key, and a refused node exits. An admitted node is therefore told
+to retry until its old connection has expired for some seconds. If it came back sooner, a run might
+not notice its absence, and would keep waiting for the reply of the killed node.
+"""
+
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+
+from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.folders import public_keys
+
+# A key that is still refused after this time is in use by another running node.
+_WAIT_SECONDS = 65.0
+# A node retries within 20 s, so a refusal after this time concerns a new start.
+_FORGET_SECONDS = _WAIT_SECONDS + 30.0
+
+
+class Reconnections:
+    """The admitted nodes that wait for their previous connection to expire."""
+
+    def __init__(self, superlink: Path) -> None:
+        """Take the admitted keys from the SuperLink's folder, where they may change at any time."""
+        self._superlink = superlink
+        self._first_refusals: dict[bytes, float] = {}
+
+    def must_wait(self, request: bytes, now: float) -> bool:
+        """Return whether a request for activation, which contains a node's key, comes too early."""
+        refusals = self._first_refusals.items()
+        return any(key in request and now - first < _WAIT_SECONDS for key, first in refusals)
+
+    def record_answer(self, request: bytes, is_refused: bool, now: float) -> None:
+        """Record the SuperLink's answer to a request for activation."""
+        if (key := self._find_admitted_key(request)) is None:
+            return
+        if not is_refused:
+            self._first_refusals.pop(key, None)
+        elif now - self._first_refusals.get(key, -inf) > _FORGET_SECONDS:
+            self._first_refusals[key] = now
+
+    def _find_admitted_key(self, request: bytes) -> bytes | None:
+        for file in public_keys(self._superlink):
+            with suppress(OSError, ValueError):
+                if (key := ssh_as_pem(file.read_bytes())) in request:
+                    return key
+        return None
