@@ -33,10 +33,9 @@ from fedlocal.utils.systems import is_windows
 _STARTING_SECONDS = 30.0
 _NEED_LINUX = ("demo", "superlink", "supernode", "run")
 _ENDED = (
-    "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason. If"
-    " all checks pass, wait: after a node or its SuperLink was killed, the node can reconnect"
-    " after one minute. If a node still gets code 2004 then, its key was revoked or never admitted;"
-    " ask the coordinator."
+    "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason."
+    " Code 2004 means that the node's key was revoked or never admitted, or that another running"
+    " node uses it; ask the coordinator."
 )
 
 

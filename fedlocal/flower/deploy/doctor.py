@@ -167,7 +167,7 @@ def _node_settings(settings: NodeSettings) -> list[Check]:
 
 def _connection(superlink: str, ca: Path | None) -> list[Check]:
     """Check the SuperLink over the network; each check needs the previous check to pass."""
-    reached = _check("reach", lambda: network_checks.reachable(superlink))
+    reached = _check("reach", lambda: network_checks.reachable(superlink, ca is not None))
     if not reached.ok:
         return [reached]
     try:

@@ -11,7 +11,7 @@ from safetensors import safe_open
 
 from fedlocal.utils.reading import parsing
 
-KEYS = ("fedlocal.epsilon", "fedlocal.delta")
+KEYS = ("fedlocal_epsilon", "fedlocal_delta")
 # Key in the privacy report of the best round, whose choice depends on the later rounds too.
 EPSILON_OF_RUN = "epsilon_of_run"
 
