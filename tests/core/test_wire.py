@@ -1,6 +1,7 @@
 """Messages as bytes: what is packed comes back to the bit, and takes the bytes it is said to."""
 
 import struct
+import tracemalloc
 
 import numpy as np
 import pytest
@@ -253,3 +254,22 @@ def test_integers_that_no_sender_writes_are_refused(compressor, place, beyond):
     data = pack(HEADER, message, layout, torch.float32)
     with pytest.raises(ValueError, match=f"integers below {beyond} were expected, got {beyond}"):
         unpack(data, layout, torch.float32)
+
+
+def test_packing_and_unpacking_each_copy_the_values_once() -> None:
+    tree, layout = (torch.ones(10), torch.ones(10**6)), (Field(10), Field(10**6))
+    tracemalloc.start()
+    try:
+        data = pack(Header(0, 0), tree, layout, torch.float32)
+        assert tracemalloc.get_traced_memory()[1] < 1.1 * len(data)
+        unpack(data, layout, torch.float32)
+        assert tracemalloc.get_traced_memory()[1] < 2.1 * len(data)
+    finally:
+        tracemalloc.stop()
+
+
+def test_strided_and_empty_fields_are_packed_by_value() -> None:
+    tree = torch.arange(6.0)[::2], torch.ones(()).expand(2), torch.ones(0)
+    layout = Field(3), Field(2), Field(0)
+    _, read = unpack(pack(Header(0, 0), tree, layout, torch.float32), layout, torch.float32)
+    assert [part.tolist() for part in read] == [[0, 2, 4], [1, 1], []]

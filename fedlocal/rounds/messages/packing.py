@@ -79,9 +79,9 @@ def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
         layout: A `Field` per tensor.
         dtype: Dtype of the floating-point fields.
     """
-    body = b"".join(_packed(tree, layout, dtype))
+    fields = list(_packed(tree, layout, dtype))
     head = HEADER.pack(MAGIC, VERSION, DTYPES[dtype][0], *header)
-    return head + _checksum(head, body) + body
+    return b"".join([head, _checksum(head, fields), *fields])
 
 
 def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]:
@@ -97,12 +97,13 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
         wanted = str(longest) if shortest == longest else f"{shortest} to {longest}"
         raise ValueError(f"a message of {wanted} bytes was expected, got {len(data)}")
     magic, version, code, *rest = HEADER.unpack_from(data)
-    head, checksum, body = data[: HEADER.size], data[HEADER.size : OVERHEAD], data[OVERHEAD:]
+    head, checksum = data[: HEADER.size], data[HEADER.size : OVERHEAD]
+    body = memoryview(data)[OVERHEAD:]  # slices of bytes are copies
     if (magic, version) != (MAGIC, VERSION):
         raise ValueError(f"not a version {VERSION} message: it begins with {data[:3]!r}")
     if code != DTYPES[dtype][0]:
         raise ValueError(f"the message's dtype code is {code}, {DTYPES[dtype][0]} ({dtype}) wanted")
-    if checksum != _checksum(head, body):
+    if checksum != _checksum(head, [body]):
         raise ValueError("the message's checksum is wrong: it was damaged in transit")
     tree, beyond = _unpacked(body, layout, dtype)
     if beyond:
@@ -110,8 +111,11 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
     return Header(*rest), tree
 
 
-def _checksum(head: bytes, body: bytes) -> bytes:
-    return CHECKSUM.pack(zlib.crc32(body, zlib.crc32(head)))
+def _checksum(head: bytes, body: list[memoryview]) -> bytes:
+    checksum = zlib.crc32(head)
+    for part in body:
+        checksum = zlib.crc32(part, checksum)
+    return CHECKSUM.pack(checksum)
 
 
 def _body_bytes(layout: Tree, dtype: torch.dtype) -> int:
@@ -132,7 +136,7 @@ def _omitted_bytes(messages: Tree, layout: Tree, dtype: torch.dtype) -> NDArray[
     return np.where(set_, inside, _body_bytes(layout.body, dtype))
 
 
-def _packed(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[bytes]:
+def _packed(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryview]:
     if isinstance(layout, Field):
         yield _pack_field(tree, layout, dtype)
     elif isinstance(layout, OptionalField) and not tree.flag.any():
@@ -142,7 +146,7 @@ def _packed(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[bytes]:
             yield from _packed(part, wanted, dtype)
 
 
-def _unpacked(body: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Tree, bytes]:
+def _unpacked(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tree, memoryview]:
     """Return the tree at the beginning of the body, and the rest of the body."""
     if isinstance(layout, Field):
         size = _field_bytes(layout, dtype)
@@ -162,7 +166,7 @@ def _unpacked(body: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Tree, byte
 
 
 def _nothing(layout: Tree, dtype: torch.dtype) -> Tree:
-    return _unpacked(bytes(_body_bytes(layout, dtype)), layout, dtype)[0]
+    return _unpacked(memoryview(bytes(_body_bytes(layout, dtype))), layout, dtype)[0]
 
 
 def _field_bytes(field: Field, dtype: torch.dtype) -> int:
@@ -170,20 +174,21 @@ def _field_bytes(field: Field, dtype: torch.dtype) -> int:
     return ceil(field.length * bits / 8)
 
 
-def _pack_field(tensor: Tensor, field: Field, dtype: torch.dtype) -> bytes:
+def _pack_field(tensor: Tensor, field: Field, dtype: torch.dtype) -> memoryview:
+    """Return the bytes of a field, which may share the tensor's memory."""
     values = tensor.detach().cpu().reshape(-1).numpy()
     if values.size != field.length:
         raise ValueError(f"a field of {field.length} values was declared, got {values.size}")
     if field.bits == 0:
-        return values.astype(DTYPES[dtype][1]).tobytes()
-    return pack_bits(values, field.bits).tobytes()
+        return np.ascontiguousarray(values, DTYPES[dtype][1]).data
+    return pack_bits(values, field.bits).data
 
 
-def _unpack_field(data: bytes, field: Field, dtype: torch.dtype) -> Tensor:
+def _unpack_field(data: memoryview, field: Field, dtype: torch.dtype) -> Tensor:
     if field.bits == 0:
         # A copy: frombuffer gives read-only memory, which torch warns about.
         return torch.from_numpy(np.frombuffer(data, DTYPES[dtype][1]).copy())
-    values = unpack_bits(data, field.bits, field.length)
+    values = unpack_bits(bytes(data), field.bits, field.length)
     if field.limit and values.max(initial=0) >= field.limit:
         raise ValueError(f"integers below {field.limit} were expected, got {values.max()}")
     return torch.from_numpy(values)
