@@ -44,7 +44,11 @@ from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.objective.network.evaluation_state import check_mode_switch, isolate_evaluations
+from fedlocal.objective.network.evaluation_state import (
+    alias_to_vector,
+    check_mode_switch,
+    isolate_evaluations,
+)
 from fedlocal.objective.network.frozen import compute_checksums, unshare_frozen
 from fedlocal.objective.network.model import (
     as_dtype,
@@ -148,14 +152,14 @@ def objective_of(
         placed = loss_of_masks(model, *examples(few))
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
-    first = DryRun(deep_copy(model).eval(), criterion, *examples(few))
+    first = DryRun(model, criterion, *examples(few))
     with torch.no_grad():
-        check_all_targets(criterion, first, y)
+        check_all_targets(criterion, replace(first, model=deep_copy(model).eval()), y)
     traits, still = inspect_training(model, criterion, clients, batch_size, tried, options.buffers)
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, checksums)
     check_real_buffers(traits.changed, model)
-    check_keywords(replace(first, model=model), options)
+    check_keywords(first, options)
     # Random outputs count as depending on the batch.
     rowwise = not traits.random[1] and is_rowwise(
         deep_copy(model).eval(), limit_probe(probe_inputs(clients, examples), model)
@@ -197,6 +201,7 @@ def objective_of(
         layout.buffers.flat(named, like) if traits.changed else (),
     )
     initial = shared.flat(named, like)
+    alias_to_vector(model, shared, initial)
     rows = torch.from_numpy(few).to(x.device)
     inputs, _ = trim_examples(objective.trimming, x[rows], y[rows])
     objective = isolate_evaluations(objective, initial, own, inputs)

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import KEY, NOT_IN_PLACE, deep_copy
 from fedlocal.objective.gradients import Batch, LocalParts
+from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.vectors.trees import Tree, assign
@@ -38,25 +39,30 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     key = torch.tensor(KEY, device=x.device) if objective.random[0] else ()
     for move in PERTURBATIONS:
         generator = torch.Generator().manual_seed(KEY)
-        at = x + move * torch.randn(x.shape, generator=generator).to(x)
+        at = torch.randn(x.shape, generator=generator).to(x).mul_(move).add_(x)
         personal = other_parts.personal
         if personal != ():
             personal = personal + move * torch.randn(personal.shape, generator=generator).to(x)
         parts = LocalParts(personal, other_parts.buffers)
         with _explain_in_place_error():
             ours = objective.gradient(at, parts, Batch(rows, key=key))
-        theirs = _compute_reference_gradients(objective, at, parts, rows, key)
+        model = _copy_with_values(objective, at, parts)
+        # This check has the peak memory of a site.
+        del at
+        theirs = _compute_reference_gradients(objective, model, rows, key)
+        del model
         found = objective.layout.shared.named(ours.shared)
         if personal != ():
             found |= objective.layout.personal.named(ours.personal)
-        if all(bool(torch.isfinite(grad).all()) for grad in (*theirs.values(), *found.values())):
+        grads = *theirs.values(), *found.values()
+        if all(block.isfinite().all() for grad in grads for block in split_into_blocks(grad)):
             break
     else:
         return
     theirs = {name: grad for name, grad in theirs.items() if grad.numel()}
     scale = max((float(grad.abs().max()) for grad in theirs.values()), default=0.0)
     for name, grad in theirs.items():
-        if float((found[name] - grad).abs().max()) > torch.finfo(x.dtype).eps ** 0.5 * scale:
+        if float((found[name] - grad).abs_().max()) > torch.finfo(x.dtype).eps ** 0.5 * scale:
             raise ValueError(
                 f"the gradient for {name} is not the one that backward() gives: forward reads this"
                 " parameter without going through its module's attribute, for example by a Python"
@@ -75,16 +81,22 @@ def _explain_in_place_error() -> Iterator[None]:
         raise ValueError(f"forward writes to a parameter{NOT_IN_PLACE}") from error
 
 
-def _compute_reference_gradients(
-    objective: Objective, x: Tensor, parts: LocalParts, rows: Tensor, key: Tree
-) -> dict[str, Tensor]:
-    """Compute the gradient of each trained parameter by `backward()`."""
-    model: nn.Module = deep_copy(objective.model)
+def _copy_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
+    """Return a copy of the model with these shared parameters [P] and other parts."""
+    model = deep_copy(objective.model)
     layout = objective.layout
     assign(model, x, layout.shared)
     for spec, part in ((layout.personal, parts.personal), (layout.buffers, parts.buffers)):
         if part != ():
             assign(model, part, spec)
+    return model
+
+
+def _compute_reference_gradients(
+    objective: Objective, model: nn.Module, rows: Tensor, key: Tree
+) -> dict[str, Tensor]:
+    """Compute the gradient of each trained parameter of a copied model by `backward()`."""
+    layout = objective.layout
     inputs, targets = objective.examples(Batch(rows))
     with torch.enable_grad(), objective.drawn_from(key, inputs):
         objective.loss(model(inputs), targets).backward()

@@ -114,11 +114,11 @@ def _detect_traits(
         seed_generators(torch.tensor(KEY, device=inputs.device)),
         DrawingOperations(inputs.device) as later,
     ):
-        gradients = trained.gradients(first.loss)
-    _check_dense(gradients)
+        _check_dense(trained.gradients(first.loss))
     check_pairing(loss, first.output.detach(), targets)
     changed = _find_changed_buffers(trained.model, before)
     _check_repeatable(trained, before)
+    del before  # as large as the model
     evaluated = DryRun(deep_copy(model).eval(), loss, inputs, targets)
     second = evaluated.trial()
     with (

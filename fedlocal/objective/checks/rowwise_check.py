@@ -32,7 +32,7 @@ def is_rowwise(model: nn.Module, inputs: Tensor) -> bool:
     generator = torch.Generator().manual_seed(KEY)
     for p in model.parameters():
         if p.requires_grad:
-            p += 0.1 * torch.randn(p.shape, generator=generator).to(p)
+            p += torch.randn(p.shape, generator=generator).to(p).mul_(0.1)
     few = inputs[:SMALL_BATCH]
     widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
     try:

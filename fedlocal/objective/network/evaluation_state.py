@@ -19,7 +19,7 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.frozen import WriteBarrier, find_frozen, share_frozen
 from fedlocal.objective.objective import Objective
 from fedlocal.utils.torch_private import has_forward_hook
-from fedlocal.vectors.trees import Tree, leaves, tree_map
+from fedlocal.vectors.trees import ParamSpec, Tree, leaves, tree_map
 
 # Largest change of a parameter or buffer in the check.
 _PERTURBATION = 0.02
@@ -88,6 +88,18 @@ def training_mode(model: nn.Module) -> Iterator[None]:
     model.train(was_training)
     for layer, training in modes:
         layer.training = training
+
+
+def alias_to_vector(model: nn.Module, spec: ParamSpec, x: Tensor) -> None:
+    """Make a model's parameters views of the vector [P] of their values, which saves a copy."""
+    # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
+    if not x.is_cpu or _overrides_train(model):
+        return
+    parameters = dict(model.named_parameters())
+    for name, view in spec.named(x).items():
+        one = parameters[name]
+        if type(one) is nn.Parameter and (one.dtype, one.stride()) == (view.dtype, view.stride()):
+            one.data = view
 
 
 def _overrides_train(model: nn.Module) -> bool:
