@@ -13,6 +13,7 @@ from fedlocal.objective.steps.trimming import with_fixed_length
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.component_watch import WatchedClient, needs_watch
 from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE, Runner, RunSize
+from fedlocal.utils.huge_pages import are_huge_pages_requested
 from fedlocal.utils.memory import LARGEST_BLOCK, free_memory, keep_freed, keep_large_blocks
 from fedlocal.vectors.trees import leaves
 
@@ -23,7 +24,8 @@ if TYPE_CHECKING:
 def build_runner(sim: "Simulation") -> Runner:
     """Return the runner of the run's cohorts, and tune the allocator for their tensors."""
     keep_freed()
-    if sim.start.is_cpu and sim.start.nbytes > LARGEST_BLOCK:
+    # Kept blocks fragment the heap, and save little time where fresh pages are huge.
+    if sim.start.is_cpu and sim.start.nbytes > LARGEST_BLOCK and not are_huge_pages_requested():
         _keep_large_blocks(sim)
     objective = _select_client_objective(sim)
     # A trace would merge repeated computations, and so keep their results in memory.

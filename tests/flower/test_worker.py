@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -31,7 +32,7 @@ from fedlocal.flower.client.worker import (
 pytestmark = pytest.mark.skipif(not PROC.is_dir(), reason="without /proc there are no workers")
 
 ENTRIES = """
-import os, signal
+import gc, os, signal
 from functools import lru_cache
 
 @lru_cache
@@ -48,6 +49,11 @@ def fail_oddly():
 
 def unpicklable():
     return lambda: None
+
+def leave_cycle(data, generation):
+    cycle = [data]
+    cycle.append(cycle)
+    gc.collect(generation)
 
 def die():
     os.kill(os.getpid(), signal.SIGKILL)
@@ -137,6 +143,53 @@ def test_worker_keeps_what_it_has_loaded(run):
     assert run("worker_entries:loaded") == first
     assert run("os:getpid") == run("os:getpid") != os.getpid()
     assert run("operator:add", [1], [2.5]) == [1, 2.5]
+
+
+def test_large_bytes_are_held_once_on_each_side(run):
+    data = os.urandom(1 << 23)
+    run("tracemalloc:start")
+    tracemalloc.start()
+    try:
+        assert run("builtins:list", [data]) == [data]
+        assert tracemalloc.get_traced_memory()[1] < 1.2 * len(data)
+    finally:
+        tracemalloc.stop()
+    assert run("tracemalloc:get_traced_memory")[1] < 1.2 * len(data)
+
+
+@pytest.mark.parametrize("generation", [0, 1, 2])
+def test_request_in_a_reference_cycle_is_freed_after_its_call(run, generation):
+    run("tracemalloc:start")
+    run("worker_entries:leave_cycle", bytes(1 << 23), generation)
+    assert run("tracemalloc:get_traced_memory")[0] < 1 << 20
+
+
+def test_error_at_the_start_of_a_long_request_comes_back(run):
+    class Unreadable:
+        def __reduce__(self):
+            return int, ("no number",)
+
+    with pytest.raises(ValueError, match="no number"):
+        run("builtins:len", [Unreadable(), bytes(1 << 23)])
+
+
+def test_worker_with_another_protocol_is_replaced(run, monkeypatch):
+    pid = run("os:getpid")
+    monkeypatch.setattr("fedlocal.flower.client.worker._PROTOCOL", 0)
+    assert run("os:getpid") != pid
+
+
+@pytest.mark.parametrize(
+    ("given", "added"),
+    [
+        ("", "glibc.malloc.hugetlb=1"),
+        ("glibc.malloc.arena_max=2", ":glibc.malloc.hugetlb=1"),
+        ("glibc.malloc.hugetlb=0", ""),
+    ],
+)
+def test_worker_uses_huge_pages_unless_the_user_has_chosen(run, monkeypatch, given, added):
+    monkeypatch.setenv("GLIBC_TUNABLES", given)
+    assert run("os:getenv", "GLIBC_TUNABLES") == given + added
 
 
 def test_worker_files_are_for_their_user_alone(node, run):

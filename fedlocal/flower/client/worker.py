@@ -3,13 +3,14 @@
 Flower starts a new ClientApp process for every message, which would import torch, set up CUDA and
 load its data again. `call` runs a function in a worker that has done so before. The worker is only
 a cache: all of its content can be recomputed, and it may end between two calls. Linux's /proc tells
-which node it belongs to, and whether that is alive. Only the standard library is imported here,
+which node it belongs to, and whether that is alive. No third-party library is imported here,
 since every message pays for it.
 """
 
 import json
 import os
 import pickle
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,7 +21,10 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from pkgutil import resolve_name
 from secrets import token_bytes
+from types import SimpleNamespace
 from typing import Any, NamedTuple
+
+from fedlocal.utils.huge_pages import request_huge_pages
 
 SOCKET, KEY, LOG = "socket", "key", "log"
 LONGEST = 103  # bytes that every system takes as the address of a socket in the file system
@@ -28,6 +32,8 @@ GONE = (FileNotFoundError, ConnectionError, EOFError)
 PROC = Path("/proc")
 # Programs that a worker belongs to, the first one found in this order.
 PROGRAMS = ("flower-supernode", "flower-superexec")
+# Version of what follows the ticket on a connection.
+_PROTOCOL = 2
 
 
 class Process(NamedTuple):
@@ -109,7 +115,7 @@ class Worker:
     @property
     def ticket(self) -> bytes:
         """Digest of the start parameters, equal for callers that may share a worker."""
-        return json.dumps([self.node, self.path, self.idle_seconds]).encode()
+        return json.dumps([self.node, self.path, self.idle_seconds, _PROTOCOL]).encode()
 
 
 def call(
@@ -144,13 +150,41 @@ def call(
         return resolve_name(entry)(*args)
     path = tuple(os.path.abspath(place) for place in sys.path)
     worker = Worker(node or node_process(), path, idle_seconds)
-    request = pickle.dumps((entry, args))
+    request = pickle_in_parts((entry, args))
     with _locked(_private(folder)):
         with _connected(folder, worker) or _started(folder, worker) as connection:
-            returned, value = pickle.loads(_answer(connection, request, folder))
+            returned, value = _answer(connection, request, folder)
     if not returned:
         raise value
     return value
+
+
+def pickle_in_parts(value: object) -> list[bytes]:
+    """Return the consecutive parts of a value's pickle; large `bytes` are parts, without a copy."""
+    parts: list[bytes] = []
+    sink: Any = SimpleNamespace(write=parts.append)
+    pickle.dump(value, sink, protocol=4)
+    return parts
+
+
+def send_pickle(connection: Connection, parts: list[bytes]) -> None:
+    """Send the parts of a pickle, and end this direction of the connection."""
+    with socket.socket(fileno=os.dup(connection.fileno())) as channel:
+        # The process may have a default timeout.
+        channel.setblocking(True)
+        for part in parts:
+            channel.sendall(part)
+        channel.shutdown(socket.SHUT_WR)
+
+
+def receive_pickle(connection: Connection) -> Any:
+    """Return the value of `send_pickle`; large `bytes` are read directly into their memory."""
+    with open(connection.fileno(), "rb", closefd=False) as file:
+        try:
+            return pickle.load(file)
+        finally:
+            # The sender reads the report of an error only after it has sent everything.
+            file.read()
 
 
 @contextmanager
@@ -225,6 +259,7 @@ def _started(folder: Path, worker: Worker) -> Connection:
 def _launch(folder: Path, worker: Worker) -> None:
     """Start the process and wait until it listens or has ended."""
     module = "fedlocal.flower.client.worker_process"
+    env = os.environ | request_huge_pages() | {"PYTHONPATH": os.pathsep.join(worker.path)}
     ready, tell = os.pipe()
     with open(ready, "rb") as answer:
         try:
@@ -232,7 +267,7 @@ def _launch(folder: Path, worker: Worker) -> None:
                 # The worker leaves this session and forks, so this process ends at once.
                 subprocess.run(
                     [sys.executable, "-P", "-m", module, str(folder), worker.ticket, str(tell)],
-                    env=os.environ | {"PYTHONPATH": os.pathsep.join(worker.path)},
+                    env=env,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -245,11 +280,11 @@ def _launch(folder: Path, worker: Worker) -> None:
         answer.read(1)
 
 
-def _answer(connection: Connection, request: bytes, folder: Path) -> bytes:
+def _answer(connection: Connection, request: list[bytes], folder: Path) -> tuple[bool, Any]:
     try:
-        connection.send_bytes(request)
-        return connection.recv_bytes()
-    except GONE as error:
+        send_pickle(connection, request)
+        return receive_pickle(connection)
+    except (*GONE, pickle.UnpicklingError) as error:
         raise WorkerError(
             "the worker ended in the middle of a call, perhaps killed for lack of memory; its"
             f" last output is in {folder / LOG}, and the next call starts a new worker"

@@ -1,21 +1,32 @@
 """The worker process: `python -m fedlocal.flower.client.worker_process FOLDER TICKET READY`."""
 
 import faulthandler
+import gc
 import json
 import os
 import pickle
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 from multiprocessing import AuthenticationError
-from multiprocessing.connection import Listener
+from multiprocessing.connection import Connection, Listener
 from pathlib import Path
 from pkgutil import resolve_name
 from threading import Event, Thread
 from time import monotonic
 from traceback import format_exc
 
-from fedlocal.flower.client.worker import GONE, KEY, SOCKET, Process, alive
+from fedlocal.flower.client.worker import (
+    GONE,
+    KEY,
+    SOCKET,
+    Process,
+    alive,
+    pickle_in_parts,
+    receive_pickle,
+    send_pickle,
+)
 
 WATCH_SECONDS = 0.5
 
@@ -46,18 +57,30 @@ def _serve_next(listener: Listener, folder: Path, ticket: bytes) -> bool:
             (folder / KEY).unlink(missing_ok=True)
             return False
         connection.send_bytes(b"yes")
-        connection.send_bytes(_result(connection.recv_bytes()))
+        with _collect_cycles():
+            send_pickle(connection, _run_request(connection))
     return True
 
 
-def _result(request: bytes) -> bytes:
+@contextmanager
+def _collect_cycles() -> Iterator[None]:
+    """Free the reference cycles that the block leaves; those of Flower's records hold models."""
+    before = gc.get_stats()[1:]
+    try:
+        yield
+    finally:
+        # A full collection takes 0.15 s, and is needed only if objects became old in the block.
+        gc.collect(1 if gc.get_stats()[1:] == before else 2)
+
+
+def _run_request(connection: Connection) -> list[bytes]:
     """Return (True, value) or (False, exception), pickled."""
     try:
-        entry, args = pickle.loads(request)
-        return pickle.dumps((True, resolve_name(entry)(*args)))
+        entry, args = receive_pickle(connection)
+        return pickle_in_parts((True, resolve_name(entry)(*args)))
     except Exception as error:
         note = f"in the worker:\n{format_exc()}"
-        return pickle.dumps((False, _portable(error, note)))
+        return pickle_in_parts((False, _portable(error, note)))
 
 
 def _portable(error: Exception, note: str) -> Exception:
@@ -74,7 +97,7 @@ def _portable(error: Exception, note: str) -> Exception:
 
 def _watch(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
     """End the process, also during a call, when its node has ended or it has been idle."""
-    node, _, idle_seconds = json.loads(ticket)
+    node, _, idle_seconds, *_ = json.loads(ticket)
     since = monotonic()
     while alive(Process(*node)):
         if served.wait(WATCH_SECONDS):

@@ -1,0 +1,17 @@
+"""Let glibc use transparent huge pages, which make fresh memory several times cheaper."""
+
+import os
+
+# glibc reads this variable when a process starts; versions before 2.35 ignore the setting.
+_VARIABLE, _SETTING = "GLIBC_TUNABLES", "glibc.malloc.hugetlb"
+
+
+def request_huge_pages() -> dict[str, str]:
+    """Return the environment variable for a new process; the user's own setting is kept."""
+    given = os.environ.get(_VARIABLE, "")
+    return {_VARIABLE: given if _SETTING in given else f"{given}:{_SETTING}=1".lstrip(":")}
+
+
+def are_huge_pages_requested() -> bool:
+    """Return whether this process was started with the setting of `request_huge_pages`."""
+    return f"{_SETTING}=1" in os.environ.get(_VARIABLE, "")
