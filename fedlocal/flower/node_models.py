@@ -15,7 +15,7 @@ from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
 from fedlocal.rounds.messages.payload import pack_model, unpack_model
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
-from fedlocal.runs.results.own_models import fill_model, own_models
+from fedlocal.runs.results.own_models import fill_model_in_place, own_models
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
@@ -136,9 +136,10 @@ def _models(
     if (companion := sim.strategy.companion) is not None:
         end = plan.round_index, plan.first_step
         rows, parts = own_models(companion, sim, plan.members, members.states, rows, parts, end)
-    model = copy_initial_model(sim)
+    del members  # with the unpacked broadcast
     for index, row in enumerate(rows):
-        yield fill_model(model, sim.objective.layout, row, take(parts, index)), row
+        model = copy_initial_model(sim)
+        yield fill_model_in_place(model, sim.objective.layout, row, take(parts, index)), row
 
 
 def _folder(models: Path, name: str, run: str) -> Path:

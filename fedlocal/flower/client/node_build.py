@@ -163,6 +163,9 @@ def _node(
     check_value(NOISE, 0 if private is None else private.noise, limits)
     if limits.least_rows:
         check_scored_rows(sim, clients, limits.least_rows)
+    if isinstance(node, Node):
+        # The trial behind the formats takes several models; the handshake itself holds none.
+        _ = node.sim.messages
     return node, digest_shared_run(sim), job.deterministic
 
 

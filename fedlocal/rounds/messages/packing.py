@@ -29,6 +29,8 @@ DTYPES = {
 HEADER = struct.Struct("<2sBBIIIId")
 CHECKSUM = struct.Struct("<I")
 OVERHEAD = HEADER.size + CHECKSUM.size
+# Bytes to which torch aligns new tensors; the rounding of a product may depend on the alignment.
+ALIGNMENT = 64
 
 
 class Header(NamedTuple):
@@ -187,8 +189,16 @@ def _pack_field(tensor: Tensor, field: Field, dtype: torch.dtype) -> memoryview:
 def _unpack_field(data: memoryview, field: Field, dtype: torch.dtype) -> Tensor:
     if field.bits == 0:
         # A copy: frombuffer gives read-only memory, which torch warns about.
-        return torch.from_numpy(np.frombuffer(data, DTYPES[dtype][1]).copy())
+        return torch.from_numpy(_copy_aligned(data).view(DTYPES[dtype][1]))
     values = unpack_bits(bytes(data), field.bits, field.length)
     if field.limit and values.max(initial=0) >= field.limit:
         raise ValueError(f"integers below {field.limit} were expected, got {values.max()}")
     return torch.from_numpy(values)
+
+
+def _copy_aligned(data: memoryview) -> NDArray[np.uint8]:
+    # NumPy allocates large arrays in huge pages, which are cheaper than torch's.
+    padded = np.empty(len(data) + ALIGNMENT, np.uint8)
+    copy = padded[-padded.ctypes.data % ALIGNMENT :][: len(data)]
+    copy[:] = np.frombuffer(data, np.uint8)
+    return copy
