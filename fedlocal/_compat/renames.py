@@ -390,6 +390,7 @@ NAMES = {
     "fedlocal.tracking.csv.CsvTracker": "fedlocal.runs.callbacks.MetricsFile",
     "fedlocal.tracking.guarded.Guarded": "fedlocal.tracking.TrackerGroup",
     "fedlocal.trees.each_row": "fedlocal.vectors.trees.map_rows",
+    "fedlocal.utils.memory.use_one_heap": "fedlocal.utils.memory.keep_one_heap",
     "partitions.apportion.dirichlet_shares": "partitions._apportion.draw_dirichlet_shares",
     "partitions.apportion.evenly": "partitions._apportion.split_evenly",
     "partitions.apportion.level_off": "partitions._apportion.level_down",

@@ -5,6 +5,7 @@ from flwr.clientapp import ClientApp
 
 from fedlocal.flower.client.node_request import node_request, own_site, worker_folder
 from fedlocal.flower.client.worker import call, log_shown
+from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.limits.settings import read_limits
 from fedlocal.flower.refusals import BROKEN, Refused, with_sender, write_refusal
 
@@ -34,6 +35,7 @@ def evaluate(message: Message, context: Context) -> Message:
 
 def _reply(kind: str, message: Message, context: Context) -> Message:
     site, folder = own_site(context), worker_folder(context)
+    is_inline = restore_payloads(message.content)
     try:
         asked = node_request(kind, message, context)
     except Refused as error:
@@ -42,4 +44,6 @@ def _reply(kind: str, message: Message, context: Context) -> Message:
     with log_shown(folder):
         content, kept = call(folder, ANSWER, asked, site, read_limits(context.node_config))
     context.state = RecordDict(dict(kept))
+    if is_inline:
+        inline_payloads(content)
     return Message(content, reply_to=message)

@@ -6,33 +6,47 @@ by the number of objects and not by their size, so dozens of models pile up betw
 
 import gc
 from threading import Thread
-from time import sleep, thread_time
+from time import monotonic, process_time, sleep, thread_time
 
 import psutil
 
-from fedlocal.utils.memory import return_freed, use_one_heap
+from fedlocal.utils.memory import keep_one_heap, return_freed
 
 # Growth of the process that causes a collection.
 GROWTH_BYTES = 1 << 20
 # Largest fraction of the time that collections may take.
 TIME_SHARE = 0.03
+# Seconds between two releases of free memory, in a process that reuses it.
+_REUSE_SECONDS = 60.0
 
 
-def keep_freeing_messages() -> None:
-    """Collect garbage whenever this process has grown, for as long as it lives."""
-    use_one_heap()
-    Thread(target=_collect_when_grown, daemon=True).start()
+def keep_freeing_messages(reuse: bool = False) -> None:
+    """Collect garbage whenever this process has grown or worked, for as long as it lives.
+
+    Call this after the imports: collections leave out the objects that exist by then.
+
+    Args:
+        reuse: Keep freed memory for the next messages, which saves the time for fresh pages.
+    """
+    keep_one_heap()
+    gc.freeze()
+    Thread(target=_collect_garbage, args=(_REUSE_SECONDS * reuse,), daemon=True).start()
 
 
-def _collect_when_grown() -> None:
-    process, lowest = psutil.Process(), 0
+def _collect_garbage(reuse_seconds: float) -> None:
+    process, lowest, due, released = psutil.Process(), 0, 0.0, monotonic()
     while True:
-        sleep(1)
-        if (size := process.memory_info().rss) <= lowest + GROWTH_BYTES:
+        sleep(0.5)
+        size = process.memory_info().rss
+        # Garbage that fills reused memory shows only as work.
+        if size > lowest + GROWTH_BYTES or process_time() > due:
+            began = thread_time()
+            gc.collect()
+            pause = (thread_time() - began) / TIME_SHARE
+            if monotonic() - released >= reuse_seconds:
+                return_freed()
+                released = monotonic()
+            lowest, due = process.memory_info().rss, process_time() + pause
+            sleep(pause)
+        else:
             lowest = min(lowest, size)
-            continue
-        began = thread_time()
-        gc.collect()
-        return_freed()
-        lowest = process.memory_info().rss
-        sleep((thread_time() - began) / TIME_SHARE)

@@ -13,16 +13,14 @@ import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from torch import Tensor
 
+from fedlocal.flower.inline_payloads import PAYLOADS, STYPE, bytes_array
 from fedlocal.flower.node import Delivery, NodeState
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.vectors.trees import leaves, tree_map
 
 VERSION = 2
-STYPE = "fedlocal.payload"
-# All payloads of a message are one array: Flower stores and transfers each array by itself, which
-# costs more than training a small model.
-PAYLOADS = "payloads"
+BROADCAST = "broadcast"
 CHECKSUM = "checksum"
 RESTART_SEED = "restart-seed"
 CHANGED = "it was changed on its way"
@@ -92,7 +90,7 @@ def write_train_request(train_request: TrainRequest, restart_seed: int | None = 
     if restart_seed is not None:
         head[RESTART_SEED] = restart_seed
     head[CHECKSUM] = checksum(head)
-    return RecordDict({"pact": head, "broadcast": _joined(delivery.payloads)})
+    return RecordDict({"pact": head, BROADCAST: _joined(delivery.payloads)})
 
 
 def read_train_request(content: RecordDict) -> TrainRequest:
@@ -115,7 +113,7 @@ def read_train_request(content: RecordDict) -> TrainRequest:
         members=ints["members"],
         steps=ints["steps"],
     )
-    payloads = tuple(_split(content.array_records["broadcast"], head["sizes"]))
+    payloads = tuple(_split(content.array_records[BROADCAST], head["sizes"]))
     run = run_token(head)
     counted, rows = (np.array(head[key], dtype=np.int64) for key in ("counted", "rows"))
     delivery = Delivery(plan, counted, rows, bool(head["whole"]), payloads)
@@ -217,11 +215,6 @@ def _split(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
     except (KeyError, TypeError) as error:
         raise ValueError(f"there are no payloads of these lengths: {error!r}") from error
     return (data[begin:end] for begin, end in pairwise(ends))
-
-
-def bytes_array(data: bytes) -> Array:
-    """Return bytes as an array with a name, without a copy."""
-    return Array(dtype="uint8", shape=(len(data),), stype=STYPE, data=data)
 
 
 def array_bytes(array: Array, size: int, shortest: int | None = None) -> bytes:

@@ -224,12 +224,12 @@ def _step(
     updates, mixing = hooks.screen(state.mixing, updates, info)
     info = hooks.screen_info(info)
     received = updates.changes
-    mixed = mix(mixing, state.anchor, received, clients, info)
-    move, mixing = _check_mixed(mixed, strategy, info)
+    move, mixing = _check_mixed(mix(mixing, state.anchor, received, clients, info), strategy, info)
     if move is None:
         return state._replace(mixing=mixing), ()
-    move = move if info.scale == 1 else info.scale * move
-    move, outer = strategy.outer.step(-move, state.outer, info)
+    # The pseudo-gradient replaces the update, so that only one of them is in memory.
+    move = -(move if info.scale == 1 else info.scale * move)
+    move, outer = strategy.outer.step(move, state.outer, info)
     message, downlink, change = _broadcast(
         strategy.downlink, state.downlink, move, downlink_noise, (received, clients, info)
     )

@@ -11,10 +11,10 @@ import psutil
 # glibc raises its mmap threshold to the largest freed block, up to 32 MiB: smaller blocks are no
 # longer mapped separately, and up to twice that size of free memory is kept.
 LARGEST_BLOCK = 31 << 20
-_ARENA_MAX = -8
-# Settings of glibc's mallopt that keep larger blocks: M_TRIM_THRESHOLD, up to 2 GiB stay at the end
-# of the heap; M_MMAP_MAX, no block is mapped by itself; M_ARENA_MAX, threads share that heap.
-_KEEPING = {-1: 2**31 - 1, -4: 0, _ARENA_MAX: 1}
+# Parameters of glibc's mallopt.
+_TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -3, -4, -8
+# Threads share one heap, and up to 2 GiB stay at its end.
+_ONE_HEAP = {_TRIM_THRESHOLD: 2**31 - 1, _ARENA_MAX: 1}
 # Control groups, by which containers and schedulers limit memory: the list of its own; their
 # folder; in both versions the names of the limit, the use and the cache in it.
 _OWN_GROUPS = Path("/proc/self/cgroup")
@@ -43,15 +43,21 @@ def keep_large_blocks() -> None:
     A round of a ResNet-18 otherwise spends a quarter of its time on fresh pages. Other C libraries
     are left alone.
     """
+    _configure_malloc(_ONE_HEAP | {_MMAP_MAX: 0})
+
+
+def keep_one_heap() -> None:
+    """Make glibc keep all freed blocks up to `LARGEST_BLOCK` in one heap, until `return_freed`.
+
+    This suits processes whose threads pass large messages in parts.
+    """
+    _configure_malloc(_ONE_HEAP | {_MMAP_THRESHOLD: LARGEST_BLOCK})
+
+
+def _configure_malloc(settings: dict[int, int]) -> None:
     if (glibc := _load_glibc()) is not None:
-        for setting, value in _KEEPING.items():
+        for setting, value in settings.items():
             glibc.mallopt(setting, value)
-
-
-def use_one_heap() -> None:
-    """Make glibc create no more heaps for threads; `return_freed` shrinks only the main heap."""
-    if (glibc := _load_glibc()) is not None:
-        glibc.mallopt(_ARENA_MAX, 1)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -81,7 +81,7 @@ def train(rounds, method=None, **given):
 
 
 def test_memory_is_managed_without_glibc(windows):
-    for call in (memory.return_freed, memory.use_one_heap, memory.keep_large_blocks.__wrapped__):
+    for call in (memory.return_freed, memory.keep_one_heap, memory.keep_large_blocks.__wrapped__):
         call()
     with peak_memory(torch.device("cpu")) as peak:
         assert peak() >= 0 and not windows

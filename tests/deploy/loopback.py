@@ -53,7 +53,6 @@ class LocalDeployment:
         node_configs: Sequence[Mapping[str, Value]] = (),
         insecure: bool = False,
         node_folders: Sequence[Path] = (),
-        has_launcher: bool = True,
     ) -> None:
         """Describe a deployment; `with` starts it.
 
@@ -64,12 +63,11 @@ class LocalDeployment:
                 none.
             insecure: Whether to use neither encryption nor authentication.
             node_folders: Folder of each node, if the sites have made their own keys.
-            has_launcher: False for nodes with Flower's own executor, which ignores rules.
         """
         self.folder = folder.absolute()
         self._home = programs.home_of(self.folder / folders.SUPERLINK)
         self._state = self.folder / folders.SUPERLINK / programs.STATE
-        self._insecure, self._has_launcher = insecure, has_launcher
+        self._insecure = insecure
         self._node_configs = list(node_configs) or [{}] * supernodes
         self._node_folders = list(node_folders) or [
             self.folder / folders.NODES / str(index) for index in range(len(self._node_configs))
@@ -238,9 +236,6 @@ class LocalDeployment:
         config = {**settings.node_config, **self._node_configs[index]}
         settings = replace(settings, superlink=self.address, node_config=config)
         program = programs.supernode_program(folder, settings, free_port(), insecure=self._insecure)
-        if not self._has_launcher:
-            words = program.command
-            program = replace(program, command=words[: words.index("--isolation")])
         self._nodes[index] = self._start(program, f"node-{index}")
 
     def _await_node(self, index: int) -> None:

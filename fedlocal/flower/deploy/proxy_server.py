@@ -26,6 +26,7 @@ import httpx
 import uvicorn
 
 from fedlocal.flower.deploy.reconnections import Reconnections
+from fedlocal.utils.memory import keep_freed
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Scope]]
@@ -66,6 +67,7 @@ def main() -> None:
     """Serve the proxy once the SuperLink listens."""
     address, state, *flags = sys.argv[1:]
     threading.Thread(target=_end_with_parent, daemon=True).start()
+    keep_freed()
     server = _flags(flags)
     url = f"http{'s' if server.ssl_certfile else ''}://{_LOOPBACK}:{server.port}"
     proxy = runpy.run_path(str(Path(__file__).with_name("proxy.py")))["proxy"]
@@ -208,7 +210,8 @@ async def _body(receive: Receive) -> AsyncIterator[bytes]:
 async def _answer(response: httpx.Response, send: Send) -> None:
     headers = _kept(response.headers.raw)
     await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
-    async for part in response.aiter_raw():
+    # TLS delivers 16 kB at a time. Only a stream, such as a run's log, must pass without delay.
+    async for part in response.aiter_raw(1 << 20 if "content-length" in response.headers else None):
         await send({"type": "http.response.body", "body": part, "more_body": True})
     await send({"type": "http.response.body"})
 

@@ -16,6 +16,7 @@ from fedlocal.flower.deploy.machine_settings import NodeSettings, Value, address
 from fedlocal.flower.deploy.processes import Program
 from fedlocal.flower.isolation import QUIET, free_port, without_proxy
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.huge_pages import request_huge_pages
 from fedlocal.utils.reading import read_toml
 
 # The connection's name for `flwr run APP NAME`.
@@ -24,8 +25,9 @@ CONNECTION = "fedlocal"
 STATE = "state.db"
 # Addresses to listen on that are also reachable through loopback.
 LISTEN = ("0.0.0.0", "127.0.0.1", "::")
-# Environment variable with the ServerApp's shortest pause between two polls for replies.
-POLL_SECONDS = "FEDLOCAL_POLL_SECONDS"
+# Seconds between the ServerApp's polls for replies, and between the SuperExec's polls for runs. An
+# idle node asks for messages every 3 s, so more polls would save little time.
+_POLLS = {"FEDLOCAL_POLL_SECONDS": "1", "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "3"}
 
 _HERE = Path(__file__).parent
 _SCRIPTS = Path(sysconfig.get_path("scripts"))
@@ -57,8 +59,7 @@ def superlink_program(
             "--disable-runtime-dependency-installation",
             *("--database", str(folder / STATE), "--host", "127.0.0.1", "--port", str(free_port())),
         ],
-        # An idle node asks for messages every 3 s, so more polls for replies save little time.
-        environment(home_of(folder)) | {POLL_SECONDS: os.environ.get(POLL_SECONDS, "1")},
+        environment(home_of(folder)) | {key: os.environ.get(key, v) for key, v in _POLLS.items()},
     )
 
 
@@ -142,6 +143,7 @@ def environment(home: Path) -> dict[str, str]:
         "PATH": f"{_SCRIPTS}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
         **{key: os.environ.get(key, value) for key, value in QUIET.items()},
         **without_proxy(),
+        **request_huge_pages(),
     }
 
 

@@ -17,11 +17,13 @@ PATH.
 import os
 import runpy
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
+from importlib.metadata import distribution
 from pathlib import Path
 
 import psutil
@@ -40,7 +42,6 @@ _PARENT = "FEDLOCAL_PARENT"
 
 def main() -> None:
     """Run the given program until it ends or has ceased to work."""
-    keep_freeing_messages()
     proxy = None
     if sys.argv[1] in _PROXIES:
         is_open = sys.argv.pop(1) == "--open-proxy"
@@ -59,6 +60,12 @@ def main() -> None:
         threading.Thread(target=_end_with_helpers, args=(proxy,), daemon=True).start()
     if _PARENT in os.environ:
         threading.Thread(target=_end_with_parent, daemon=True).start()
+    if "--database" in sys.argv:
+        _create_database(Path(sys.argv[sys.argv.index("--database") + 1]))
+    # Import the program without starting it.
+    for entry in distribution("flwr").entry_points.select(name=Path(sys.argv[0]).name):
+        entry.load()
+    keep_freeing_messages(reuse=True)
     try:
         runpy.run_path(sys.argv[0], run_name="__main__")
         code = None
@@ -66,6 +73,14 @@ def main() -> None:
         code = end.code
     # Threads may still run, but receive no more work.
     _exit(code if isinstance(code, int) else 1)
+
+
+def _create_database(path: Path) -> None:
+    """Create an empty database with large pages, which halve the time for storing a model."""
+    if not path.exists():
+        # The SuperLink reports a database that it cannot open.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(path)) as database:
+            database.executescript("PRAGMA page_size = 65536; VACUUM")
 
 
 def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Popen[bytes]:

@@ -1,14 +1,17 @@
 """Ask the sites for a part of a round until enough of them have given usable answers."""
 
 import logging
+import os
 from collections.abc import Callable
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
+from fedlocal.flower.deploy.processes import MARK
+from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.refusals import (
     CHANGES,
     DECLINED,
@@ -19,14 +22,17 @@ from fedlocal.flower.refusals import (
     read_refusal,
 )
 from fedlocal.flower.secure.messages import NEW_OFFER
-from fedlocal.flower.server.round_requests import Read, Request, settle
+from fedlocal.flower.server.round_requests import Read, Request, read_values, settle
 from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.flower.sites import named
-from fedlocal.flower.transport import exchange
+from fedlocal.flower.transport import stream_replies
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.version import __version__
+from fedlocal.vectors.running_sums import LARGEST_STACK
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +41,14 @@ ATTEMPTS, LONGEST_RETRY = 3, 30.0
 
 # Returns the contents of the messages that carry requests, both by partition.
 Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
+
+
+class _ReplyReader(NamedTuple):
+    """Reads replies on arrival into `values`, by partition; `at_once` are downloaded together."""
+
+    read: Read
+    at_once: int | None
+    values: dict[int, dict[int, Any]]
 
 
 def gather(
@@ -74,8 +88,9 @@ def gather(
     while pending:
         present = registry.present()
         asked = {p: request for p, request in pending.items() if p in present}
-        replies = ask(registry, kind, asked, write(asked))
-        settled = settle(sim, asked, replies, read, registry.sites, may_reset)
+        reader = _ReplyReader(read, _count_replies_at_once(sim), {})
+        replies = ask(registry, kind, asked, write(asked), reader)
+        settled = settle(sim, asked, replies, read, registry.sites, may_reset, reader.values)
         values |= settled.values
         reached = np.union1d(reached, settled.reached)
         for partition in asked.keys() - settled.again.keys():
@@ -93,6 +108,10 @@ def gather(
             wait.pause(counted & {*pending}, LONGEST_RETRY if is_failing else LONGEST_PAUSE)
     registry.mark_awaited(())
     return values, reached
+
+
+def _count_replies_at_once(sim: AnySimulation) -> int | None:
+    return max(1, LARGEST_STACK // len(sim.start)) if isinstance(sim, Simulation) else None
 
 
 class Wait:
@@ -122,9 +141,13 @@ class Wait:
 
 
 def ask(
-    registry: SiteRegistry, kind: str, asked: dict[int, Request], contents: dict[int, RecordDict]
+    registry: SiteRegistry,
+    kind: str,
+    asked: dict[int, Request],
+    contents: dict[int, RecordDict],
+    reader: _ReplyReader | None = None,
 ) -> dict[int, RecordDict]:
-    """Return the replies that arrived, by partition.
+    """Return the replies that arrived, by partition; with a `reader`, only the refusals.
 
     Raises:
         BudgetSpent: The privacy budget of the run or of a site does not cover the requests.
@@ -141,18 +164,34 @@ def ask(
     ):
         # If this site refuses, the others do not pay for a round that cannot count.
         others = {p: one for p, one in asked.items() if p != first}
-        replies = ask(registry, kind, {first: asked[first]}, contents)
+        replies = ask(registry, kind, {first: asked[first]}, contents, reader)
         # Its budget has been raised, or its reply is lost.
         del record.steps_left[first]
-        return replies | ask(registry, kind, others, contents)
+        return replies | ask(registry, kind, others, contents, reader)
     if record is not None:
         record.charge(plans)
     partitions = {registry.node_of(p): p for p in asked}
     by_node = {node: registry.add_lost_sites(contents[p]) for node, p in partitions.items()}
+    for node, partition in partitions.items():
+        # Sites with an earlier version read only arrays.
+        if MARK in os.environ and registry.sites[partition].version == __version__:
+            inline_payloads(by_node[node])
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(asked.values())).plan.round_index)
-    arrived = exchange(registry.grid, kind, by_node, group, registry.timeout_seconds, names)
-    replies = {partitions[node]: content for node, content in arrived.items()}
+    replies, at_once = dict[int, RecordDict](), None if reader is None else reader.at_once
+    for node, content in stream_replies(
+        registry.grid, kind, by_node, group, registry.timeout_seconds, names, at_once
+    ):
+        partition = partitions[node]
+        restore_payloads(content)
+        if reader is None or read_refusal(content):
+            replies[partition] = content
+        else:
+            plan, site = asked[partition].plan, registry.sites[partition].name
+            reader.values[partition] = read_values(plan, content, reader.read, site)
+            # Free its bytes before the next download; Flower keeps records in reference cycles.
+            for arrays in content.array_records.values():
+                arrays.clear()
     for partition, content in replies.items():
         if cause_of(content) in CHANGES:
             registry.dismiss(partition)

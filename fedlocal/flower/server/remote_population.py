@@ -12,6 +12,7 @@ from torch import Tensor
 from fedlocal.flower.node import FRESH, partitions_of
 from fedlocal.flower.records import read_score
 from fedlocal.flower.server.attendance import site_entries
+from fedlocal.flower.server.large_uploads import are_summed, spill_uploads, sum_uploads
 from fedlocal.flower.server.quorum import gather
 from fedlocal.flower.server.round_requests import (
     Read,
@@ -37,7 +38,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.sites import OnSites
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose
-from fedlocal.vectors.trees import expand, stack
+from fedlocal.vectors.trees import expand, stack, tree_map
 
 
 @dataclass(frozen=True, eq=False)
@@ -92,9 +93,15 @@ class FlowerNodes(RemoteSites):
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
         """See `Population.train`."""
-        uploads, reached = self._train(sim, state, plan, upload_reader(sim, plan))
+        read = upload_reader(sim, plan)
+        if are_summed(sim, len(plan.members)):
+            read = spill_uploads(sim, read, self.registry.folder)
+        uploads, reached = self._train(sim, state, plan, read)
         remote = state.clients._replace(machines=self.registry.machines())
-        return count_uploads(sim, remote, plan, uploads, reached)
+        if not are_summed(sim, len(uploads)):
+            return count_uploads(sim, remote, plan, uploads, reached)
+        answers = sum_uploads(sim, state, plan, uploads, reached)
+        return _count_round(remote, plan, answers.members), answers
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
         """See `Population.revert`. The next request names the round from which a node resumes."""
@@ -199,11 +206,16 @@ def count_uploads(
 ) -> tuple[RemoteClients, Answers]:
     """Record the members whose uploads arrived."""
     members = plan.members[np.isin(plan.members, list(uploads))]
-    rounds = remote.counted.copy()
-    rounds[members] = plan.round_index
-    stacked = stack([uploads[int(c)] for c in members]) if len(members) else None
+    rows = [tree_map(lambda t: t.to(sim.start.device), uploads[int(c)]) for c in members]
+    stacked = stack(rows) if rows else None
     # The machines drew the same.
     noise = link_noise(
         sim.strategy.uplink, Purpose.UPLINK, members, plan.round_index, sim.seed, sim.start
     )
-    return remote._replace(counted=rounds), Answers(members, reached, stacked, noise)
+    return _count_round(remote, plan, members), Answers(members, reached, stacked, noise)
+
+
+def _count_round(remote: RemoteClients, plan: RoundPlan, members: IntArray) -> RemoteClients:
+    counted = remote.counted.copy()
+    counted[members] = plan.round_index
+    return remote._replace(counted=counted)

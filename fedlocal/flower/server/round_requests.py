@@ -1,7 +1,7 @@
 """Send one round's requests to the nodes, collect the replies, and decide on retries."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -12,7 +12,13 @@ from torch import Tensor
 from fedlocal.flower.node import FRESH, Delivery, clients_of
 from fedlocal.flower.node_data import DATA, expected_data
 from fedlocal.flower.noise_reports import write_expected_noise
-from fedlocal.flower.records import RunSpec, TrainRequest, read_answer, write_train_request
+from fedlocal.flower.records import (
+    BROADCAST,
+    RunSpec,
+    TrainRequest,
+    read_answer,
+    write_train_request,
+)
 from fedlocal.flower.refusals import CHANGES, HOOK_FAILED, LOST, STALE, read_refusal
 from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
@@ -94,7 +100,7 @@ def request_contents(
         return pack_model(sim.messages.model, state.server.anchor[row], row, state.round_index)
 
     remote: RemoteClients = state.clients
-    contents = {}
+    contents, arrays = {}, {}
     for partition, request in pending.items():
         plan = request.plan
         rows = np.arange(sim.messages.shared) if sim.messages.shared else plan.invited
@@ -108,6 +114,8 @@ def request_contents(
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
         content = write_train_request(train_request, sim.restart_seed)
+        # Flower hashes each array, unless it is the same object.
+        content[BROADCAST] = arrays.setdefault((*map(id, delivery.payloads),), content[BROADCAST])
         if isinstance(sim.account, SiteAccount):
             write_expected_noise(content, sim.account.sites[partition][1])
         contents[partition] = state_expected_data(content, sites[partition])
@@ -157,10 +165,12 @@ def settle(
     read: Read,
     sites: Sequence[Site],
     may_reset: bool = True,
+    already_read: Mapping[int, dict[int, Any]] | None = None,
 ) -> Settled:
     """Read the replies by partition, and make a new request for each site without a usable one.
 
     With `may_reset`, a site that has lost its clients' states is asked to use initial states.
+    `already_read` has the results of `read_values` for the replies that were read on arrival.
 
     Raises:
         RuntimeError: A node has lost a state that the method needs.
@@ -169,9 +179,11 @@ def settle(
     values: dict[int, Any] = {}
     reached, again = np.array([], dtype=np.int64), {}
     for partition, request in pending.items():
-        outcome = _outcome(
-            sim, request, replies.get(partition), read, sites[partition].name, may_reset
-        )
+        if already_read and partition in already_read:
+            outcome = _accept_values(request, already_read[partition])
+        else:
+            name = sites[partition].name
+            outcome = _outcome(sim, request, replies.get(partition), read, name, may_reset)
         values |= outcome.values
         if outcome.reached:
             reached = np.union1d(reached, request.plan.invited)
@@ -211,12 +223,16 @@ def _outcome(
         elif cause == LOST and may_reset and not request.afresh:
             again = _afresh(sim, request, text, site)
         return Outcome({}, False, again)
-    values = _read_all(request.plan, content, read, site)
-    complete = len(values) == len(request.plan.members)
-    return Outcome(values, True, None if complete else again)
+    return _accept_values(request, read_values(request.plan, content, read, site))
 
 
-def _read_all(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> dict[int, Any]:
+def _accept_values(request: Request, values: dict[int, Any]) -> Outcome:
+    again = request._replace(attempts=request.attempts + 1)
+    return Outcome(values, True, None if len(values) == len(request.plan.members) else again)
+
+
+def read_values(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> dict[int, Any]:
+    """Return the usable values of a site's reply by client, and warn about the others."""
     values, members = {}, plan.members.tolist()
     try:
         payloads = read_answer(content, len(members))

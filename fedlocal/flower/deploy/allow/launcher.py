@@ -26,6 +26,7 @@ import numpy as np
 from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 from fedlocal.flower.deploy.allow.reply import reply_to
 from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, wait_for_messages
+from fedlocal.utils.memory import keep_one_heap
 
 _IDLE_SECONDS, _BUSY_SECONDS = 0.5, 0.1
 
@@ -115,6 +116,7 @@ def _run_and_exit(task: Callable[[], None]) -> NoReturn:
 
 
 if __name__ == "__main__":
+    keep_one_heap()
     wait_for_messages()
     if len(sys.argv) > 3:
         launch_tasks(Path(sys.argv[3]), sys.argv[1], int(sys.argv[2]))

@@ -1,0 +1,36 @@
+"""Send small payloads as plain records in a deployment. This module has only light imports.
+
+Flower stores and transfers an array as three objects and a plain record as one, and each object
+costs the SuperLink more than training a small model. Large payloads stay arrays, which Flower
+splits into chunks.
+"""
+
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+
+STYPE = "fedlocal.payload"
+# The one array that holds all payloads of a message.
+PAYLOADS = "payloads"
+LARGEST_INLINE = 1 << 20
+
+
+def bytes_array(data: bytes) -> Array:
+    """Return bytes as an array with a name, without a copy."""
+    return Array(dtype="uint8", shape=(len(data),), stype=STYPE, data=data)
+
+
+def inline_payloads(content: RecordDict) -> None:
+    """Replace the small arrays of payloads by plain records."""
+    for name, record in [*content.array_records.items()]:
+        if [*record] == [PAYLOADS] and len(record[PAYLOADS].data) <= LARGEST_INLINE:
+            content[name] = ConfigRecord({PAYLOADS: record[PAYLOADS].data})
+
+
+def restore_payloads(content: RecordDict) -> bool:
+    """Undo `inline_payloads`; return whether there was anything to undo."""
+    arrays = {
+        name: ArrayRecord({PAYLOADS: bytes_array(data)})
+        for name, record in content.config_records.items()
+        if len(record) == 1 and isinstance(data := record.get(PAYLOADS), bytes)
+    }
+    content.update(arrays)
+    return bool(arrays)

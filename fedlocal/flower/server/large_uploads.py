@@ -1,0 +1,69 @@
+"""Add up large uploads one at a time, so that the server's memory does not grow with the sites.
+
+The rounding of a sum depends on its order and on who has answered. To get the bits of a simulation,
+uploads wait in temporary files until the round's members are known.
+"""
+
+import gc
+from pathlib import Path
+
+import numpy as np
+
+from fedlocal.flower.server.round_requests import Read
+from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.messages.formats import link_noise
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
+from fedlocal.rounds.runtime_interface import longest_first
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.spill_files import spill_rows
+from fedlocal.rounds.upload_sums import UploadSums
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.memory import LARGEST_BLOCK, return_freed
+from fedlocal.vectors.rng import Purpose
+from fedlocal.vectors.running_sums import is_large, rows_per_block
+from fedlocal.vectors.trees import expand, stack, take, tree_map
+
+
+def are_summed(sim: Simulation, count: int) -> bool:
+    """Return whether so many uploads go into running sums instead of a stack."""
+    return (
+        is_large(count, len(sim.start)) and has_cohorts(sim) and not sim.once(single_update_readers)
+    )
+
+
+def spill_uploads(sim: Simulation, read: Read, folder: Path | None) -> Read:
+    """Return a reader that moves a large model's uploads to files in the folder, if any."""
+    if folder is None or rows_per_block(len(sim.start)) > 1:
+        return read
+
+    def read_and_spill(client: int, data: bytes) -> Upload:
+        if len(data) > LARGEST_BLOCK:
+            # The chunks of the download are still in reference cycles.
+            gc.collect()
+            return_freed()
+        upload = read(client, data)
+        try:
+            return take(spill_rows(iter([expand(upload, 1)]), 1, folder), 0)
+        except OSError:
+            # On a full disk, it waits in memory.
+            return upload
+
+    return read_and_spill
+
+
+def sum_uploads(
+    sim: Simulation, state: RunState, plan: RoundPlan, uploads: dict[int, Upload], reached: IntArray
+) -> Answers:
+    """Return the answers with the sums of the uploads, which are removed from the dictionary."""
+    members, like = plan.members[np.isin(plan.members, [*uploads])], sim.start
+    choice = tree_map(lambda t: t.to(like.device), stack([uploads[k].choice for k in members]))
+    sums = UploadSums(sim, state, plan, members, choice)
+    for places in longest_first(plan.steps_of(members))[:, None]:
+        ids = members[places]
+        upload = tree_map(lambda t: t.to(like.device)[None], uploads.pop(ids[0]))
+        noise = link_noise(
+            sim.strategy.uplink, Purpose.UPLINK, ids, plan.round_index, sim.seed, like
+        )
+        sums.put(places, (upload, noise))
+    return Answers(members, reached, *sums.result())
