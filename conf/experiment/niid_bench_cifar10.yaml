@@ -22,7 +22,7 @@ strategy: {momentum: 0.9, weight_decay: 1.0e-5}
 evaluate: {every: 1, train_examples: 1000}
 per_strategy:
   fedprox: {strategy.mu: 0.001}
-  scaffold: {strategy.weights: examples}
+  scaffold: {strategy: {weights: examples, form: niid_bench}}
 
 published:
   recipe: niid_bench_cifar10
@@ -32,9 +32,7 @@ published:
     - Each seed draws another split than the same seed in the sources.
     - All our batches are full; the sources end each epoch with a smaller batch.
     - strategy=scaffold:
-        SCAFFOLD's correction passes through the momentum buffer; the sources add it after the step.
-    - strategy=scaffold:
-        SCAFFOLD weights its control variates by examples, as Flower does; NIID-Bench uniformly.
+        SCAFFOLD averages its control variates uniformly, as NIID-Bench does; Flower by examples.
     - strategy=fedprox:
         Flower's FedProx is tuned over four values of mu; ours has NIID-Bench's 0.001.
   sources:

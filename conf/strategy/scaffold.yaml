@@ -8,3 +8,5 @@ momentum: 0.0
 nesterov: false
 weight_decay: 0.0
 weights: uniform    # weights of the updates and the control variates; or examples
+form: paper         # niid_bench corrects the model after the optimizer's step, and averages the
+                    # control variates uniformly for any weights

@@ -16,6 +16,7 @@ from fedlocal.rounds.run_state import (
     SentModel,
 )
 from fedlocal.slots import Companion, InnerOptimiser, View
+from fedlocal.slots.correction.after_step import corrects_after_step, shift_model
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
@@ -47,6 +48,11 @@ class LocalStep:
             direction, correction = self._correct(direction, local, at_start, view)
 
         x, buffers, sent, loss = self._step_shared(local, grad, direction, batch, lr)
+        if self._shifts:
+            state = correction if self.hooks.updates_state else at_start.correction
+            x = shift_model(self.strategy.correction, x, state, control, lr)
+        if self.hooks.delay:
+            sent = _until_sent(local.sent, x)
         personal = self._step_own(local.own, grad, lr)
         loss_sum, step_sum = local.loss_sum + loss, local.step_sum + lr
         after = LocalState(x, buffers, loss_sum, step_sum, personal, correction, companion, sent)
@@ -66,8 +72,6 @@ class LocalStep:
             sent, loss = _with_batch(sent, direction, targets), torch.where(targets > 0, loss, 0.0)
         else:
             x, buffers = self.strategy.inner.step(x, direction, buffers, lr)
-        if self.hooks.delay:
-            sent = _until_sent(local.sent, x)
         if self._adds_up:
             # Sums of features, which neither the learning rate nor a correction may scale.
             x = local.x - grad.shared
@@ -147,6 +151,10 @@ class LocalStep:
     @cached_property
     def _sends_gradients(self) -> bool:
         return self.strategy.sends_gradients
+
+    @cached_property
+    def _shifts(self) -> bool:
+        return corrects_after_step(self.strategy.correction)
 
     @cached_property
     def _adds_up(self) -> bool:

@@ -15,6 +15,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import start_models
 from fedlocal.slots import Compressor, Round, Timing, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, TracksDirection
+from fedlocal.slots.correction.after_step import compute_step_lengths
 from fedlocal.slots.correction.example_weights import weighs_examples
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
@@ -80,7 +81,9 @@ def round_info(
     first = sim.personal_steps
     answered = plan.steps_of(members) - first
     steps, rates = torch.from_numpy(answered.astype(np.float64)), sim.step_sizes(plan)[first:]
-    effective = sim.strategy.inner.effective(torch.tensor(rates))
+    effective = compute_step_lengths(
+        sim.strategy.inner, sim.strategy.correction, torch.tensor(rates)
+    )
     counts = torch.as_tensor(sim.clients.counts[members])
     weights, scale = sim.strategy.mixing.weigh(counts, steps), 1.0
     if len(plan.factors):

@@ -91,6 +91,17 @@ class WeighsExamples(ABC):  # noqa: B024 - a marker
     """
 
 
+class CorrectsAfterStep(ABC):
+    """A correction that moves the model after the optimizer's step, and so bypasses its momentum.
+
+    With it, `step_sum` and `Round.step_sums` are plain sums of the learning rates.
+    """
+
+    @abstractmethod
+    def compute_shift(self, state: Tree, control: Tree) -> Tensor:
+        """Return the vector [P] that is subtracted from the model, times the learning rate."""
+
+
 class ScalesSteps(ABC):
     """A period whose number of local steps depends on the speed of each client."""
 
