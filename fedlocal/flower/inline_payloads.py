@@ -22,6 +22,8 @@ def inline_payloads(content: RecordDict) -> None:
     """Replace the small arrays of payloads by plain records."""
     for name, record in [*content.array_records.items()]:
         if [*record] == [PAYLOADS] and len(record[PAYLOADS].data) <= LARGEST_INLINE:
+            # Flower warns if a record is overwritten with one of another type.
+            del content[name]
             content[name] = ConfigRecord({PAYLOADS: record[PAYLOADS].data})
 
 
@@ -32,5 +34,7 @@ def restore_payloads(content: RecordDict) -> bool:
         for name, record in content.config_records.items()
         if len(record) == 1 and isinstance(data := record.get(PAYLOADS), bytes)
     }
-    content.update(arrays)
+    for name, record in arrays.items():
+        del content[name]
+        content[name] = record
     return bool(arrays)

@@ -11,12 +11,13 @@ from fedlocal.flower.records import read_answer, write_answer
 
 
 @pytest.mark.parametrize("size", [0, 7, LARGEST_INLINE, LARGEST_INLINE + 1])
-def test_only_small_payloads_lose_their_array(size):
+def test_only_small_payloads_lose_their_array(size, caplog):
     content = write_answer([b"x" * size])
     inline_payloads(content)
     assert bool(content.array_records) == (size > LARGEST_INLINE)
     assert restore_payloads(content) == (size <= LARGEST_INLINE)
     assert [*read_answer(content, 1)] == [b"x" * size]
+    assert not caplog.records
 
 
 @pytest.mark.parametrize("payloads", ["x", [b"x"], 1, b"too long"])

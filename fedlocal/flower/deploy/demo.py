@@ -36,7 +36,7 @@ _SETTINGS = (
     "dataset=on_nodes dataset.columns=columns.json strategy=fedavg K=3 rounds=3 device=cpu"
     " evaluate.clients=true runtime.secure_aggregation=true"
 )
-_PREDICT = "import sys, fedlocal; print(fedlocal.predict(*sys.argv[1:]).head())"
+_PREDICT = "import sys, fedlocal; print(fedlocal.predict(*sys.argv[1:]).head().to_string())"
 _STOPPING_SECONDS, _CLEANUP_SECONDS = 5.0, 30.0
 
 
@@ -52,12 +52,15 @@ def run_demo(options: Namespace) -> int:
     folders.create_private_folder(folder)
     paths = [str(one.absolute()) for one in given] or [write_table(folder, one) for one in SITES]
     tables: dict[str, str] = dict(zip(SITES, map(quote, paths), strict=True))
+    for site, table in zip(SITES, given, strict=False):
+        print(visible(f"site {site} holds {table}"))
     _print_command(f"cd {quote(str(folder))}")
     with open_shell(folder) as shell:
         _describe_tables(shell, tables, options.target if given else "outcome")
         _create_sites(shell)
         _train_and_predict(shell, tables)
     print(visible(f"the demo has finished; its results are in {folder / 'runs/1'}"))
+    print("clients.csv there has the scores of each site")
     return 0
 
 
@@ -68,7 +71,7 @@ def write_table(folder: Path, site: str) -> str:
         age, pressure = random.gauss(48 + 7 * SITES.index(site), 9), random.gauss(130, 15)
         smoker = random.choice(["yes", "no"])
         risk = (age - 60) / 10 + (pressure - 130) / 15 + (smoker == "yes") + random.gauss(0, 0.5)
-        lines.append(f"{age:.0f},{pressure:.0f},{smoker},{'ill' if risk > 0 else 'well'}\n")
+        lines.append(f"{age:.0f},{pressure:.0f},{smoker},{'ill' if risk > 0 else 'healthy'}\n")
     (file := folder / f"{site}.csv").write_text("".join(lines), encoding="utf-8")
     return file.name
 
