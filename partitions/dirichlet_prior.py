@@ -17,7 +17,12 @@ from .partition import IntArray, Partition
 
 
 def dirichlet_prior(
-    labels: ArrayLike, num_clients: int, seed: int, alpha: float = 0.1, min_size: int = 10
+    labels: ArrayLike,
+    num_clients: int,
+    seed: int,
+    alpha: float = 0.1,
+    min_size: int = 10,
+    per_example: bool = False,
 ) -> Partition:
     """Assign to every client examples drawn from its own class prior, without replacement.
 
@@ -30,6 +35,8 @@ def dirichlet_prior(
         seed: Random seed. The same seed gives the same split.
         alpha: Concentration as in the paper: it multiplies the class frequencies. Positive.
         min_size: Minimum size of a client, capped at n // num_clients; always met by this scheme.
+        per_example: Whether the prior weights each remaining example, as in FedMLB, and not each
+            class. A class is then drawn less often as it shrinks, so the classes run out evenly.
 
     Returns:
         The partition; sizes differ by at most one.
@@ -49,8 +56,9 @@ def dirichlet_prior(
     codes, left = encode_classes(column)
     priors = draw_dirichlet_shares(rng, float(alpha) * (left / len(codes)), num_clients)
     counts = np.empty((len(left), num_clients), dtype=np.int64)
+    draw = _draw_examples if per_example else _draw
     for client, size in enumerate(split_evenly(len(codes), num_clients)):
-        counts[:, client] = _draw(int(size), priors[client], left, rng)
+        counts[:, client] = draw(int(size), priors[client], left, rng)
         left = left - counts[:, client]
     return repair(deal(codes, counts, rng), num_clients, min_size, rng)
 
@@ -68,3 +76,13 @@ def _draw(
         drawn = rng.multinomial(open_draws, mix / mix.sum())
         taken = np.minimum(taken + drawn, left)
     return taken
+
+
+def _draw_examples(
+    size: int, prior: NDArray[np.float64], left: IntArray, rng: np.random.Generator
+) -> IntArray:
+    # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
+    classes = np.repeat(np.arange(len(left)), left)
+    log_prior = np.log(np.maximum(prior, np.finfo(np.float64).tiny))
+    keys = log_prior[classes] + rng.gumbel(size=len(classes))
+    return np.bincount(classes[np.argpartition(keys, -size)[-size:]], minlength=len(left))

@@ -24,6 +24,7 @@ def fedadam(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    bias_correction: bool = False,
 ) -> Strategy:
     """Return FedAdam, which is `fedopt` with `optimiser="adam"`.
 
@@ -40,9 +41,11 @@ def fedadam(
         momentum: Momentum of the clients' SGD, which starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        bias_correction: Whether the server's step t is multiplied by
+            sqrt(1 - beta2^t) / (1 - beta1^t), as in the authors' code.
     """
     return fedopt(
         lr, period, "adam", server_lr, beta1, beta2, tau, initial_accumulator,
-        epochs=epochs, weights=weights,
+        epochs=epochs, weights=weights, bias_correction=bias_correction,
         momentum=momentum, nesterov=nesterov, weight_decay=weight_decay,
     )  # fmt: skip

@@ -20,10 +20,14 @@ Differences from the authors' code:
   The authors' code adds up two recursions, and uses sum p_i tau_i for tau_eff.
 - The server computes |a_i|_1 from the number of local steps, so the clients upload only their
   models.
+
+`form="flower"` follows Flower's FedNova baseline, which divides the weights p_i / |a_i|_1 by their
+sum in place of multiplying them by tau_eff. Its step has the same direction, and is shorter if the
+clients take unequal numbers of steps.
 """
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor
@@ -101,6 +105,17 @@ class NormalisedMean(WeightedMean, ReadsSums):
         return reached
 
 
+@dataclass(frozen=True)
+class ConvexNormalizedMean(NormalisedMean, ReadsSums):
+    """The mean of the updates, weighted by each client's weight divided by its length."""
+
+    def mix(
+        self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Tree]:
+        weights = self._normalized(info).weights
+        return Quotients(weights, weights.sum()).sum(received).unsqueeze(0), state
+
+
 def fednova(
     lr: float | Rate = 0.1,
     period: int | Period = 20,
@@ -111,6 +126,7 @@ def fednova(
     weight_decay: float = 0.0,
     weights: Weights = "examples",
     nesterov: bool = False,
+    form: Literal["paper", "flower"] = "paper",
 ) -> Strategy:
     """Return FedNova, which normalizes each client's update by its amount of local work.
 
@@ -126,11 +142,16 @@ def fednova(
         weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
             them by their numbers of training examples.
         nesterov: Whether the clients use Nesterov momentum.
+        form: The server's step. "paper" multiplies the mean normalized update by the mean amount of
+            local work. "flower" scales the weights of the updates so that they sum to 1.
     """
+    if form not in ("paper", "flower"):
+        raise ValueError(f"form must be paper or flower, got {form!r}")
+    mean = NormalisedMean if form == "paper" else ConvexNormalizedMean
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         correction=Proximal(mu),
         period=period_of(period, epochs),
-        mixing=NormalisedMean(weights, momentum, mu, nesterov),
+        mixing=mean(weights, momentum, mu, nesterov),
         outer=SlowMomentum(1.0, server_momentum),
     )

@@ -12,10 +12,11 @@ Paper symbol -> name here: eta -> server_lr, eta_l -> lr, beta_1 -> beta1, beta_
 tau -> tau, v_{-1} -> initial_accumulator. The paper requires v_{-1} to be at least tau^2, but the
 authors' experiments use 0.
 
-As in the paper, there is no bias correction. `momentum` and `nesterov` apply to the clients, whose
-momentum buffers start every round at zero. The server's momentum is `beta1`.
+As in the paper, there is no bias correction by default. `momentum` and `nesterov` apply to the
+clients, whose momentum buffers start every round at zero. The server's momentum is `beta1`.
 """
 
+import warnings
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -29,6 +30,7 @@ from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.vectors.trees import Tree
 
 Rule = Literal["adam", "yogi", "adagrad"]
 
@@ -94,6 +96,34 @@ class Adaptive(OuterOptimiser):
         return self.beta2 * square + (1 - self.beta2) * latest
 
 
+class BiasCorrectedState(NamedTuple):
+    """State of `BiasCorrectedAdaptive` after t steps.
+
+    mean, square: See `AdaptiveState`.
+    mean_scale, square_scale: 1 - beta1^t and 1 - beta2^t, [A, 1].
+    """
+
+    mean: Tensor
+    square: Tensor
+    mean_scale: Tensor
+    square_scale: Tensor
+
+
+@dataclass(frozen=True)
+class BiasCorrectedAdaptive(Adaptive):
+    """Adam or Yogi whose step t is multiplied by sqrt(1 - beta2^t) / (1 - beta1^t), as in Keras."""
+
+    def init(self, anchor: Tensor) -> Tree:
+        zero = torch.zeros_like(anchor[..., :1])
+        return BiasCorrectedState(*super().init(anchor), zero, zero.clone())
+
+    def step(self, pseudo_grad: Tensor, state: Tree, info: Round) -> tuple[Tensor, Tree]:
+        move, moments = super().step(pseudo_grad, AdaptiveState(state.mean, state.square), info)
+        first = self.beta1 * state.mean_scale + (1 - self.beta1)
+        second = self.beta2 * state.square_scale + (1 - self.beta2)
+        return move * (second.sqrt() / first), BiasCorrectedState(*moments, first, second)
+
+
 def fedopt(
     lr: float | Rate = 0.1,
     period: int | Period = 20,
@@ -108,6 +138,7 @@ def fedopt(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    bias_correction: bool = False,
 ) -> Strategy:
     """Return FedOpt: FedAvgM, FedAdam, FedYogi or FedAdagrad, depending on the server optimizer.
 
@@ -136,16 +167,23 @@ def fedopt(
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        bias_correction: Whether the server's step t is multiplied by
+            sqrt(1 - beta2^t) / (1 - beta1^t), as in the authors' code. Only "adam" and "yogi"
+            use it.
     """
     server_lr = SERVER_LR.get(optimiser, 1.0) if server_lr is None else server_lr
     if beta1 is None:
         beta1 = 0.0 if optimiser == "adagrad" else 0.9
     check_number("tau", tau)
     accumulator = tau**2 if initial_accumulator is None else initial_accumulator
+    is_corrected = bias_correction and optimiser not in ("sgd", "adagrad")
+    if bias_correction and not is_corrected:
+        warnings.warn(f"bias_correction has no effect with optimiser={optimiser}", stacklevel=2)
+    adaptive = BiasCorrectedAdaptive if is_corrected else Adaptive
     outer = (
         OuterSGD(server_lr, beta1)
         if optimiser == "sgd"
-        else Adaptive(optimiser, server_lr, beta1, beta2, tau, accumulator)
+        else adaptive(optimiser, server_lr, beta1, beta2, tau, accumulator)
     )
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),

@@ -10,7 +10,8 @@ the mean loss. The uplink and the downlink each carry two vectors.
 
 Paper symbol -> name here: r -> rho, 1 / beta -> alpha (as in FedDyn), mu_i -> dual, s -> shared.
 
-With rho = 0 the method is `feddyn`. Weight decay is part of the loss.
+With rho = 0 the method is `feddyn`. Weight decay is part of the loss; the authors' code adds it
+after the SAM gradient, which is `decay_in_sam=False`.
 
 Differences from the paper: a client reports mu_i without subtracting its last perturbation, as in
 the authors' code.
@@ -23,7 +24,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round, View
-from fedlocal.slots.correction import SharpnessAware, with_decay
+from fedlocal.slots.correction import Chain, SharpnessAware, with_decay
 from fedlocal.slots.correction.sharpness import perturbed_gradient, unit
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.base import add_weight_decay
@@ -112,6 +113,7 @@ def fedsmoo(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    decay_in_sam: bool = True,
 ) -> Strategy:
     """Build FedSMOO: FedDyn with sharpness-aware (SAM) steps that are aligned across clients.
 
@@ -123,10 +125,17 @@ def fedsmoo(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
+        decay_in_sam: Whether both gradients of a SAM step include the weight decay. With False, the
+            decay of the unperturbed model is added afterwards, as in the authors' code.
     """
+    sam, regularizer = JointlySharpnessAware(rho), DynamicRegulariser(alpha)
+    if decay_in_sam:
+        correction = with_decay(weight_decay, sam, regularizer)
+    else:
+        correction = Chain(sam, with_decay(weight_decay, regularizer))
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),
-        correction=with_decay(weight_decay, JointlySharpnessAware(rho), DynamicRegulariser(alpha)),
+        correction=correction,
         period=period_of(period),
         outer=CorrectedMean(),
     )

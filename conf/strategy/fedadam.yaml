@@ -12,3 +12,4 @@ weights: examples   # aggregation weights; or uniform
 momentum: 0.0       # momentum of the clients' SGD; the server's momentum is beta1
 nesterov: false
 weight_decay: 0.0
+bias_correction: false  # true corrects the bias of both moments, as the authors' code does

@@ -9,3 +9,4 @@ server_momentum: 0.0
 weight_decay: 0.0
 weights: examples   # aggregation weights; or uniform
 nesterov: false
+form: paper         # flower scales the weights of the updates to sum to 1, like Flower's baseline

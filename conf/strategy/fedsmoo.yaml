@@ -6,3 +6,4 @@ alpha: 0.1          # weight of the proximal term, as in feddyn
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
+decay_in_sam: true  # false adds the weight decay after the SAM gradient, as the authors' code does

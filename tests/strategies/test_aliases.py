@@ -18,9 +18,12 @@ from tests.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_o
 CHANGED: dict[str, Any] = {
     "lr": 0.02, "period": 3, "server_lr": 0.4, "beta1": 0.5, "beta2": 0.6, "tau": 0.07,
     "initial_accumulator": 0.8, "epochs": 2, "weights": "uniform", "momentum": 0.3,
-    "nesterov": True, "weight_decay": 0.01,
+    "nesterov": True, "weight_decay": 0.01, "bias_correction": True,
 }  # fmt: skip
-UNUSED = {"fedadagrad": {"beta2"}, "fedavgm": {"beta2", "tau", "initial_accumulator"}}
+UNUSED = {
+    "fedadagrad": {"beta2", "bias_correction"},
+    "fedavgm": {"beta2", "tau", "initial_accumulator", "bias_correction"},
+}
 
 
 @pytest.mark.parametrize(("name", "optimiser"), OF_FEDOPT.items())

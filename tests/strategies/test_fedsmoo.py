@@ -10,10 +10,10 @@ LR, H = 0.05, 4
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
-@pytest.mark.parametrize("decay", [0.0, 0.1])
-def test_follows_the_authors_code(runtime, decay):
+@pytest.mark.parametrize(("decay", "in_sam"), [(0.0, True), (0.1, True), (0.1, False)])
+def test_follows_the_authors_code(runtime, decay, in_sam):
     rho, alpha = 0.2, 0.5
-    strategy = fedsmoo(LR, H, rho, alpha, weight_decay=decay)
+    strategy = fedsmoo(LR, H, rho, alpha, weight_decay=decay, decay_in_sam=in_sam)
     result = simulate(PROBLEM, strategy, 5, runtime=runtime, participation=0.6)
     x, s, h, mu = PROBLEM.start, np.zeros(24), np.zeros((5, 24)), np.zeros((5, 24))
     for record in result.ledger.records:
@@ -21,10 +21,10 @@ def test_follows_the_authors_code(runtime, decay):
         for k in record.clients:
             y = x
             for _ in range(H):
-                e = PROBLEM.gradients[k](y) + decay * y - mu[k] - s
+                e = PROBLEM.gradients[k](y) + in_sam * decay * y - mu[k] - s
                 e = rho * e / np.linalg.norm(e)
                 mu[k] += e - s
-                uphill = PROBLEM.gradients[k](y + e) + decay * (y + e)
+                uphill = PROBLEM.gradients[k](y + e) + decay * (y + in_sam * e)
                 y = y - LR * (uphill + alpha * (y - x + h[k]))
             h[k] += y - x
             models.append(y)
