@@ -10,26 +10,41 @@ The blend is also the client's personalized model, which is used for evaluation.
 
 Paper symbol -> name here: Theta_i -> last, W_i -> weights, eta -> weight_lr, p -> last_tensors.
 
-Differences from the paper: the paper learns W on mini-batches from a random 80% of the client's
-examples, until the loss converges in the first round and for one epoch in later rounds. Here W
-takes `weight_steps` steps in every round, each along the gradient over all of the client's
-examples. Evaluation uses the blending weights that the client learned most recently.
+W is learned on mini-batches from a random 80% of the client's examples: until the loss converges in
+the client's second round, and for one pass in later rounds. As in PFLlib, the loss has converged
+after at least 11 passes, once the losses at the ends of the last 10 passes have a standard
+deviation below 0.1. Evaluation uses the blend from which the client would start the next round.
+
+Differences from the paper:
+
+- A client takes at most 100 passes, and leaves out an incomplete last mini-batch.
+- With `weight_steps`, W takes that many steps in every round, each along the gradient over all of
+  the client's examples. Evaluation then uses the blending weights of the client's last round.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from math import isfinite
+from statistics import pstdev
 from typing import ClassVar, NamedTuple, Self
 
 import torch
 from torch import Tensor
 
+from fedlocal._compat.recipes_v5 import ReplacesDefault
 from fedlocal.slots import Companion, Period, Rate
+from fedlocal.slots.capabilities import DrawBatches, LearnsOnReceipt
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number, check_whole
-from fedlocal.vectors.trees import ParamSpec
+from fedlocal.vectors.trees import ParamSpec, Tree
 
 from .fedavg import fedavg
+
+_SAMPLE_SHARE = 0.8
+_LOSS_WINDOW = 10
+_LOSS_TOLERANCE = 0.1
+_MAX_PASSES = 100
 
 
 class LastAndWeights(NamedTuple):
@@ -99,11 +114,61 @@ class LearnedStart(Companion):
         return self.start(state, received)
 
 
+class BlendState(NamedTuple):
+    """State of `MiniBatchStart`.
+
+    last, weights: See `LastAndWeights`.
+    rounds: Number of rounds that the client has finished, counted up to 2, [].
+    """
+
+    last: Tensor
+    weights: Tensor
+    rounds: Tensor
+
+
+@dataclass(frozen=True)
+class MiniBatchStart(LearnedStart, LearnsOnReceipt, ReplacesDefault):
+    """A `LearnedStart` whose blending weights are learned by passes over mini-batches."""
+
+    steps: int = 0
+
+    def init(self, x: Tensor) -> Tree:
+        return BlendState(*super().init(x), x.new_zeros(()))
+
+    def learn(self, state: BlendState, received: Tensor, draw_batches: DrawBatches) -> BlendState:
+        if (rounds := int(state.rounds)) == 0:
+            return state
+        batches, losses = draw_batches(_SAMPLE_SHARE), list[float]()
+        copied, blended = received[: self.first], received[self.first :]
+        gap, weights = blended - state.last[self.first :], state.weights[self.first :]
+        for _ in range(_MAX_PASSES if rounds == 1 else 1):
+            loss = 0.0
+            for compute_gradient in batches:
+                blend = blended - (1 - weights) * gap
+                grad, loss = compute_gradient(torch.cat([copied, blend]))
+                slope = grad[self.first :] + self.weight_decay * blend
+                weights = torch.clamp(weights - self.lr * slope * gap, 0, 1)
+            losses.append(float(loss))
+            if not isfinite(losses[-1]) or _has_converged(losses):
+                break
+        return state._replace(weights=torch.cat([state.weights[: self.first], weights]))
+
+    def end(self, state: Tree, x: Tensor) -> Tree:
+        return BlendState(x, state.weights, torch.clamp(state.rounds + 1, max=2))
+
+    def restore_former(self) -> LearnedStart:
+        return LearnedStart(self.lr, 1, self.last_tensors, self.first, self.weight_decay)
+
+
+def _has_converged(losses: list[float]) -> bool:
+    return len(losses) > _LOSS_WINDOW and pstdev(losses[-_LOSS_WINDOW:]) < _LOSS_TOLERANCE
+
+
 def fedala(
     lr: float | Rate = 0.1,
     period: int | Period = 20,
     weight_lr: float = 1.0,
-    weight_steps: int = 1,
+    weight_steps: int | None = None,
     last_tensors: int = 0,
     epochs: float | None = None,
     weights: Weights = "examples",
@@ -121,7 +186,8 @@ def fedala(
         period: Number of local steps per round, or a schedule of them.
         weight_lr: Learning rate of the blending weights. With 0, the method is FedAvg.
         weight_steps: Number of gradient steps on the blending weights per round. Each step uses all
-            of the client's examples.
+            of the client's examples. With None, the weights are learned by passes over
+            mini-batches, as in the paper.
         last_tensors: Number of parameter tensors that are blended, counted from the model's last
             tensor. The other tensors are copied from the global model. With 0, all tensors are
             blended.
@@ -134,5 +200,6 @@ def fedala(
         weight_decay: Weight decay of the clients' optimizer.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
-    own = LearnedStart(weight_lr, weight_steps, last_tensors, weight_decay=weight_decay)
+    kind, steps = (MiniBatchStart, 0) if weight_steps is None else (LearnedStart, weight_steps)
+    own = kind(weight_lr, steps, last_tensors, weight_decay=weight_decay)
     return replace(shared, companion=own)

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys
+from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys, is_added
 from fedlocal._compat.recipes_v4 import as_legacy_file
+from fedlocal._compat.recipes_v5 import CHANGED_SETTINGS
 from fedlocal.config.arguments import override_text
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import OURS
@@ -96,6 +97,13 @@ def drop_unexpected_settings(
         *(key for key in _of_replaced_parts(cfg, files, setters) if not _is_accepted(cfg, key)),
         *(key for file in files for key in _of_later_releases(cfg, file, setters)),
     ]
+    for key, former in _find_changed_settings(cfg, files, setters):
+        if is_added(key):
+            # A recipe's `per_strategy` value is among the overrides.
+            overrides = [one for one in overrides if override_key(one) != key]
+            unexpected += [] if _is_required(cfg, key) else [key]
+        else:
+            OmegaConf.update(cfg, key, former)
     for key in dict.fromkeys(unexpected):
         if not _is_typed(key, overrides) and f"${{{key}}}" not in text:
             group, _, name = key.rpartition(".")
@@ -180,6 +188,20 @@ def _of_later_releases(
             is_default = {one.path for one in inside} == {file.path} and _has(cfg, key)
             if is_default and _has_other_target(cfg, key.rpartition(".")[0], file):
                 yield from [] if is_passed(cfg, key) else [key]
+
+
+def _find_changed_settings(
+    cfg: DictConfig, files: Sequence[ConfigFile], setters: Mapping[str, ConfigFile]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the `CHANGED_SETTINGS` that would reach a user's target, with their former values."""
+    for target, (key, former, present) in CHANGED_SETTINGS.items():
+        group = key.partition(".")[0]
+        own = [file for file in files if file.settings.get(f"{group}.{_TARGET}") == target][:1]
+        if not own or key not in setters or _is_typed(key, overrides_of(cfg)):
+            continue
+        is_ours = _has(cfg, key) and (setters[key] in own or setters[key].is_recipe)
+        if is_ours and _has_other_target(cfg, group, *own):
+            yield from [(key, former)] if OmegaConf.select(cfg, key) == present else []
 
 
 def _has(cfg: DictConfig, key: str) -> bool:

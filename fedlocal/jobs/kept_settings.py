@@ -10,6 +10,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal._compat.added_keys import is_added
+from fedlocal._compat.recipes_v5 import CHANGED_IN, CHANGED_SETTINGS
 from fedlocal.config.arguments import override_text
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
@@ -120,6 +121,12 @@ def _keep_data(
     version = began or first.versions["fedlocal"]
     is_former = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
     kept = [*(_keep_clients(cfg, {}) if is_former else ()), *_keep_added_keys(cfg, first)]
+    if parse_release(version) < CHANGED_IN:
+        for key, value in _find_former_values(cfg, overrides).items():
+            OmegaConf.update(cfg, key, value)
+            kept.append(line := f"{key}={override_text(value)}")
+            record_changes(cfg, {key: line})
+            log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
     reading = (
         None
         if READING in map(override_key, overrides)
@@ -132,6 +139,18 @@ def _keep_data(
         "%s uses %s=%s, which is how fedlocal %s read the data", folder, READING, reading, version
     )
     return [*kept, f"{READING}={reading}"]
+
+
+def _find_former_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the former value of each of the `CHANGED_SETTINGS` that the command does not give."""
+    settings, given = _flatten_unresolved(cfg), set(map(override_key, overrides))
+    return {
+        key: former
+        for target, (key, former, present) in CHANGED_SETTINGS.items()
+        if settings.get(f"{key.partition('.')[0]}.{TARGET}") == target
+        and key not in given
+        and settings.get(key, former) == present
+    }
 
 
 def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
@@ -249,7 +268,9 @@ def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]
     if not _has_other_code(before):
         return {}
     present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
-    return {key: x for key, x in find_lacking_settings(before.config).items() if key in present}
+    former = _find_former_values(cfg, overrides) | find_lacking_settings(before.config)
+    lacking = present - flatten(before.config).keys()
+    return {key: value for key, value in former.items() if key in lacking}
 
 
 def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:

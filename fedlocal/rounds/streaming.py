@@ -94,7 +94,10 @@ def _train_groups(
     )
     # A state that travels between ranks loses its memory layout, on which rounding depends.
     store = Tensor.contiguous if isinstance(sim.population, OnRanks) else lambda t: t
-    states = LazyRows(members, table.take)
+    states = LazyRows(
+        np.arange(len(members)),
+        lambda places: cohort.prepare_states(table.take(members[places]), broadcast.model, places),
+    )
     with closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups:  # type: ignore[arg-type]
         for group in groups:
             table.put(members[group.rows], tree_map(store, group.states))

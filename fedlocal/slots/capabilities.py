@@ -5,7 +5,7 @@ from a mixin may use that mixin's member names for any other purpose.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from torch import Tensor
@@ -17,6 +17,11 @@ from fedlocal.vectors.trees import Tree
 
 if TYPE_CHECKING:
     from fedlocal.slots.compress.base import Compressor
+
+# Returns the gradient [P] and the loss [] of one mini-batch at a point [P].
+BatchGradient = Callable[[Tensor], tuple[Tensor, Tensor]]
+# Returns the mini-batches of a random share, in (0, 1], of a client's examples.
+DrawBatches = Callable[[float], Sequence[BatchGradient]]
 
 
 class KeepsLocalModel(ABC):
@@ -100,6 +105,18 @@ class CorrectsAfterStep(ABC):
     @abstractmethod
     def compute_shift(self, state: Tree, control: Tree) -> Tensor:
         """Return the vector [P] that is subtracted from the model, times the learning rate."""
+
+
+class LearnsOnReceipt(ABC):
+    """A companion that learns from its client's examples before a round and before an evaluation.
+
+    An evaluation draws the batches of the next round, and discards the state. The gradients have no
+    privacy noise, so the companion must also set `reads_all_data`.
+    """
+
+    @abstractmethod
+    def learn(self, state: Tree, received: Tensor, draw_batches: DrawBatches) -> Tree:
+        """Return one client's state for the received model [P]; this is never batched or traced."""
 
 
 class ScalesSteps(ABC):

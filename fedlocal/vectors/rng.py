@@ -37,6 +37,7 @@ class Purpose(IntEnum):
     EPOCHS = 19
     HOOKS = 20
     TRANSFORMS = 21
+    COMPANION = 22
 
 
 def generator(

@@ -293,7 +293,7 @@ class Looking(Correction):
         (anytime_minibatch(0.1, 1.0), {}, "privacy does not account for|by the clock"),
         (replace(local_sgd(0.1, 4), correction=Looking()), {}, "a second gradient in a step"),
         (ditto(0.1, 4), {}, r"companion=Ditto\(.* reads a second gradient in a step"),
-        (fedala(0.1, 4), {}, r"companion=LearnedStart\(.* reads all examples of a client"),
+        (fedala(0.1, 4), {}, r"companion=MiniBatchStart\(.* reads all examples of a client"),
         (None, {"model": network(nn.BatchNorm1d(4))}, "use GroupNorm in place of BatchNorm"),
         (
             None,

@@ -1,14 +1,19 @@
+import pickle
+from contextlib import nullcontext
 from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
 
+import fedlocal
 from fedlocal.runtime import Loop
 from strategies.fedala import LastAndWeights, LearnedStart, fedala
 from strategies.fedavg import fedavg
 from strategies.scaffold import ControlVariates
-from tests.problems import RUNTIMES, distance, simulate, two_layers
+from tests.choices import every_pair
+from tests.large_cohorts import as_if_large
+from tests.problems import RUNTIMES, distance, least_squares, repeated_rows, simulate, two_layers
 from tests.two_clients import vector
 
 PROBLEM = two_layers()
@@ -43,6 +48,88 @@ def test_follows_the_paper(runtime, steps, last_tensors, first):
     assert distance(state.weights, weights) < 1e-11 and weights.min() < 0.9
     assert distance(state.last, last) < 1e-11
     assert distance(result.params, shared) < 1e-11
+
+
+def learn_blend(problem, client, round_index, shared, last, weights, is_first):
+    """Return the weights after passes over batches of 2 from 80% of the examples; count passes."""
+    a, b = problem.features[client], problem.targets[client][:, 0]
+    bits = np.random.Philox(key=[0, client], counter=[0, 0, 22, round_index])
+    sample = np.random.Generator(bits).permutation(len(a))[: int(0.8 * len(a)) // 2 * 2]
+    losses = []
+    while not losses or (is_first and (len(losses) < 11 or np.std(losses[-10:]) >= 0.1)):
+        error = np.zeros(2)
+        for rows in sample.reshape(-1, 2):
+            error = a[rows] @ (last + (shared - last) * weights) - b[rows]
+            weights = np.clip(weights - 0.1 * (a[rows].T @ error / 2) * (shared - last), 0, 1)
+        losses.append(np.mean(error**2) / 2)
+    return weights, len(losses)
+
+
+@every_pair
+@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize("participation", [1.0, 0.6])
+@pytest.mark.parametrize("cohort", [nullcontext, as_if_large])
+def test_learns_by_passes_over_mini_batches(runtime, participation, cohort, monkeypatch):
+    def draw_first_two(clients, members, steps, *others):
+        return [np.tile(clients.examples(k)[:2], (4, 1)) for k in members]
+
+    monkeypatch.setattr("fedlocal.data.clients.Clients.cohort_batches", draw_first_two)
+    problem, options = least_squares(), {"runtime": runtime, "participation": participation}
+    with cohort():
+        result = simulate(problem, fedala(0.05, 4, 0.1), 5, batch_size=2, **options)
+    shared, last, weights = problem.start, np.zeros((5, 7)), np.ones((5, 7))
+    rounds, passes = [0] * 5, set()
+
+    def blend(k, t):
+        if rounds[k]:
+            weights[k], count = learn_blend(
+                problem, k, t, shared, last[k], weights[k], rounds[k] == 1
+            )
+            passes.add(count)
+        return last[k] + (shared - last[k]) * weights[k]
+
+    for t, members in enumerate(record.clients for record in result.ledger.records):
+        for k in members:
+            y, a, b = blend(k, t), problem.features[k][:2], problem.targets[k][:2, 0]
+            for _ in range(4):
+                y = y - 0.05 * a.T @ (a @ y - b) / 2
+            last[k], rounds[k] = y, rounds[k] + 1
+        shared = np.average(last[members], axis=0, weights=problem.by_examples[members])
+    assert distance(result.params, shared) < 1e-12 and max(passes) > 11
+    for k in range(5):
+        assert distance(result.client_model(k)[0].weight.detach()[0], blend(k, 5)) < 1e-12
+
+
+def test_passes_end_without_convergence_and_leave_the_lower_layers():
+    own = replace(fedala(weight_lr=0.001).companion, first=1)  # type: ignore[type-var]
+    losses = iter(torch.arange(1000.0))
+    state = own.end(own.init(torch.zeros(2)), torch.zeros(2))
+    state = own.learn(state, torch.ones(2), lambda _: [lambda x: (torch.ones(2), next(losses))])
+    assert next(losses) == 100 and state.weights.tolist() == pytest.approx([1, 0.9], abs=1e-5)
+
+
+def test_evaluation_scores_the_adapted_models_and_does_not_change_training():
+    problem, strategy = repeated_rows(), fedala(0.05, 4)
+    often, once = (
+        simulate(problem, strategy, 3, evaluate=fedlocal.Evaluate(every=every, clients=True))
+        for every in (1, 3)
+    )
+    assert torch.equal(often.params, once.params)
+    errors = [once.client_model(k)(x[0]) - y[0] for k, (x, y) in enumerate(problem.clients)]
+    expected = np.mean([error.item() ** 2 / 2 for error in errors])
+    assert often.history[-1]["client_loss_mean"] == pytest.approx(expected, rel=1e-12)
+    with pytest.warns(UserWarning, match="not adapted to the last global model"):
+        pickle.loads(pickle.dumps(once)).client_model(0)
+
+
+def test_a_call_of_release_5_resumes_with_single_steps(tmp_path, monkeypatch):
+    former = fedala(0.05, 4, weight_steps=1)
+    with monkeypatch.context() as patch:
+        patch.setattr("fedlocal.runs.checkpoints.fingerprint.identify_code", lambda: "0.5.0")
+        simulate(PROBLEM, former, 2, resume=tmp_path)
+    for rounds in (3, 4):
+        resumed = simulate(PROBLEM, fedala(0.05, 4), rounds, resume=tmp_path)
+        assert torch.equal(resumed.params, simulate(PROBLEM, former, rounds).params)
 
 
 def test_without_steps_of_the_weights_it_is_fedavg():

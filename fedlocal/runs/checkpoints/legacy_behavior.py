@@ -15,6 +15,7 @@ from torch import nn
 
 from fedlocal._compat.later_fields import share_later_fields
 from fedlocal._compat.nested_parts import map_children, map_nested
+from fedlocal._compat.recipes_v5 import ReplacesDefault
 from fedlocal.objective.network.evaluation_state import CopyingObjective
 from fedlocal.rounds.messages.traffic import LEGACY_COUNT, differs_from_legacy_count
 from fedlocal.rounds.privacy.checks import is_on_nodes
@@ -63,6 +64,10 @@ def _inherit_decode_rows(part: Any) -> Any:
     return legacy
 
 
+def _restore_default(part: Any) -> Any:
+    return part.restore_former() if isinstance(part, ReplacesDefault) else part
+
+
 class _Behavior(NamedTuple):
     """A legacy behavior of components.
 
@@ -85,6 +90,9 @@ _BEHAVIORS = {
     ),
     "legacy fields": _Behavior(
         (0, 5), share_later_fields, "CropFlip or Epochs takes a subclass's member as its own field"
+    ),
+    "legacy blend": _Behavior(
+        (0, 1), _restore_default, "FedALA takes one step on its weights in a round"
     ),
 }
 

@@ -1,5 +1,6 @@
 """Personalized and fine-tuned client models, which a result computes on demand."""
 
+import warnings
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -13,13 +14,15 @@ from fedlocal.objective.class_means import NAME as CLASS_MEANS
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import training_mode
 from fedlocal.objective.network.frozen import share_frozen
+from fedlocal.rounds.companion_learning import train_companions
 from fedlocal.rounds.evaluations.client_scores import fine_tuned
 from fedlocal.rounds.evaluations.evaluated_model import companion_models
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.plain_runs import without_ranks
-from fedlocal.rounds.run_state import ClientState
+from fedlocal.rounds.run_state import ClientState, RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
+from fedlocal.slots.capabilities import LearnsOnReceipt
 from fedlocal.slots.inner.around import Resized
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.arrays import IntArray
@@ -38,7 +41,7 @@ def strip_simulation(sim: Simulation) -> Simulation:
     The examples are dropped, unless clients fine-tune personalized models on their examples.
     """
     sim = without_ranks(sim)
-    if sim.adaptation is not None:
+    if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
         return sim
     first = Examples(*(t[:1].clone() for t in (sim.objective.x, sim.objective.y)))
     alone = sim.alone_on(first, ConstantPeriod(1))
@@ -69,6 +72,16 @@ def own_models(
     Raises:
         ValueError: The models need fine-tuning on examples that are in another process.
     """
+    if sim is not None:
+        steps, nobody = np.zeros_like(ids), np.zeros(len(ids), dtype=bool)
+        plan = RoundPlan(*when, invited=ids, members=ids, steps=steps, current=nobody)
+        states = train_companions(sim, plan, states, received, parts)
+    elif isinstance(companion, LearnsOnReceipt):
+        warnings.warn(
+            "a pickled or copied result has no examples, so its personalized models are not adapted"
+            " to the last global model; extract the models before pickling or copying",
+            stacklevel=2,
+        )
     found = companion_models(companion, states, received, parts)
     assert found is not None
     if companion.tuning_steps == 0:

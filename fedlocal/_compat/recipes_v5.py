@@ -1,0 +1,34 @@
+"""Settings with which recipes and FedALA follow their sources since fedlocal 0.6."""
+
+from abc import ABC, abstractmethod
+from typing import Any, NamedTuple
+
+CHANGED_IN = (0, 6)
+
+
+class ReplacesDefault(ABC):
+    """A component that a function builds by default, where 0.5 built another one."""
+
+    @abstractmethod
+    def restore_former(self) -> Any:
+        """Return the component of 0.5, for a run of `simulate`, which stores no configuration."""
+
+
+class ChangedSetting(NamedTuple):
+    """A dotted key, its value for the behavior up to 0.5, and the value that replaced it."""
+
+    key: str
+    former: Any
+    present: Any
+
+
+# By the `_target_` that takes the setting.
+CHANGED_SETTINGS = {
+    "partitions.dirichlet_prior": ChangedSetting("partition.per_example", False, True),
+    "strategies.fedadam": ChangedSetting("strategy.bias_correction", False, True),
+    "strategies.fedala": ChangedSetting("strategy.weight_steps", 1, None),
+    "strategies.fednova": ChangedSetting("strategy.form", "paper", "flower"),
+    "strategies.fedsmoo": ChangedSetting("strategy.decay_in_sam", True, False),
+    "strategies.fedyogi": ChangedSetting("strategy.bias_correction", False, True),
+    "strategies.scaffold": ChangedSetting("strategy.form", "paper", "niid_bench"),
+}

@@ -1,0 +1,68 @@
+"""Let a personalized model learn from its client's examples when the global model arrives.
+
+The number of steps may depend on the losses, so clients learn eagerly and one at a time.
+"""
+
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.objective.gradients import Batch, LocalParts
+from fedlocal.objective.loss_context import ClientContext
+from fedlocal.objective.precision import products_in
+from fedlocal.rounds.cohort import count_labels, select_members, trained_examples
+from fedlocal.rounds.run_state import ClientState, RoundPlan
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.capabilities import BatchGradient, LearnsOnReceipt
+from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.trees import Tree, stack, take
+
+
+def train_companions(
+    sim: Simulation, plan: RoundPlan, states: ClientState, received: Tensor, parts: LocalParts
+) -> ClientState:
+    """Return the members' states after `LearnsOnReceipt.learn`; unchanged for other methods.
+
+    Args:
+        sim: The run.
+        plan: Plan with the members.
+        states: Their states, every tensor [S, ...].
+        received: Shared parameters that each member has received, [S, P].
+        parts: Other parts of their models, every tensor [S, ...].
+    """
+    companion = sim.strategy.companion
+    if not isinstance(companion, LearnsOnReceipt) or len(plan.members) == 0:
+        return states
+
+    def train_member(row: int) -> Tree:
+        state, model, own = take((states, received, parts), row)
+        alone, context = select_members(plan, np.array([row])), ()
+        if sim.objective.in_context is not None:
+            context = ClientContext(model, state.previous, own, take(count_labels(sim, alone), 0))
+        draw = partial(_draw_batches, sim, alone, own, context)
+        return companion.learn(state.companion.state, model, draw)
+
+    with products_in(sim.objective.precision):
+        learned = stack([train_member(row) for row in range(len(plan.members))])
+    return states._replace(companion=states.companion._replace(state=learned))
+
+
+def _draw_batches(
+    sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, share: float
+) -> list[BatchGradient]:
+    """Return the full mini-batches, at least one, of a random share of one member's examples."""
+    client, (examples,) = int(plan.members[0]), trained_examples(sim, plan)
+    rng = generator(sim.seed, Purpose.COMPANION, client, plan.round_index)
+    width = min(int(sim.widths[client]), len(examples))
+    count = max(int(share * len(examples)) // width, 1)
+    rows = np.sort(rng.permutation(examples)[: count * width].reshape(count, width))
+    place = partial(torch.as_tensor, device=sim.start.device)
+
+    def compute_gradient(indices: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
+        key = place(rng.integers(2**62)) if sim.objective.random[0] else ()
+        grad = sim.objective.gradient(x, parts, Batch(indices, key=key, known=context))
+        return grad.shared, grad.loss
+
+    return [partial(compute_gradient, indices) for indices in place(rows)]
