@@ -21,7 +21,7 @@ clip_norm: 10
 # The authors normalize CIFAR-100 with the constants of CIFAR-10.
 dataset: {normalize: {mean: [0.4914, 0.4822, 0.4465], std: [0.2470, 0.2435, 0.2616]}}
 model: {init: random}
-partition: {alpha: 30, seed: 0}
+partition: {alpha: 30, per_example: true, seed: 0}
 period: {epochs: 5}
 rate: {factor: 0.998}
 # The padding is black, which is -mean / std.
@@ -33,7 +33,7 @@ published:
   recipe: fedmlb_cifar100
   examples: [50000, 3, 32, 32]
   deviations:
-    - The sources share one stored split; ours is another draw with the same class priors.
+    - The sources share one stored split; ours is another draw of the same kind.
     - We follow the authors' code; Flower's differs in normalization, padding and weight decay.
   sources:
     - &paper

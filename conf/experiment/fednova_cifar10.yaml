@@ -23,6 +23,8 @@ period: {epochs: 2}
 augment: {fill: [-2.4291, -2.4183, -2.2214]}
 strategy: {weight_decay: 1.0e-4}
 evaluate: {every: 1, train_examples: 1000}
+per_strategy:
+  fednova: {strategy.form: flower}
 
 published:
   recipe: fednova_cifar10
@@ -30,8 +32,6 @@ published:
   deviations:
     - The source's runs share one split; ours share another draw.
     - Our learning rate is constant; the source lowers it for round 50 and round 75 only.
-    - strategy=fednova:
-        Our FedNova takes the paper's server step; the source's is smaller, as its weights sum to 1.
     - The source leaves diverged runs out of its means.
     - All our batches are full; the source ends each epoch with a smaller batch.
   sources:

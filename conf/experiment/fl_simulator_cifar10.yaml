@@ -31,7 +31,7 @@ evaluate: {every: 1, train_examples: 1000}
 per_strategy:
   fedadam: {strategy: {server_lr: 0.1, tau: 0.01, initial_accumulator: 0}}
   feddyn: {strategy.alpha: 0.1, rate.factor: 0.9995}
-  fedsmoo: {strategy: {alpha: 0.1, rho: 0.1}}
+  fedsmoo: {strategy: {alpha: 0.1, rho: 0.1, decay_in_sam: false}}
 
 published:
   recipe: fl_simulator_cifar10

@@ -2,7 +2,9 @@
 # pfl-research's CIFAR-10 benchmark: 1000 IID clients with 50 images each, and 50 clients per round.
 #   fedlocal experiment=pfl_cifar10 dataset.root=DIR
 # The source samples clients with replacement. Its repository states no accuracy, so this recipe has
-# no published result; see the paper, https://arxiv.org/abs/2404.06430.
+# no published result. The number in its paper (https://arxiv.org/abs/2404.06430) is no target:
+# the source reshapes CIFAR's channel-first bytes to 32x32x3 without transposing them, so its
+# network trains on scrambled images.
 # https://github.com/apple/pfl-research/tree/main/benchmarks/image_classification
 defaults:
   - override /dataset: cifar10

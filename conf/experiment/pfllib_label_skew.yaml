@@ -33,7 +33,7 @@ published:
     - strategy=fedrep:
         FedRep takes 250 steps on the head and 250 on the body; the source takes an epoch of each.
     - strategy=fedala:
-        FedALA's weights take one full-batch step per round; the source takes mini-batch steps.
+        FedALA's weights learn on a random 80%; the source takes a contiguous 80%.
     - strategy=fedproto:
         FedProto predicts with each client's last layer; the source takes the nearest prototype.
   sources:

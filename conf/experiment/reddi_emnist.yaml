@@ -21,6 +21,7 @@ per_strategy:
   fedadam: &adaptive
     lr: 0.03162
     strategy: {server_lr: 0.003162, beta2: 0.999, tau: 0.0001, initial_accumulator: 0}
+    strategy.bias_correction: true
   fedyogi: *adaptive
 
 published:

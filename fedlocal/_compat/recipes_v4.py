@@ -27,6 +27,15 @@ def as_legacy_file(path: str) -> str:
     return re.sub(rf"^/?experiment/{_NAMES}(\.yaml)?$", r"experiment/legacy/\1", path)
 
 
+def selects_legacy(override: str) -> bool:
+    """Return whether an override selects a recipe as it was up to 0.4.
+
+    >>> [selects_legacy(f"experiment=legacy/fl_simulator_cifar10{end}") for end in ("", "_v5")]
+    [True, False]
+    """
+    return is_experiment(override) and re.search(rf"legacy/{_NAMES}\b", override) is not None
+
+
 def is_experiment(override: str) -> bool:
     """Return whether an override selects an experiment."""
     return override.lstrip("+").startswith("experiment=")

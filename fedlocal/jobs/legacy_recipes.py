@@ -11,7 +11,13 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from hydra.types import RunMode
 
-from fedlocal._compat.recipes_v4 import LEGACY, as_legacy, as_legacy_file, is_experiment
+from fedlocal._compat.recipes_v4 import (
+    LEGACY,
+    as_legacy,
+    as_legacy_file,
+    is_experiment,
+    selects_legacy,
+)
 from fedlocal.config.arguments import quoted
 from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.per_strategy import ordinary
@@ -62,7 +68,7 @@ def _origins_in(folder: Path) -> Iterator[Origin]:
 
 
 def _names_legacy_recipe(origin: Origin) -> bool:
-    return any("legacy/" in one for one in filter(is_experiment, origin.overrides))
+    return any(map(selects_legacy, origin.overrides))
 
 
 def _with_override(arguments: list[str], override: str) -> list[str]:

@@ -6,11 +6,16 @@ import shutil
 import numpy as np
 import pytest
 
+from fedlocal.config.compose import compose
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import groups_of
 from tests.cli.test_upgrade_in_place import as_written_by
 
 SMALL = "dataset=npz dataset.path=images.npz model=logistic K=4 participation=1".split()
+ONE_CELL = {
+    "fednova_cifar10": ("strategy.momentum=0", "period.max_epochs=null"),
+    "fl_simulator_cifar10": ("partition.alpha=6",),
+}
 
 
 @pytest.fixture(autouse=True)
@@ -55,6 +60,53 @@ def test_jobs_that_had_not_begun_use_the_earlier_recipe(cli, here):
     assert outcome.code == 0, outcome.err
     for key in ("params_sha256", "choices"):
         assert summary_in(here / "s/1")[key] == expected[key]
+
+
+@pytest.mark.parametrize(
+    ("legacy", "strategy", "added"),
+    [
+        ("niid_bench_cifar10", "scaffold", "strategy.form"),
+        ("fednova_cifar10", "fednova", "strategy.form"),
+        ("reddi_emnist", "fedadam", "strategy.bias_correction"),
+        ("reddi_emnist", "fedyogi", "strategy.bias_correction"),
+        ("fedmlb_cifar100", "fedavg", "partition.per_example"),
+        ("fl_simulator_cifar10_v5", "fedsmoo", "strategy.decay_in_sam"),
+        ("pfllib_label_skew", "fedala", None),
+    ],
+)
+def test_a_sweep_of_release_5_resumes_as_it_began(cli, here, summary, legacy, strategy, added):
+    name = legacy.removesuffix("_v5")
+    settings = *SMALL, f"strategy={strategy}", "batch_size=8", "rounds=2"
+    sweep = "-m", f"experiment=legacy/{legacy}", *settings, "seed=0,1", "hydra.sweep.dir=s"
+    assert cli(*sweep, *ONE_CELL.get(name, ())).code == 0
+    expected = [summary_in(here / "s" / job)["params_sha256"] for job in "01"]
+    shutil.rmtree(here / "s/1")
+    (here / "s/0/summary.json").unlink()
+    origin = json.loads((path := here / "s/0/origin.json").read_text())
+    if added:
+        group, key = added.split(".")
+        del origin["config"][group][key]
+    path.write_text(json.dumps(origin))
+    for file in (path, *here.glob("s/0/.hydra/*"), here / "s/multirun.yaml"):
+        file.write_text(file.read_text().replace(f"legacy/{legacy}", name))
+    as_written_by(here / "s/0", "0.5.0", 5)
+    for _ in range(2):
+        outcome = cli("resume=s")
+        assert outcome.code == 0, outcome.err
+        assert [summary_in(here / "s" / job)["params_sha256"] for job in "01"] == expected
+    assert summary(f"experiment={name}", *settings)["params_sha256"] != expected[0]
+
+
+def test_a_users_target_gets_the_settings_of_release_5():
+    target = f"strategy._target_={__name__}.build_own"
+    assert "form" not in compose(f"experiment=fednova_cifar10 {target}").cfg.strategy
+    assert compose(f"strategy=fedala {target}").cfg.strategy.weight_steps == 1
+    typed = f"experiment=fednova_cifar10 {target} strategy.form=flower"
+    assert compose(typed).cfg.strategy.form == "flower"
+
+
+def build_own(**settings):
+    raise NotImplementedError
 
 
 def test_runs_from_before_a_key_was_added_group_with_later_runs(here, summary):
