@@ -29,6 +29,7 @@ from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.progress import with_whole_stacks
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.slots.capabilities import LearnsOnReceipt
 from fedlocal.utils.formats import (
     check_format,
     with_former_settings,
@@ -195,7 +196,8 @@ def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
         # Its setup hooks may read the examples.
         return None
     hooks, companion = job.slots.hooks, job.slots.strategy.companion
-    if hooks.clients_choose or (companion is not None and companion.tuning_steps):
+    is_tuned = companion is not None and companion.tuning_steps
+    if hooks.clients_choose or is_tuned or isinstance(companion, LearnsOnReceipt):
         return None
     return replace(job, preparation=preparation)
 

@@ -142,7 +142,7 @@ def test_predict_needs_no_training_data(stopped, here, given, client):  # noqa: 
     pd.testing.assert_frame_equal(fedlocal.predict("run", new, client), answers)
 
 
-@pytest.mark.parametrize("method", ["per_fedavg", "ifca"])
+@pytest.mark.parametrize("method", ["per_fedavg", "ifca", "fedala"])
 def test_models_that_depend_on_the_examples_need_them(stopped, here, monkeypatch, method):  # noqa: F811
     write_files(here / "files")
     stopped(*PATIENTS, f"strategy={method}", "hydra.run.dir=run")

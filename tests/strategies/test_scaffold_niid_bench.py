@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from fedlocal.flower.user_app.optimiser import check_method
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.period import Epochs
 from strategies.scaffold import scaffold
@@ -54,3 +55,8 @@ def test_an_unknown_form_is_refused_and_option_one_warns():
         scaffold(form="flower")  # type: ignore[arg-type]
     with pytest.warns(UserWarning, match="form=niid_bench has no effect with option=I"):
         assert scaffold(option="I", form="niid_bench") == scaffold(option="I")
+
+
+def test_a_users_own_flower_app_is_refused():
+    with pytest.raises(ValueError, match="moves the model after each step"):
+        check_method(scaffold(form="niid_bench"))

@@ -11,6 +11,7 @@ from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradi
 from fedlocal.slots import Guarantee, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
+from fedlocal.slots.correction.after_step import corrects_after_step
 from fedlocal.slots.correction.example_weights import weighs_examples
 from fedlocal.slots.custom import find_custom
 from fedlocal.slots.hooks import Hooks
@@ -75,6 +76,11 @@ def check_method(method: Strategy) -> None:
         raise ValueError(
             f"{correction} needs gradients over all examples of a client; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
+        )
+    if corrects_after_step(correction):
+        raise ValueError(
+            f"{correction} moves the model after each step, and in your loop fedlocal corrects only"
+            " gradients; use form='paper', or fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
     if weighs_examples(correction):
         raise ValueError(
