@@ -32,8 +32,9 @@ evaluate: {every: 1, train_examples: 1000}
 published:
   recipe: fedmlb_cifar100
   examples: [50000, 3, 32, 32]
+  incomparable:
+    - The published numbers belong to one fixed split; ours is another draw of the same kind.
   deviations:
-    - The sources share one stored split; ours is another draw of the same kind.
     - We follow the authors' code; Flower's differs in normalization, padding and weight decay.
   sources:
     - &paper

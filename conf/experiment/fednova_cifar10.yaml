@@ -29,11 +29,13 @@ per_strategy:
 published:
   recipe: fednova_cifar10
   examples: [50000, 3, 32, 32]
-  deviations:
-    - The source's runs share one split; ours share another draw.
+  incomparable:
+    - The published numbers belong to one fixed split, whose smallest client has 248 images. Ours is
+      another draw, with 1,320.
     - Our learning rate is constant; the source lowers it for round 50 and round 75 only.
-    - The source leaves diverged runs out of its means.
     - All our batches are full; the source ends each epoch with a smaller batch.
+  deviations:
+    - The source leaves diverged runs out of its means.
   sources:
     - source: Flower
       url: https://github.com/adap/flower/tree/main/baselines/fednova

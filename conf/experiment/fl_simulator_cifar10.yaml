@@ -36,14 +36,15 @@ per_strategy:
 published:
   recipe: fl_simulator_cifar10
   examples: [50000, 3, 32, 32]
-  deviations:
-    - The source's Dir-0.6, Dir-0.3 and Dir-0.1 are partition.alpha=6, 3 and 1.
+  incomparable:
     - The source reuses the images of a class that runs out; our last clients get other classes.
     - We clip gradients before the corrections of SCAFFOLD, FedDyn and FedSMOO; the source after.
     - strategy=fedadam:
         The source lists 0.1 or 0.05 as FedAdam's server learning rate; we take 0.1.
     - strategy=feddyn:
         The source lists 0.9995 or 1 as FedDyn's learning rate decay; we take 0.9995.
+  deviations:
+    - The source's Dir-0.6, Dir-0.3 and Dir-0.1 are partition.alpha=6, 3 and 1.
   sources:
     - source: FL-Simulator
       url: https://github.com/woodenchild95/FL-Simulator#some-experiments

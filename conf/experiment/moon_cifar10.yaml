@@ -28,11 +28,12 @@ per_strategy:
 published:
   recipe: moon_cifar10
   examples: [50000, 3, 32, 32]
-  deviations:
+  incomparable:
     - The published values are single runs, on another random split.
+    - The source rounds each epoch down to whole batches, and weights clients by their batches.
+  deviations:
     - strategy=moon:
         MOON's mu is 5, as in the source's configuration for CIFAR-10; its README lists 1.
-    - The source rounds each epoch down to whole batches, and weights clients by their batches.
   sources:
     - source: Flower
       url: https://github.com/adap/flower/tree/main/baselines/moon

@@ -25,17 +25,18 @@ per_strategy:
 published:
   recipe: pfllib_label_skew
   examples: [70000, 1, 28, 28]
-  deviations:
-    - The source's three runs share one split; ours share another draw.
-    - The source states no learning rate or method settings; we take its program's defaults.
-    - strategy=ditto:
-        Ditto's pull is 1, because the program's default of 0 would be local training.
+  incomparable:
+    - The published numbers belong to one fixed split; ours is another draw.
     - strategy=fedrep:
         FedRep takes 250 steps on the head and 250 on the body; the source takes an epoch of each.
     - strategy=fedala:
         FedALA's weights learn on a random 80%; the source takes a contiguous 80%.
     - strategy=fedproto:
         FedProto predicts with each client's last layer; the source takes the nearest prototype.
+  deviations:
+    - The source states no learning rate or method settings; we take its program's defaults.
+    - strategy=ditto:
+        Ditto's pull is 1, because the program's default of 0 would be local training.
   sources:
     - source: PFLlib
       url: https://github.com/TsingZ0/PFLlib/blob/master/docs/benchmark.html

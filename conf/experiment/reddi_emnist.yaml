@@ -26,10 +26,11 @@ per_strategy:
 
 published:
   recipe: reddi_emnist
-  deviations:
+  incomparable:
     - The published value is for another version of the data, TensorFlow Federated's 3,400 writers.
-    - The paper averages the last 100 rounds; we take the last round.
     - All our batches are full; the source ends each epoch with a smaller batch.
+  deviations:
+    - The paper averages the last 100 rounds; we take the last round.
   sources:
     - source: Reddi et al., quoted by FedML
       url: https://github.com/FedML-AI/FedML/blob/15f6fbbc725db23e9c58b95ecdce505679e59c98/benchmark/README.md

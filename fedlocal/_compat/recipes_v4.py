@@ -1,8 +1,11 @@
-"""Recipes that described another experiment up to fedlocal 0.4; conf/experiment/legacy has them."""
+"""Recipes that described another experiment up to fedlocal 0.4; conf/experiment/legacy has them.
+
+`stich_speedup` kept its earlier form in 0.5 too.
+"""
 
 import re
 
-_NAMES = "(fl_simulator_cifar10|pfl_cifar10)"
+_NAMES = "(fl_simulator_cifar10|pfl_cifar10|stich_speedup)"
 _REPAIRED = re.compile(rf"(?<![\w/]){_NAMES}\b")
 # The override with which a user's files extend the earlier versions. No run keeps its key.
 LEGACY_KEY = "_recipes_"
@@ -16,6 +19,12 @@ def as_legacy(override: str) -> str:
     ('experiment=legacy/pfl_cifar10', 'name=pfl_cifar10')
     """
     return _REPAIRED.sub(r"legacy/\1", override) if is_experiment(override) else override
+
+
+def restore_selection(override: str, release: tuple[int, ...]) -> str:
+    """Return the override that selects today what a stored override selected in its release."""
+    repaired_in = (0, 6) if override.endswith("=stich_speedup") else (0, 5)
+    return as_legacy(override) if release < repaired_in else override
 
 
 def as_legacy_file(path: str) -> str:

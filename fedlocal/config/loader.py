@@ -71,6 +71,7 @@ class Loader(ConfigLoaderImpl):
             given = (*given, *(one for one in overrides if "hydra.searchpath=" in one))
             if given not in self._protocols:
                 self._protocols[given] = with_method_settings(load, given, strategies)
+                drop_foreign_settings(self._protocols[given], protocol)
             return self._protocols[given]
 
         if run_mode != RunMode.RUN:

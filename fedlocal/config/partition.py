@@ -26,6 +26,7 @@ BY_LABEL = (
     "dirichlet",
     "dirichlet_prior",
     "label_blocks",
+    "niid_bench",
     "shards",
     "similarity",
 )

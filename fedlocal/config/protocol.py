@@ -31,7 +31,7 @@ _FREE = (
 # Keys by which `dataset=npz` differs from the loader of the same images.
 _OF_NPZ = ("dataset._target_", "dataset.reading", "dataset.num_classes", "dataset.task")
 _IMAGE_AXES = 4
-_KEYS = ("recipe", "sources", "deviations", "examples")
+_KEYS = ("recipe", "sources", "deviations", "incomparable", "examples")
 
 
 def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]) -> None:
@@ -53,6 +53,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
     try:
         _check_keys(block)
         deviations = [*_deviations(block.get("deviations", ()), cfg)]
+        reasons = [*_deviations(block.get("incomparable", ()), cfg)]
         found = [(cell, one) for cell, one in _results(block["sources"]) if _selects(cell, cfg)]
     except (TypeError, ValueError) as error:
         raise ValueError(f"the block {PUBLISHED} of the experiment: {error}") from error
@@ -71,7 +72,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
             "results": [asdict(one) for its, one in found if {*its} == {*cell}],
             "deviations": deviations,
             "changed": [*_changes(cfg, protocol, is_npz)],
-        }
+        } | ({"incomparable": reasons} if reasons else {})
     with open_dict(cfg):
         cfg[RECORD] = record
 

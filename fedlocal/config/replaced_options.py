@@ -45,8 +45,8 @@ class ConfigFile(NamedTuple):
 
     @property
     def is_recipe(self) -> bool:
-        """Whether the file has a block `published`."""
-        return f"{PUBLISHED}.recipe" in self.settings
+        """Whether the file has a block `published`, or was changed to follow its source."""
+        return f"{PUBLISHED}.recipe" in self.settings or as_legacy_file(self.path) != self.path
 
 
 def drop_foreign_settings(

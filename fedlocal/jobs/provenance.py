@@ -13,13 +13,19 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from fedlocal._compat.package_shadowing import full_name, users_own
-from fedlocal._compat.recipes_v4 import as_legacy
+from fedlocal._compat.recipes_v4 import restore_selection
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import chooses_gpu, flatten
-from fedlocal.utils.formats import FORMAT, check_format, with_former_settings, writing_version
+from fedlocal.utils.formats import (
+    FORMAT,
+    check_format,
+    parse_release,
+    with_former_settings,
+    writing_version,
+)
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.secret_files import SECRET, is_private
@@ -107,7 +113,8 @@ def load_origin(folder: Path) -> Origin:
         content["versions"]["fedlocal"] = writing_version(content["versions"]["fedlocal"], number)
         origin = Origin(**content)
         config = with_former_settings(origin.config, origin.versions["fedlocal"])
-        overrides = [as_legacy(one) if number < 5 else one for one in _with_null(origin)]
+        release = parse_release(origin.versions["fedlocal"])
+        overrides = [restore_selection(one, release) for one in _with_null(origin)]
         return origin._replace(config=config, overrides=overrides)
 
 

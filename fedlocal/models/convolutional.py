@@ -18,6 +18,7 @@ def lenet5(
     num_outputs: int,
     activation: str = "relu",
     projection: int | None = None,
+    padding: bool = True,
 ) -> nn.Module:
     """Return LeNet-5 for 28x28 (padded to 32x32) or 32x32 images; 61,706 parameters on MNIST.
 
@@ -32,6 +33,7 @@ def lenet5(
         projection: Output width of MOON's projection head, two dense layers before the last layer;
             None for no head. The head's output is the features of `loss=moon`. Li, He, Song. 2021.
             https://arxiv.org/abs/2103.16257
+        padding: Whether 28x28 images are padded to 32x32; False gives NIID-Bench's network.
 
     Raises:
         ValueError: Another input shape or activation, or a projection below 1.
@@ -43,17 +45,17 @@ def lenet5(
         )
     check_choice("lenet5", "activation", activation, _ACTIVATIONS)
     check_sizes("lenet5", {} if projection is None else {"projection": projection})
-    act = _ACTIVATIONS[activation]
+    act, side = _ACTIVATIONS[activation], 32 if padding else height
     return nn.Sequential(
         *with_channel(input_shape),
-        nn.Conv2d(channels, 6, 5, padding=(32 - height) // 2),
+        nn.Conv2d(channels, 6, 5, padding=(side - height) // 2),
         act(),
         nn.MaxPool2d(2),
         nn.Conv2d(6, 16, 5),
         act(),
         nn.MaxPool2d(2),
         nn.Flatten(),
-        nn.Linear(16 * 5 * 5, 120),
+        nn.Linear(16 * (side // 4 - 3) ** 2, 120),
         act(),
         nn.Linear(120, 84),
         act(),

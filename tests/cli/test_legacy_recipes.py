@@ -62,6 +62,28 @@ def test_jobs_that_had_not_begun_use_the_earlier_recipe(cli, here):
         assert summary_in(here / "s/1")[key] == expected[key]
 
 
+def test_a_sweep_of_stich_speedup_from_0_5_keeps_its_setting(cli, here):
+    (here / "rows").write_text("".join(f"{n % 2} 1:{n / 40} 2:{n % 3}\n" for n in range(40)))
+    small = "dataset.path=rows K=2 H=4 batch_size=1 lr=0.1 steps=8 seed=0,1".split()
+    small.append("checkpoint.every=1")
+    assert cli("-m", "experiment=legacy/stich_speedup", *small, "hydra.sweep.dir=s").code == 0
+    expected = summary_in(here / "s/1")
+    shutil.rmtree(here / "s/1")
+    as_release_4(here / "s/0", here / "s/multirun.yaml")
+    as_written_by(here / "s/0", "0.5.0", 5)
+    assert cli("resume=s").code == 0
+    assert summary_in(here / "s/1")["params_sha256"] == expected["params_sha256"]
+    assert summary_in(here / "s/1")["sim_seconds"] == pytest.approx(8 + 2 * 4 / 25)
+    assert cli("-m", "experiment=stich_speedup", *small, "hydra.sweep.dir=new").code == 0
+    assert summary_in(here / "new/1")["sim_seconds"] == 8 + 2 * 2 * 25
+
+
+def test_stich_speedup_takes_other_models_and_data():
+    cfg = compose("experiment=stich_speedup model=mlp dataset=mnist dataset.root=DIR").cfg
+    assert "bias" not in cfg.model and "test_fraction" not in cfg.dataset
+    assert cfg.model.l2 == 2e-5
+
+
 @pytest.mark.parametrize(
     ("legacy", "strategy", "added"),
     [

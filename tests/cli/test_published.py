@@ -100,6 +100,27 @@ def test_a_changed_setting_replaces_the_difference(cli, here, recipe):
     assert "changed: H=3" in outcome.out
 
 
+def test_a_deviation_of_unknown_size_replaces_the_difference(cli, here, recipe):
+    stated = "  incomparable: [strategy=fedprox: Its mu is unknown.]\n  sources:"
+    (here / "mine/experiment/paper.yaml").write_text(RECIPE.replace("  sources:", stated))
+    outcome = cli("-m", *recipe, "seed=0", "hydra.sweep.dir=s")
+    *same, other = table(here / "s")
+    assert all(row["difference"] and not row["incomparable"] for row in same)
+    assert (other["difference"], other["incomparable"]) == ("", "Its mu is unknown.")
+    assert outcome.out.count("not comparable") == 1
+    assert "Not comparable: Its mu is unknown." in outcome.out
+
+
+def test_compare_uses_the_metric_of_the_recipe(cli, here, recipe):
+    stated = RECIPE.replace("statistic: best", "metric: train_loss")
+    (here / "mine/experiment/paper.yaml").write_text(stated)
+    cli("-m", *recipe, "hydra.sweep.dir=s")
+    for flags, metric in ([], "train_loss"), (["--columns", "test_loss"], "test_loss"):
+        report(["s", "--compare", "strategy", *flags])
+        with (here / "s/comparison.csv").open() as file:
+            assert {row["metric"] for row in csv.DictReader(file)} == {metric}
+
+
 def test_a_short_run_that_is_extended_follows_the_protocol(cli, recipe):
     assert "changed: rounds=2" in cli(*recipe, "rounds=2", "hydra.run.dir=r").out
     extended = cli("resume=r", "rounds=4").out

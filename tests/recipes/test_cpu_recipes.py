@@ -1,16 +1,23 @@
-"""The two recipes that a CPU runs in minutes, on their real data."""
+"""The recipes that a CPU runs within an hour, on their real data."""
 
 import csv
+import gzip
 import json
 import re
 from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 import yaml
+from safetensors.torch import load_file
+from torchvision.transforms.functional import resize, to_pil_image, to_tensor
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose
+from fedlocal.config.compose import compose, describe_run
+from fedlocal.data import mnist
+from fedlocal.models import lenet5
+from partitions import niid_bench
 from tests.cli.conftest import cli, here  # noqa: F401
 
 DATA = Path(__file__).parents[2].parent / "shared/data"
@@ -28,7 +35,7 @@ def test_flamby_heart_is_within_the_published_spread(cli, here):  # noqa: F811
     assert outcome.code == 0, outcome.err
     with (here / "s/published.csv").open() as file:
         rows = {row["strategy"]: row for row in csv.DictReader(file)}
-    assert [*rows] == ["fedavg", "fedprox", "scaffold", "fedadam", "fedyogi"]
+    assert [*rows] == ["fedavg", "fedprox", "scaffold", "fedadam", "fedyogi", "fedadagrad"]
     for method, row in rows.items():
         assert row["n"] == "5" and abs(float(row["difference"])) < float(row["published_std"]), (
             method
@@ -48,6 +55,56 @@ def test_mcmahan_mnist_has_the_papers_split_and_network(cli, here):  # noqa: F81
     assert "changed: rounds=2" in cli(*given.split(), "rounds=2", "hydra.run.dir=run").out
     summary = json.loads((here / "run/summary.json").read_text())
     assert summary["local_steps"] == 120 and summary["published"]["results"][0]["value"] == 664
+
+
+def test_mcmahan_mnist_is_not_comparable():
+    record = describe_run(compose("experiment=mcmahan_mnist dataset.root=DIR"))["published"]
+    assert "learning rates" in record["incomparable"][0]
+
+
+def test_mnist_is_resized_as_in_the_code_of_vrl_sgd():
+    root = data("MNIST").parent
+    packed = (root / "MNIST/raw/t10k-images-idx3-ubyte.gz").read_bytes()
+    images = np.frombuffer(gzip.decompress(packed), np.uint8, offset=16).reshape(-1, 28, 28)
+    resized = torch.stack([to_tensor(resize(to_pil_image(x), [32, 32])) for x in images[:50]])
+    torch.testing.assert_close(mnist(root, size=32).x_test[:50], (resized - 0.1307) / 0.3081)
+
+
+@pytest.mark.parametrize("size", [0, 31.5, "32", True, 10_000])
+def test_an_invalid_size_is_refused(size):
+    with pytest.raises(ValueError, match=r"dataset\.size must be"):
+        mnist("DIR", size=size)
+
+
+def test_vrl_sgd_paper_begins_with_its_warm_start(cli, here):  # noqa: F811
+    root = f"dataset.root={data('MNIST').parent}"
+    assert cli("experiment=vrl_sgd_paper_start", root, "rounds=1").code == 0
+    run = compose(f"experiment=vrl_sgd_paper {root}")
+    job, weights = build(run.cfg), load_file(here / "vrl_sgd_paper_start/model.safetensors")
+    assert torch.equal(job.simulation.start[:150], weights["0.weight"].flatten())
+    blocks = np.argsort(job.labels, kind="stable").reshape(8, 7500)
+    assert [sorted(held) for held in job.partition] == np.sort(blocks).tolist()
+    assert job.simulation.rounds == 1152
+    assert [one["value"] for one in describe_run(run)["published"]["results"]] == [0.0301, 98.7]
+
+
+def test_niid_bench_has_the_client_sizes_of_the_published_split():
+    expected = np.bincount(np.load(data("niid_bench_cifar10_clients.npy")))
+    split = niid_bench(np.repeat(range(10), 5000), 10, seed=2020)
+    assert [*map(len, split)] == expected.tolist()
+
+
+@pytest.mark.parametrize("alpha", [1e-300, 1e-4, 1e300])
+def test_niid_bench_covers_all_examples_at_extreme_alphas(alpha):
+    split = niid_bench(np.arange(200) % 10, 5, seed=0, alpha=alpha)
+    assert sorted(np.concatenate([*split])) == [*range(200)]
+
+
+def test_niid_bench_fashion_mnist_has_the_unpadded_network():
+    cfg = compose("experiment=niid_bench_fashion_mnist dataset.root=DIR").cfg
+    model = lenet5((1, 28, 28), 10, padding=cfg.model.padding)
+    assert sum(one.numel() for one in model.parameters()) == 156 + 2416 + 257 * 120 + 10164 + 850
+    assert model(torch.zeros(2, 1, 28, 28)).shape == (2, 10)
 
 
 def test_the_manual_has_every_published_result():

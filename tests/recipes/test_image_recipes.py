@@ -54,7 +54,7 @@ def test_the_sweep_follows_the_protocol_of_every_published_result(recipe):
         value[0] if isinstance(value, list) else value
         for source in written(recipe)["published"]["sources"]
         for cell, value in source["results"].items()
-        if "local_sgd" not in cell
+        if "local_sgd" not in cell and not (recipe == NIID and "partition" in cell)
     ]
     assert sorted(value for run in runs for value in values_of(run)) == sorted(stated)
 
@@ -72,6 +72,27 @@ def test_the_sweep_follows_the_protocol_of_every_published_result(recipe):
 )
 def test_a_single_run_has_published_results_also_from_an_npz_file(recipe, values):
     assert values_of(composed(recipe)) == values_of(composed(recipe, "dataset=npz")) == values
+
+
+@pytest.mark.parametrize(
+    ("typed", "values"),
+    [
+        ("partition=niid_bench", [68.2]),
+        ("partition=niid_bench strategy=fedprox", [67.9]),
+        ("partition=niid_bench strategy=scaffold seed=1", [69.8]),
+        ("partition=niid_bench strategy=fednova", [66.8]),
+        ("partition=iid", [71.32]),
+    ],
+)
+def test_niid_bench_is_comparable_on_its_own_split_and_on_iid_data(typed, values):
+    assert values_of(run := composed(NIID, typed)) == values
+    assert "incomparable" not in describe_run(run)["published"]
+
+
+def test_another_split_is_not_comparable():
+    assert "one fixed split" in describe_run(composed(NIID))["published"]["incomparable"][0]
+    other = composed(NIID, "partition=niid_bench partition.seed=1")
+    assert describe_run(other)["published"]["changed"] == ["partition=niid_bench"]
 
 
 def test_the_alpha_of_fl_simulators_table_is_named_as_a_change():
@@ -244,4 +265,4 @@ def test_two_rounds_on_leaf_files(cli, here, strategy):  # noqa: F811
     record = assert_two_rounds(cli(*given, *SHORT))["published"]
     if strategy == "fedavg":
         assert record["changed"] == ["rounds=2"]
-        assert "another version of the data" in record["deviations"][0]
+        assert "another version of the data" in record["incomparable"][0]

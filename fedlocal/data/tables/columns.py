@@ -52,7 +52,7 @@ def find_column(columns: Sequence[str], given: str | int, setting: str) -> str:
     if alike := other_case(columns, [str(given)]):
         return next(iter(alike))
     near = did_you_mean(str(given), columns)
-    raise ValueError(f"{setting}={given}: no such column{near}; there are {listed(columns)}")
+    raise ValueError(f"{setting}={given}: no such column{near}; there are {listed(columns, 30)}")
 
 
 def find_columns(

@@ -20,6 +20,7 @@ from fedlocal.report.tabular.comparison import (
     write_comparison,
 )
 from fedlocal.report.tabular.paper_table import PaperTable, check_file, sweep_table
+from fedlocal.report.tabular.published import find_published_metrics
 
 COSTS = ("uplink_bytes", "downlink_bytes", "sim_seconds")
 
@@ -60,7 +61,7 @@ def build_paper_tables(
         ValueError: An option does not fit the runs.
     """
     groups, design, tuned = report.shown, report.design, report.tuned
-    scores = Finals(groups).scores
+    scores = [*dict.fromkeys([*find_published_metrics(groups), *Finals(groups).scores])]
     if CLIENT in across and CLIENT not in groups[0].settings:
         groups = _build_client_groups(groups, columns)
         scores = ["auc" if "auc" in predicted_metrics(groups) else "accuracy"]

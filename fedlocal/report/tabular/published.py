@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 
 from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.series import finals_of
 from fedlocal.report.overrides import as_text, resolved_value, varied_keys
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import FinishedRun, Group
@@ -47,8 +48,9 @@ class Comparison(NamedTuple):
 
     @property
     def difference(self) -> float:
-        """Our mean minus the published value; nan if the runs changed the protocol."""
-        return nan if self.record["changed"] else self.mean - self.result.value
+        """Our mean minus the published value; nan if the protocols differ."""
+        is_other = self.record["changed"] or self.record["incomparable"]
+        return nan if is_other else self.mean - self.result.value
 
 
 def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
@@ -62,14 +64,21 @@ def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
         with parsing(run.folder / SUMMARY, "the published results of a run"):
-            record = run.summary[PUBLISHED]
+            record: dict[str, Any] = {"incomparable": []} | run.summary[PUBLISHED]
             results = [PublishedResult(**one) for one in record["results"]]
-            record = record | {key: [*map(str, record[key])] for key in ("changed", "deviations")}
+            for key in ("changed", "deviations", "incomparable"):
+                record[key] = [*map(str, record[key])]
         for result in results:
             sign = direction(result.metric, [group]) or 1
             values = [statistic(run, result, sign) for run in group.runs]
             found.append(Comparison(group, result, values, record))
     return found
+
+
+def find_published_metrics(groups: list[Group]) -> list[str]:
+    """Return the metrics of the groups' published results, if the runs have them."""
+    metrics = dict.fromkeys(one.result.metric for one in comparisons_of(groups))
+    return [metric for metric in metrics if metric in finals_of(groups)]
 
 
 def statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float:
@@ -133,6 +142,7 @@ def write_published(comparisons: Sequence[Comparison], names: Names, into: Path)
         | {"published": one.result.value, "published_std": one.result.std}
         | {"difference": one.difference, "changed": " ".join(one.record["changed"])}
         | {"npz_test_examples": one.record.get("npz_test_examples")}
+        | {"incomparable": " ".join(one.record["incomparable"])}
         for row, one in zip(_settings(comparisons), comparisons, strict=True)
     ]
     defined = [{k: None if x is not None and x != x else x for k, x in r.items()} for r in rows]
@@ -183,6 +193,8 @@ def _format_our_result(one: Comparison) -> str:
 def _format_difference(one: Comparison) -> str:
     if one.record["changed"]:
         return f"changed: {', '.join(one.record['changed'])}"
+    if one.record["incomparable"]:
+        return "not comparable"
     return "-" if isnan(one.difference) else f"{one.difference:+z.{_digits(one.result)}f}"
 
 
@@ -190,6 +202,7 @@ def _notes(comparisons: Sequence[Comparison]) -> list[str]:
     sizes = (one.record.get("npz_test_examples") for one in comparisons)
     notes = [
         *(f"Source: {one.result.source} {one.result.url}".strip() for one in comparisons),
+        *(f"Not comparable: {text}" for one in comparisons for text in one.record["incomparable"]),
         *(f"Deviation: {text}" for one in comparisons for text in one.record["deviations"]),
         *(
             f"The images are from an .npz file with {size:,} test images."

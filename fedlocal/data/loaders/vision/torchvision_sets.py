@@ -18,6 +18,7 @@ from fedlocal.data.loaders.download import download_with, read_idx
 from fedlocal.data.loaders.merging import with_test_merged
 from fedlocal.data.loaders.vision.scaling import Normalize, ScaledImages, constants_of
 from fedlocal.data.pixels import Pixels, standardise
+from fedlocal.utils.checks import check_whole
 
 _EMNIST_CLASSES = {
     "byclass": 62,
@@ -37,12 +38,18 @@ _STANDARD = {
     "cifar100": Pixels((0.5071, 0.4865, 0.4409), (0.2673, 0.2564, 0.2762)),
     "svhn": Pixels((0.4377, 0.4438, 0.4728), (0.1980, 0.2010, 0.1970)),
 }
+# MNIST takes 18 GB at this size.
+_LARGEST_SIZE = 256
 # Images [n, C, H, W] and labels [n] of the training set, then of the test set.
 _Parts = list[tuple[NDArray[np.uint8], NDArray[np.int64]]]
 
 
 def mnist(
-    root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
+    root: str | Path,
+    download: bool = False,
+    normalize: Normalize = None,
+    merge_test: bool = False,
+    size: int | None = None,
 ) -> Dataset:
     """MNIST: 60,000 + 10,000 handwritten digits, [1, 28, 28], 10 classes.
 
@@ -53,18 +60,35 @@ def mnist(
             dataset's published mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None
             is "standard".
         merge_test: Whether to append the test set to the training set, which leaves no test set.
+        size: Height and width to which images are resized, as by torchvision's `Resize`; None
+            keeps them.
 
     Returns:
         A `Dataset` with float32 inputs.
 
     Raises:
         FileNotFoundError: A file is missing and download is false.
-        ValueError: A damaged file.
+        ValueError: A damaged file, or a size that is not from 1 to 256.
 
     Source: LeCun, Bottou, Bengio, Haffner. 1998. http://yann.lecun.com/exdb/mnist/
     """
+    if size is not None:
+        check_whole("dataset.size", size, 1)
+        if size > _LARGEST_SIZE:
+            raise ValueError(f"dataset.size must be at most {_LARGEST_SIZE} for mnist, got {size}")
     parts = _load("mnist", "MNIST", root, download)
+    parts = parts if size is None else [(_resize_images(x, size), y) for x, y in parts]
     return _dataset("mnist", parts, 10, normalize, merge_test)
+
+
+def _resize_images(images: NDArray[np.uint8], size: int) -> NDArray[np.uint8]:
+    """Resize grayscale images [n, 1, H, W] bilinearly."""
+    from PIL import Image
+
+    resized = np.empty((len(images), 1, size, size), np.uint8)
+    for image, into in zip(images, resized, strict=True):
+        into[0] = Image.fromarray(image[0]).resize((size, size), Image.Resampling.BILINEAR)
+    return resized
 
 
 def fashion_mnist(

@@ -1,0 +1,57 @@
+"""The self-balancing Dirichlet split with the random numbers of NIID-Bench's program.
+
+With seed 2020 on CIFAR-10, this is the split behind that benchmark's published results. `dirichlet`
+with `self_balancing` draws other splits of the same kind.
+"""
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from ._counting import client_numbers, encode_classes
+from ._repair import repair
+from ._validation import check_alpha, check_arguments
+from .partition import Partition
+
+
+def niid_bench(
+    labels: ArrayLike, num_clients: int, seed: int, alpha: float = 0.5, min_size: int = 10
+) -> Partition:
+    """Divide each class in Dirichlet shares among the clients that are below the mean size.
+
+    Args:
+        labels: Class of each example, [n].
+        num_clients: Number of clients.
+        seed: Seed of NumPy's legacy generator, modulo 2^32.
+        alpha: Concentration over clients, positive. Small means skewed.
+        min_size: Minimum size of a client, capped at n // num_clients. Smaller clients receive
+            random examples of the largest, whereas NIID-Bench draws a new split.
+
+    Returns:
+        The partition; disjoint and covering 0..n-1.
+
+    Raises:
+        ValueError: As `dirichlet`.
+
+    Reference: Li, Diao, Chen, He. Federated Learning on Non-IID Data Silos: An Experimental Study.
+    2022. https://arxiv.org/abs/2102.02079
+
+    >>> [len(held) for held in niid_bench(np.repeat(range(10), 5000), 10, seed=2020)]
+    [3979, 6352, 4307, 5285, 3220, 5027, 5224, 5047, 5384, 6175]
+    """
+    column, rng = check_arguments(labels, num_clients, seed)
+    check_alpha(alpha)
+    codes, class_sizes = encode_classes(column)
+    legacy, clients = np.random.RandomState(int(seed) % 2**32), client_numbers(num_clients)
+    owners, held = np.empty(len(column), clients.dtype), np.zeros(num_clients, np.int64)
+    for members in np.split(np.argsort(codes, kind="stable"), class_sizes.cumsum()[:-1]):
+        legacy.shuffle(members)
+        has_room = held < len(column) / num_clients
+        shares = np.where(has_room, legacy.dirichlet([alpha] * num_clients), 0)
+        if not 0 < shares.sum() < np.inf:
+            # A tiny alpha underflows; in the limit, one client gets the whole class.
+            shares = 1.0 * (clients == rng.choice(clients[has_room]))
+        cuts = ((shares / shares.sum()).cumsum()[:-1] * len(members)).astype(np.int64)
+        counts = np.diff(cuts, prepend=0, append=len(members))
+        owners[members] = clients.repeat(counts)
+        held += counts
+    return repair(owners, num_clients, min_size, rng)
