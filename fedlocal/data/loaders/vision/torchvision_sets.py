@@ -86,8 +86,8 @@ def _resize_images(images: NDArray[np.uint8], size: int) -> NDArray[np.uint8]:
     from PIL import Image
 
     resized = np.empty((len(images), 1, size, size), np.uint8)
-    for image, into in zip(images, resized, strict=True):
-        into[0] = Image.fromarray(image[0]).resize((size, size), Image.Resampling.BILINEAR)
+    for index, image in enumerate(map(Image.fromarray, images[:, 0])):
+        resized[index, 0] = np.asarray(image.resize((size, size), Image.Resampling.BILINEAR))
     return resized
 
 
