@@ -27,6 +27,7 @@ from fedlocal.flower.client.worker import (
     receive_pickle,
     send_pickle,
 )
+from fedlocal.utils.memory import return_freed
 
 WATCH_SECONDS = 0.5
 
@@ -71,6 +72,7 @@ def _collect_cycles() -> Iterator[None]:
     finally:
         # A full collection takes 0.15 s, and is needed only if objects became old in the block.
         gc.collect(1 if gc.get_stats()[1:] == before else 2)
+        return_freed()
 
 
 def _run_request(connection: Connection) -> list[bytes]:

@@ -104,8 +104,8 @@ def check_parameters(model: nn.Module) -> None:
                 " keep real and imaginary part as [..., 2] and use torch.view_as_complex in forward"
             )
         # A frozen parameter may hold -inf, as attention masks do, but not NaN.
-        has_nan = any(bool(block.isnan().any()) for block in split_into_blocks(p))
-        if has_nan or (p.requires_grad and not bool(p.isfinite().all())):
+        blocks = split_into_blocks(p)
+        if any((~one.isfinite() if p.requires_grad else one.isnan()).any() for one in blocks):
             raise ValueError(
                 f"the parameter {name} holds NaN or inf before the first round; initialize it, or"
                 " load the weights of a run that did not diverge"
