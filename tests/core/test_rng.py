@@ -99,6 +99,7 @@ def test_the_streams_of_a_run_never_change():
         "EPOCHS": 19,
         "HOOKS": 20,
         "TRANSFORMS": 21,
+        "COMPANION": 22,
     }
 
 

@@ -12,6 +12,7 @@ from fedlocal.flower.server import large_uploads, quorum, round_requests
 from fedlocal.rounds import synchronous
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.simulation import initial_state
+from strategies import fedadam, fedala, fednova, fedsmoo, scaffold
 from tests.choices import sample
 from tests.flower.rig import Rig, advanced, in_process
 from tests.flower.test_nodes import assert_same, rig_of
@@ -42,6 +43,21 @@ def test_sums_equal_the_simulation(name, tmp_path):
     sim = simulation(strategy_of(name), rounds=3)
     assert_same(run_in_folder(rig_of(sim, 3), tmp_path), in_process(sim))
     assert [file.name for file in tmp_path.iterdir()] == ["sites.json"]
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        scaffold(0.05, 3, momentum=0.9, weights="examples", form="niid_bench"),
+        fednova(0.05, epochs=1, form="flower"),
+        fedadam(0.05, 3, bias_correction=True),
+        fedsmoo(0.05, 3, weight_decay=0.1, decay_in_sam=False),
+        fedala(0.05, 3),
+    ],
+)
+def test_the_forms_of_the_recipes(method, tmp_path):
+    sim = simulation(method, rounds=3)
+    assert_same(run_in_folder(Rig(sim, 3), tmp_path), in_process(sim))
 
 
 def test_blocks_of_several_uploads(tmp_path):

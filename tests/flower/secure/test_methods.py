@@ -55,6 +55,8 @@ def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name):
     [
         "strategy=fednova period=epochs model.batch_norm=true",
         "strategy=scaffold strategy.option=I strategy.weights=examples",
+        "strategy=scaffold strategy.form=niid_bench strategy.momentum=0.9",
+        "strategy=fednova strategy.form=flower period=epochs",
         "strategy=adamw batch_size=0 clip_norm=0.01",
         "downlink=qsgd",
         "strategy=scaffold rate=cosine rate.rounds=1 rate.last=0",
