@@ -117,23 +117,27 @@ EXPERIMENTS = {
     "stich_speedup": Experiment(
         "H",
         "speed_up",
-        ("speed_up", "speed_up_in_theory"),
+        ("speed_up", "speed_up_in_theory", "speed_up_if_cheap", "speed_up_if_cheap_in_theory"),
         (
             Finding(
-                "16 clients with H=4 are more than 5 times as fast as one client with H=1.",
-                "speed_up", _speed(1, 1), _speed(16, 4), 0.2,
+                "With 4 clients, H=256 is more than 10 times as fast as H=1.",
+                "speed_up", _speed(4, 1), _speed(4, 256), 0.1,
             ),
             Finding(
-                "With 16 clients, H=4 is faster than H=1.",
-                "speed_up", _speed(16, 1), _speed(16, 4),
+                "4 clients with H=256 are faster than one client.",
+                "speed_up", _speed(1, 1), _speed(4, 256),
             ),
             Finding(
-                "With 16 clients, H=4 is more than 1.5 times as fast as H=64.",
-                "speed_up", _speed(16, 64), _speed(16, 4), 1 / 1.5,
+                "With cheap messages, 16 clients with H=4 are more than 5 times as fast as one.",
+                "speed_up_if_cheap", _speed(1, 1), _speed(16, 4), 0.2,
             ),
             Finding(
-                "With one client, H=64 is not slower than H=4.",
-                "speed_up", _speed(1, 4), _speed(1, 64),
+                "With cheap messages and 16 clients, H=4 is faster than H=1.",
+                "speed_up_if_cheap", _speed(16, 1), _speed(16, 4),
+            ),
+            Finding(
+                "With cheap messages and 16 clients, H=4 is faster than H=256.",
+                "speed_up_if_cheap", _speed(16, 256), _speed(16, 4),
             ),
         ),
         panel="batch_size",
@@ -142,7 +146,7 @@ EXPERIMENTS = {
         tuned_by="sim_seconds_to_target",
         derive=with_speed_up,
         arguments="dataset.path=w8a",
-        unmeasured=("speed_up_in_theory",),
+        unmeasured=("speed_up_in_theory", "speed_up_if_cheap_in_theory"),
     ),
     "async_speedup": Experiment(
         "clock.spread",

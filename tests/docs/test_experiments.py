@@ -104,7 +104,7 @@ def test_other_results_are_noticed(build):
 def test_a_column_of_theory_has_no_best_row(build):
     results = build.chosen("stich_speedup", build.read("stich_speedup"))
     table = build.table(build.EXPERIMENTS["stich_speedup"], results)
-    *_, measured, theory, _ = zip(
+    *_, measured, theory, _, _, _ = zip(
         *(row.split("|") for row in table.splitlines() if row), strict=True
     )
     assert "speed up in theory" in theory[0]
