@@ -4,6 +4,11 @@ from abc import ABC, abstractmethod
 from typing import Any, NamedTuple
 
 CHANGED_IN = (0, 6)
+# Recipes of 0.5 that had deviations of unknown size, which their runs' summaries do not mark.
+INCOMPARABLE_RECIPES = (
+    "fedmlb_cifar100", "fednova_cifar10", "fl_simulator_cifar10", "mcmahan_mnist", "moon_cifar10",
+    "niid_bench_cifar10", "pfllib_label_skew", "reddi_emnist",
+)  # fmt: skip
 
 
 class ReplacesDefault(ABC):

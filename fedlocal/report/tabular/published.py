@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
+from fedlocal._compat.recipes_v5 import CHANGED_IN, INCOMPARABLE_RECIPES
 from fedlocal.report.analysis.final_metrics import direction
 from fedlocal.report.analysis.series import finals_of
 from fedlocal.report.overrides import as_text, resolved_value, varied_keys
@@ -16,6 +17,7 @@ from fedlocal.report.printing import Names
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.paper_table import PaperTable
 from fedlocal.report.tabular.tables import write_csv
+from fedlocal.utils.formats import parse_release
 from fedlocal.utils.published import PUBLISHED, PublishedResult
 from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import SUMMARY
@@ -64,7 +66,9 @@ def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
         with parsing(run.folder / SUMMARY, "the published results of a run"):
-            record: dict[str, Any] = {"incomparable": []} | run.summary[PUBLISHED]
+            record: dict[str, Any] = {"incomparable": _find_former_reasons(run)} | run.summary[
+                PUBLISHED
+            ]
             results = [PublishedResult(**one) for one in record["results"]]
             for key in ("changed", "deviations", "incomparable"):
                 record[key] = [*map(str, record[key])]
@@ -147,6 +151,15 @@ def write_published(comparisons: Sequence[Comparison], names: Names, into: Path)
     ]
     defined = [{k: None if x is not None and x != x else x for k, x in r.items()} for r in rows]
     write_csv(pd.DataFrame(defined, dtype=object), into / f"{PUBLISHED}.csv")
+
+
+def _find_former_reasons(run: FinishedRun) -> list[str]:
+    """Return why a run is not comparable, if its version could not record that."""
+    version = run.summary.get("versions", {}).get("fedlocal")
+    is_former = version is not None and parse_release(version) < CHANGED_IN
+    if is_former and run.summary[PUBLISHED].get("recipe") in INCOMPARABLE_RECIPES:
+        return [f"In fedlocal {version}, this recipe had deviations of unknown size."]
+    return []
 
 
 def _settings(comparisons: Sequence[Comparison]) -> list[dict[str, str]]:
