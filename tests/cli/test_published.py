@@ -81,7 +81,8 @@ def test_a_sweep_ends_with_the_published_values_and_the_differences(cli, here, r
         assert found == pytest.approx([ours, value, ours - value])
     report(["s", "--html"])
     for text in (outcome.out, capsys.readouterr().out, (here / "s/report.html").read_text()):
-        assert "68.5 ± 2.8" in text and f"{best[2:].mean() - 70.25:+.2f}" in text
+        assert "68.50 ± 2.80" in text and "60.0" in text
+        assert f"{best[2:].mean() - 70.25:+.2f}" in text
         assert "https://example.org/paper" in text and "shuffled" in text
     assert "<b>shuffled" not in (here / "s/report.html").read_text()
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from functools import reduce
 from math import isnan, nan
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -115,17 +116,19 @@ def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTab
     """Return the table for reading, with the sources and known deviations as notes."""
     settings = _settings(comparisons)
     heads = names.keys([*settings[0]])
+    results = [one.result for one in comparisons]
+    precisions = [_count_decimals(result, results) for result in results]
     rows = [
         {heads[key]: names.value(key, text) for key, text in row.items()}
         | {
             "source": one.result.source,
             "statistic": _describe_statistic(one.result, names),
             "runs": str(one.group.size),
-            "ours": _format_our_result(one),
-            "published": _format_mean(one.result.value, one.result.std, _digits(one.result)),
-            "difference": _format_difference(one),
+            "ours": _format_our_result(one, digits),
+            "published": _format_mean(one.result.value, one.result.std, digits),
+            "difference": _format_difference(one, digits),
         }
-        for row, one in zip(settings, comparisons, strict=True)
+        for row, one, digits in zip(settings, comparisons, precisions, strict=True)
     ]
     texts = pd.DataFrame(rows)
     same = [key for key in ("statistic", "source") if len({row[key] for row in rows}) == 1]
@@ -184,18 +187,23 @@ def _describe_statistic(result: PublishedResult, names: Names) -> str:
     return f"{result.statistic} {metric}{until}" + " (%)" * _is_percent(result)
 
 
-def _digits(result: PublishedResult) -> int:
-    """Return the decimals of the published number; a percentage has at least one."""
-    return max(len(as_text(result.value).partition(".")[2]), int(_is_percent(result)))
+def _count_decimals(result: PublishedResult, results: Sequence[PublishedResult]) -> int:
+    """Return the most decimals that a source has for a statistic; a percentage has at least one.
+
+    A single number may have fewer, since YAML drops trailing zeros.
+    """
+    kind = attrgetter("source", "metric", "statistic")
+    texts = {as_text(one.value) for one in results if kind(one) == kind(result)}
+    return max(int(_is_percent(result)), *(len(text.partition(".")[2]) for text in texts))
 
 
 def _format_mean(mean: float, std: float | None, digits: int) -> str:
     return f"{mean:.{digits}f}" + ("" if std is None or isnan(std) else f" ± {std:.{digits}f}")
 
 
-def _format_our_result(one: Comparison) -> str:
+def _format_our_result(one: Comparison, digits: int) -> str:
     if not isnan(one.mean):
-        return _format_mean(one.mean, one.std, _digits(one.result))
+        return _format_mean(one.mean, one.std, digits)
     if any(run.diverged for run in one.group.runs):
         return "diverged"
     if one.result.statistic == "rounds_to_target":
@@ -203,12 +211,12 @@ def _format_our_result(one: Comparison) -> str:
     return "-"
 
 
-def _format_difference(one: Comparison) -> str:
+def _format_difference(one: Comparison, digits: int) -> str:
     if one.record["changed"]:
         return f"changed: {', '.join(one.record['changed'])}"
     if one.record["incomparable"]:
         return "not comparable"
-    return "-" if isnan(one.difference) else f"{one.difference:+z.{_digits(one.result)}f}"
+    return "-" if isnan(one.difference) else f"{one.difference:+z.{digits}f}"
 
 
 def _notes(comparisons: Sequence[Comparison]) -> list[str]:
