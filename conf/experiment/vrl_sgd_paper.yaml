@@ -25,8 +25,8 @@ published:
   examples: [60000, 1, 32, 32]
   incomparable:
     - The authors' repository lacks the definition of their LeNet-5; ours has ReLU and max pooling.
-    - It also lacks the weights and settings of their warm start. Ours ends at their first recorded
-      training loss, 0.414.
+    - It also lacks the weights and settings of their warm start. Ours, vrl_sgd_paper_start, must
+      have reached their first recorded training loss, 0.414.
     - Their clients repeat one order of examples, and end each epoch with a batch of 12 and an
       additional averaging.
   sources:

@@ -8,6 +8,7 @@ from fedlocal.config.run_banner import print_first_lines
 from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import line_name
 from fedlocal.report.show import show_published_run, show_rounds, time_spent
+from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_bar import rate, status
@@ -70,6 +71,7 @@ def print_result(
         show_rounds(history)
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.cohort.about):
             print(explain_execution(executor))
+        _print_goal(job.simulation.goal, history)
         if PUBLISHED in description:
             show_published_run(folder)
         spent = time_spent(read_json(folder / SUMMARY))
@@ -78,6 +80,17 @@ def print_result(
     row = _select_comparable_metrics(job, history[-1])
     print(visible(f"{name}  {status(row)}  {rate(row)}{spent} -> {folder}{note}"))
     return name
+
+
+def _print_goal(goal: Goal, history: list[Row]) -> None:
+    """Print whether the run reached its target, and whether early stopping ended it."""
+    rows = [row for row in history if row.get(goal.column) is not None]
+    if goal.target is not None:
+        first = next((row["round"] for row in rows if goal.reached(row)), None)
+        outcome = "was not reached" if first is None else f"was reached in round {first}"
+        print(visible(f"goal: the target {goal.column} of {goal.target:g} {outcome}"))
+    if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):
+        print(visible(f"goal: early stopping, because {goal.column} no longer improved"))
 
 
 def _select_comparable_metrics(job: Job, row: Row) -> Row:
