@@ -37,6 +37,7 @@ published:
         Flower's FedProx is tuned over four values of mu; ours has NIID-Bench's 0.001.
   deviations:
     - NIID-Bench's table does not name its round; we take the best round, as Flower does.
+      In three full runs, the last round was at most 0.11 points lower.
     - The sources end each epoch with a smaller batch. Ours are full, so a client takes 0.1 to 1.3 %
       fewer steps on NIID-Bench's split, and 1.0 % fewer on an IID split.
   sources:
