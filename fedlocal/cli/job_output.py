@@ -86,7 +86,7 @@ def _print_goal(goal: Goal, history: list[Row]) -> None:
     """Print whether the run reached its target, and whether early stopping ended it."""
     rows = [row for row in history if row.get(goal.column) is not None]
     if goal.target is not None:
-        first = next((row["round"] for row in rows if goal.reached(row)), None)
+        first = goal.summary(rows)["rounds_to_target"]
         outcome = "was not reached" if first is None else f"was reached in round {first}"
         print(visible(f"goal: the target {goal.column} of {goal.target:g} {outcome}"))
     if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from functools import reduce
 from math import isnan, nan
-from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -67,9 +66,8 @@ def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
         with parsing(run.folder / SUMMARY, "the published results of a run"):
-            record: dict[str, Any] = {"incomparable": _find_former_reasons(run)} | run.summary[
-                PUBLISHED
-            ]
+            reasons = _find_former_reasons(run)
+            record: dict[str, Any] = {"incomparable": reasons} | run.summary[PUBLISHED]
             results = [PublishedResult(**one) for one in record["results"]]
             for key in ("changed", "deviations", "incomparable"):
                 record[key] = [*map(str, record[key])]
@@ -116,8 +114,7 @@ def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTab
     """Return the table for reading, with the sources and known deviations as notes."""
     settings = _settings(comparisons)
     heads = names.keys([*settings[0]])
-    results = [one.result for one in comparisons]
-    precisions = [_count_decimals(result, results) for result in results]
+    precisions = _count_decimals([one.result for one in comparisons])
     rows = [
         {heads[key]: names.value(key, text) for key, text in row.items()}
         | {
@@ -187,14 +184,17 @@ def _describe_statistic(result: PublishedResult, names: Names) -> str:
     return f"{result.statistic} {metric}{until}" + " (%)" * _is_percent(result)
 
 
-def _count_decimals(result: PublishedResult, results: Sequence[PublishedResult]) -> int:
-    """Return the most decimals that a source has for a statistic; a percentage has at least one.
+def _count_decimals(results: Sequence[PublishedResult]) -> list[int]:
+    """Return for each result the most decimals that its source has for its statistic.
 
-    A single number may have fewer, since YAML drops trailing zeros.
+    A single number may have fewer, since YAML drops trailing zeros. A percentage has at least one.
     """
-    kind = attrgetter("source", "metric", "statistic")
-    texts = {as_text(one.value) for one in results if kind(one) == kind(result)}
-    return max(int(_is_percent(result)), *(len(text.partition(".")[2]) for text in texts))
+    kinds = [(one.source, one.metric, one.statistic) for one in results]
+    most = dict.fromkeys(kinds, 0)
+    for kind, one in zip(kinds, results, strict=True):
+        decimals = len(as_text(one.value).partition(".")[2])
+        most[kind] = max(most[kind], decimals, int(_is_percent(one)))
+    return [most[kind] for kind in kinds]
 
 
 def _format_mean(mean: float, std: float | None, digits: int) -> str:
