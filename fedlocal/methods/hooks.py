@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.method import Method
 from fedlocal.objective.randomness.seeded_random import seed_generators
@@ -46,7 +47,12 @@ class HookRunner:
         if self._device.type != "cpu":
             on_device = seed_generators(torch.tensor(seed, device=self._device))
         writes = self._count_public_writes()
-        with seed_globals(seed), on_device, torch.set_grad_enabled(call.hook != "evaluate"):
+        with (
+            reset_modes(self._device),
+            seed_globals(seed),
+            on_device,
+            torch.set_grad_enabled(call.hook != "evaluate"),
+        ):
             result = getattr(self._method, call.hook)(*arguments)
         self.check_settings(call)
         if self._count_public_writes() != writes:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import Logs
@@ -134,9 +135,7 @@ class Replies:
             # A change that `aggregate` has made must not be blamed on `train`.
             self._check()
             # Nor may the modes that it has entered reach the client.
-            is_inference = torch.is_inference_mode_enabled()
-            mode = torch.inference_mode(False) if is_inference else torch.enable_grad()
-            with mode, torch.autocast(self._device.type, enabled=False):
+            with reset_modes(self._device):
                 return next(self._pairs, None)
         except BaseException as error:
             self._error = error

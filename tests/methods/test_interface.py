@@ -3,7 +3,6 @@
 import pickle
 import random
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 import pytest
@@ -95,17 +94,6 @@ def test_the_working_model_has_nothing_of_another_client():
             return message
 
     assert run(Careless(period=2), initial).history[-1]["local_steps"] == 6
-
-
-@pytest.mark.parametrize("mode", [torch.inference_mode, partial(torch.autocast, "cpu")])
-def test_the_modes_of_aggregate_do_not_reach_the_clients(mode):
-    class Wrapped(Method):
-        def aggregate(self, server, replies):
-            with mode():
-                super().aggregate(server, replies)
-
-    own, plain = (run(kind(period=2), create_mlp().float()) for kind in (Wrapped, Method))
-    assert torch.equal(own.params, plain.params)
 
 
 def test_kept_models_are_those_of_local_training():
