@@ -1,0 +1,62 @@
+"""The table of idioms, and what a run must say where it differs from the plain loop.
+
+Every public class in `idioms/` is a row. To add an idiom, write a class in one of these files:
+
+- `layers_*.py`: a module from [B, 8] to [B, 8], which is trained between two linear layers.
+- `losses.py`: a loss of three logits and a class label.
+- `hooks_*.py`: a mixin with hooks of `fedlocal.Method`, which train `build_network()`.
+
+The optional class attribute `settings` replaces fields of the `Case`.
+"""
+
+from functools import partial
+from importlib import import_module
+from inspect import getmembers, isclass
+from pathlib import Path
+
+from tests.differential.comparison import BUILT_IN, METHOD
+from tests.differential.idioms.parts import build_network
+from tests.differential.plain_loop import Case
+
+
+def collect_idioms(pattern, describe):
+    for path in sorted(Path(__file__).with_name("idioms").glob(pattern)):
+        module = import_module(f"tests.differential.idioms.{path.stem}")
+        for name, idiom in getmembers(module, isclass):
+            if idiom.__module__ == module.__name__ and not name.startswith("_"):
+                fields = {"build": build_network} | describe(idiom)
+                yield name, Case(**fields | getattr(idiom, "settings", {}))
+
+
+IDIOMS = dict(
+    [
+        *collect_idioms("layers_*.py", lambda layer: {"build": partial(build_network, layer)}),
+        *collect_idioms("losses.py", lambda loss: {"create_loss": loss}),
+        *collect_idioms("hooks_*.py", lambda hooks: {"hooks": hooks}),
+    ]
+)
+
+# Idiom, modes, and a pattern of the warning or refusal. All other runs must equal the plain loop.
+REPORTS = [
+    ("CollectedFeatures", BUILT_IN, "the model cannot be copied"),
+    ("DataDependentInitialization", BUILT_IN, "writes to the parameter layer.bias"),
+    ("DerivedRecurrentWeight", BUILT_IN, "copied with the attribute layer.cell.weight_hh"),
+    ("LabelCounter", METHOD, r"state\['labels'\] is of type Counter"),
+    ("MaskedWeights", BUILT_IN, "writes to the parameter layer.weight"),
+    ("MaxNorm", BUILT_IN, "writes to the parameter layer.weight"),
+    ("MomentumEncoder", BUILT_IN, "parameter layer.target.weight"),
+    ("NumpyReply", METHOD, "is of type ndarray; convert it"),
+    ("PreviousModel", METHOD, r"state\['previous'\] .* change it in place"),
+    ("PrunedLayer", BUILT_IN + METHOD, "copied with the attribute layer.weight"),
+    ("StatisticsAsParameters", BUILT_IN, "writes to the parameter layer.running_mean"),
+]
+# Idioms whose traced steps may give way to eager steps. Their results are compared all the same.
+FALLBACKS = set()
+
+
+def list_modes(name):
+    return METHOD if IDIOMS[name].hooks else BUILT_IN + METHOD
+
+
+def find_report(name, mode):
+    return next((text for idiom, modes, text in REPORTS if idiom == name and mode in modes), None)
