@@ -44,7 +44,9 @@ class Case:
     def create_model(self):
         with torch.random.fork_rng():
             torch.manual_seed(self.seed)
-            return self.build().to(self.dtype)
+            model = self.build()
+        # A cast would make complex parameters real.
+        return model if self.dtype == torch.float32 else model.to(self.dtype)
 
     def draw_clients(self):
         rng = torch.Generator().manual_seed(self.seed)
@@ -85,7 +87,8 @@ class FedAvg:
             if isinstance(first, torch.Tensor):
                 mean = average([widen(one[name]) for one in replies.values()], server.num_examples)
                 is_whole = not (first.is_floating_point() or first.is_complex())
-                state[name].copy_(mean.round() if is_whole else mean)
+                state[name] = mean.round() if is_whole else mean
+        server.model.load_state_dict(state)
 
 
 def take_steps(client, optimizer, penalty=lambda x: 0, after_step=lambda: None):
@@ -103,7 +106,8 @@ def widen(tensor):
 
 
 def average(values, sizes):
-    return sum(value * float(size / sum(sizes)) for value, size in zip(values, sizes, strict=True))
+    first, *rest = (one * float(size / sum(sizes)) for one, size in zip(values, sizes, strict=True))
+    return sum(rest, first)
 
 
 class Client:
@@ -144,6 +148,8 @@ def run_plain_loop(case, keeps_models=False):
 
 def collect_results(case, server, clients, keeps_models):
     models = [client.model for client in clients] if keeps_models else [server.model]
+    for model in models:
+        model.eval()
     states = [client.state for client in clients]
     tensors = flatten({"models": models, "server": server.state, "clients": states})
     if keeps_models:
@@ -158,7 +164,6 @@ def collect_results(case, server, clients, keeps_models):
 
 @torch.no_grad()
 def score(case, model, x, y):
-    model.eval()
     return create_loss(case)(model(x), y).item()
 
 

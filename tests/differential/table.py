@@ -38,6 +38,16 @@ IDIOMS = dict(
 
 # Idiom, modes, and a pattern of the warning or refusal. All other runs must equal the plain loop.
 REPORTS = [
+    ("CarriedHiddenState", BUILT_IN, "the model or the loss keeps state"),
+    ("ClampedTemperature", BUILT_IN, "forward writes to .* parameter"),
+    ("ComplexWeights", BUILT_IN, "layer.response is complex64"),
+    ("GradientWindow", METHOD, r"state\['window'\] is of type deque"),
+    ("MergedAdapter", BUILT_IN, "changes the frozen parameter layer.weight"),
+    ("NestedScheduler", METHOD, r"\['successor'\] is of type CosineAnnealingLR"),
+    ("PlainHelperObject", METHOD, r"state\['shadow'\] is of type _Shadow"),
+    ("PowerIteration", BUILT_IN, "writes to the parameter layer.direction"),
+    ("ResizedScales", METHOD, "layer.scales. in another shape"),
+    ("RunningCenter", BUILT_IN, "a loss must keep none"),
     ("CollectedFeatures", BUILT_IN, "the model cannot be copied"),
     ("DataDependentInitialization", BUILT_IN, "writes to the parameter layer.bias"),
     ("DerivedRecurrentWeight", BUILT_IN, "copied with the attribute layer.cell.weight_hh"),
@@ -55,7 +65,8 @@ FALLBACKS = set()
 
 
 def list_modes(name):
-    return METHOD if IDIOMS[name].hooks else BUILT_IN + METHOD
+    case = IDIOMS[name]
+    return (() if case.hooks else BUILT_IN) + (() if case.sgd else METHOD)
 
 
 def find_report(name, mode):

@@ -96,3 +96,39 @@ class MutualDistillation:
             nn.utils.clip_grad_norm_(peer.parameters(), 0.2)
             optimizer.step()
         return client.model.state_dict()
+
+
+class ScaledAccumulation:
+    """A `GradScaler` steps after every third batch, so gradients outlast a round."""
+
+    settings = FLOAT32
+
+    def setup_client(self, client):
+        client.state.update(scaler=torch.amp.GradScaler("cpu", growth_interval=1), batches=0)
+
+    def train(self, client, message):
+        optimizer, scaler = start_round(client, message), client.state["scaler"]
+        for x, y in client.batches():
+            scaler.scale(client.loss(client.model(x), y)).backward()
+            client.state["batches"] += 1
+            if client.state["batches"] % 3 == 0:
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+        return client.model.state_dict()
+
+
+class PerExampleGradients(KeptOptimizer):
+    """Hooks leave a layer's inputs and errors in attributes, and the model keeps their handles."""
+
+    def setup_client(self, client):
+        super().setup_client(client)
+        head = client.model.head
+        client.model.handles = [
+            head.register_forward_pre_hook(lambda layer, x: setattr(layer, "x", x[0].detach())),
+            head.register_full_backward_hook(lambda layer, _, g: setattr(layer, "errors", g[0])),
+        ]
+
+    def end_step(self, client):
+        head = client.model.head
+        head.weight.data -= (head.errors[:, :, None] * head.x[:, None]).clamp(-0.01, 0.01).sum(0)

@@ -106,3 +106,25 @@ class FlatVector(KeptOptimizer):
     def aggregate(self, server, replies):
         mean = average([reply for _, reply in replies], server.num_examples)
         vector_to_parameters(mean, server.model.parameters())
+
+
+class SumIntoFirstReply:
+    """The division turns BatchNorm's integer counter into a float."""
+
+    settings = NORMALIZED
+
+    def aggregate(self, server, replies):
+        total, *others = dict(replies).values()
+        for name in total:
+            for reply in others:
+                total[name] += reply[name]
+            total[name] = total[name] / (1 + len(others))
+        server.model.load_state_dict(total)
+
+
+class LowRankReply(_Codec):
+    def encode(self, value):
+        return torch.linalg.svd(value, full_matrices=False) if value.dim() == 2 else value
+
+    def decode(self, value):
+        return value if torch.is_tensor(value) else value.U[:, :2] * value.S[:2] @ value.Vh[:2]

@@ -2,10 +2,15 @@
 
 import torch
 from torch import nn
+from torch.nn.utils import (
+    prune,
+)
+from torch.optim import swa_utils
 
 from tests.differential.idioms.parts import (
     NORMALIZED,
     KeptOptimizer,
+    create_linear,
     start_round,
 )
 from tests.differential.plain_loop import take_steps
@@ -86,3 +91,60 @@ class FeaturesInState:
         features = client.state["features"]
         take_steps(client, start_round(client, message), lambda x: features.pop().square().mean())
         return client.model.state_dict()
+
+
+class PrunedInSetup:
+    def setup_server(self, server):
+        prune.l1_unstructured(server.model.stem, "weight", 0.5)
+
+    setup_client = setup_server
+
+
+class AdapterInSetup:
+    def setup_server(self, server):
+        server.model.stem = nn.Sequential(
+            server.model.stem.requires_grad_(False), create_linear(8, 8)
+        )
+
+    setup_client = setup_server
+
+
+class ForwardPatchedInSetup:
+    def setup_client(self, client):
+        original, temperature = client.model.head.forward, 1 + client.id
+        client.model.head.forward = lambda x: original(x) / temperature
+
+
+class BufferRegisteredInTrain:
+    """Elastic weight consolidation keeps the previous round's weights in a new buffer."""
+
+    def train(self, client, message):
+        head = client.model.head
+        previous = getattr(head, "previous", head.weight.detach())
+        take_steps(
+            client, start_round(client, message), lambda x: (head.weight - previous).square().sum()
+        )
+        head.register_buffer("previous", head.weight.detach().clone(), persistent=False)
+        return client.model.state_dict()
+
+
+class FrozenInOneRound:
+    """The second round freezes a layer for the rest of the run."""
+
+    def train(self, client, message):
+        if client.round == 2:
+            client.model.stem.requires_grad_(False)
+        return super().train(client, message)
+
+
+class RecalibratedStatistics:
+    settings = NORMALIZED
+
+    def setup_client(self, client):
+        client.state["average"] = swa_utils.AveragedModel(client.model)
+
+    def train(self, client, message):
+        super().train(client, message)
+        client.state["average"].update_parameters(client.model)
+        swa_utils.update_bn(client.batches(all_examples=True), client.state["average"])
+        return client.state["average"].module.state_dict()

@@ -1,6 +1,6 @@
 """Hooks that keep tensors, containers and modules between rounds."""
 
-from collections import Counter
+from collections import Counter, deque
 from copy import deepcopy
 
 import numpy as np
@@ -10,6 +10,7 @@ from torch.nn import functional as F
 
 from tests.differential.idioms.parts import (
     NORMALIZED,
+    KeptOptimizer,
     start_round,
 )
 from tests.differential.plain_loop import take_steps
@@ -114,3 +115,51 @@ class ServerMoments:
                 change, moment = reply[name] - parameter, server.state[name]
                 moment.data = moment + change**2
                 parameter.data = parameter.data + change / (2 * moment.sqrt())
+
+
+class GradientWindow(KeptOptimizer):
+    def end_step(self, client):
+        window = client.state.setdefault("window", deque(maxlen=3))
+        window.append(client.model.head.bias.grad.data)
+        client.model.head.bias.data -= sum(window) / 10
+
+
+class _Shadow:
+    def __init__(self, parameter):
+        self.value = parameter.detach().clone()
+
+
+class PlainHelperObject(KeptOptimizer):
+    def setup_client(self, client):
+        super().setup_client(client)
+        client.state["shadow"] = _Shadow(client.model.head.bias)
+
+    def end_step(self, client):
+        bias = client.model.head.bias.data
+        bias.copy_(client.state["shadow"].value.lerp_(bias, 0.5))
+
+
+class ParameterReferences:
+    """The client reads and writes its model through a dict of the parameters."""
+
+    def setup_client(self, client):
+        client.state["weights"] = dict(client.model.named_parameters())
+
+    def train(self, client, message):
+        weights = client.state["weights"]
+        for name, parameter in weights.items():
+            parameter.data = message[name].clone()
+        take_steps(client, torch.optim.SGD(client.model.parameters(), self.lr))
+        return {name: parameter.data for name, parameter in weights.items()}
+
+
+class LiveStateDict:
+    """The server writes to its model through a `state_dict` that it took once."""
+
+    def setup_server(self, server):
+        server.state["weights"] = server.model.state_dict()
+
+    def aggregate(self, server, replies):
+        for _, reply in replies:
+            for name, value in server.state["weights"].items():
+                value.lerp_(reply[name], 0.3)

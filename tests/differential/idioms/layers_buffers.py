@@ -144,3 +144,29 @@ class CheckpointedNorm(nn.Sequential):
     def forward(self, x):
         run = super().forward
         return checkpoint(run, x, use_reentrant=False) if x.requires_grad else run(x)
+
+
+class ResizedScales(Dense):
+    """A quantization observer that learns its number of channels from the first batch."""
+
+    def __init__(self):
+        super().__init__(scales=torch.ones(1))
+
+    def forward(self, x):
+        if self.training:
+            self.scales.resize_(8).copy_(x.detach().abs().amax(0))
+        return super().forward(x / self.scales)
+
+    def _load_from_state_dict(self, state, prefix, *rest):
+        self.scales.resize_as_(state[f"{prefix}scales"])
+        super()._load_from_state_dict(state, prefix, *rest)
+
+
+class OccupancyFlags(Dense):
+    def __init__(self):
+        super().__init__(seen=torch.zeros(8, dtype=torch.bool))
+
+    def forward(self, x):
+        if self.training:
+            self.seen.index_fill_(0, x.argmax(1), True)
+        return super().forward(x + self.seen)

@@ -81,3 +81,48 @@ class _RoundInPlace(torch.autograd.Function):
 class InPlaceFunction(Dense):
     def forward(self, x):
         return _RoundInPlace.apply(super().forward(x))
+
+
+class SparseAdjacency(Dense):
+    def __init__(self):
+        super().__init__(edges=(torch.eye(8) + torch.eye(8).roll(1, 0)).to_sparse())
+
+    def forward(self, x):
+        return torch.sparse.mm(self.edges, super().forward(x).T).T
+
+
+class InputGradient(Dense):
+    def forward(self, x):
+        with torch.enable_grad():
+            x = x if x.requires_grad else x.requires_grad_()
+            energy = super().forward(x).cos().sum()
+            return torch.autograd.grad(energy, x, create_graph=self.training)[0]
+
+
+class ComplexRotation(Dense):
+    def __init__(self):
+        super().__init__()
+        self.turns = torch.polar(torch.ones(4), torch.arange(4.0))
+
+    def forward(self, x):
+        pairs = torch.view_as_complex(super().forward(x).unflatten(1, (4, 2)))
+        return torch.view_as_real(pairs * self.turns).flatten(1)
+
+
+class UninitializedScores(Dense):
+    """`baddbmm` ignores its first argument if beta is 0."""
+
+    settings = FLOAT32
+
+    def forward(self, x):
+        keys, queries = x.view(-1, 4, 2), super().forward(x).view(-1, 4, 2)
+        with torch.autocast("cpu", enabled=False):
+            scores = torch.empty(len(x), 4, 4).baddbmm(queries.float(), keys.mT, beta=0, alpha=0.7)
+        return (scores.softmax(2) @ keys).flatten(1)
+
+
+class MaskThroughView(Dense):
+    def forward(self, x):
+        mask = torch.ones_like(self.weight)
+        mask.view(-1)[self.weight.abs().flatten().argsort()[:20]] = 0
+        return F.linear(x, self.weight * mask, self.bias)

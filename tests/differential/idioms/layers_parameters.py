@@ -1,6 +1,7 @@
 """Layers that write to their parameters, or derive their weights from them."""
 
 from copy import deepcopy
+from typing import ClassVar
 
 import torch
 from torch import nn
@@ -10,6 +11,7 @@ from torch.nn.utils import (
 )
 
 from tests.differential.idioms.parts import (
+    FLOAT32,
     Dense,
 )
 
@@ -89,3 +91,72 @@ class PartlyZeroBias(Dense):
         bias = self.bias.clone()
         bias[2:5].zero_()
         return F.linear(x, self.weight, bias)
+
+
+class ClampedTemperature(Dense):
+    """The bounds are never reached."""
+
+    def __init__(self):
+        super().__init__()
+        self.temperature = nn.Parameter(torch.tensor(1.0))
+
+    def forward(self, x):
+        with torch.no_grad():
+            self.temperature.clamp_(0.1, 10)
+        return super().forward(x) / self.temperature
+
+
+class PowerIteration(Dense):
+    def __init__(self):
+        super().__init__()
+        self.direction = nn.Parameter(torch.ones(8), requires_grad=False)
+
+    def forward(self, x):
+        self.direction.data = F.normalize(
+            self.weight.data.T @ self.weight.data @ self.direction, dim=0
+        )
+        return super().forward(x) / self.weight.mv(self.direction).norm()
+
+
+class MergedAdapter(Dense):
+    """`eval()` adds an adapter to the frozen weight, and `train()` subtracts it."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight.requires_grad = self.is_merged = False
+        self.adapter = nn.Parameter(torch.zeros(8))
+
+    def train(self, mode=True):
+        if mode == self.is_merged:
+            self.weight.data += (-1 if mode else 1) * self.adapter.diag()
+            self.is_merged = not mode
+        return super().train(mode)
+
+    def forward(self, x):
+        return super().forward(x) + (0 if self.is_merged else x * self.adapter)
+
+
+class TransposedStorage(Dense):
+    def __init__(self):
+        super().__init__()
+        self.weight.data = self.weight.data.T
+
+
+class ComplexWeights(nn.Module):
+    settings = FLOAT32
+
+    def __init__(self):
+        super().__init__()
+        self.response = nn.Parameter(torch.randn(5, dtype=torch.cfloat))
+
+    def forward(self, x):
+        return torch.fft.irfft(self.response * torch.fft.rfft(x))
+
+
+class UnusedParameter(Dense):
+    """torch's optimizers apply no weight decay to a parameter without a gradient."""
+
+    settings: ClassVar = {"sgd": {"weight_decay": 0.1}}
+
+    def forward(self, x):
+        return x @ self.weight

@@ -20,3 +20,26 @@ class MaskedHinge(nn.Module):
         slack = 0.3 - output * (2 * F.one_hot(y, 3) - 1)
         slack[slack < 0] = 0
         return slack.mean()
+
+
+class RunningCenter(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros(3).double())
+
+    def forward(self, output, y):
+        loss = F.cross_entropy(output - self.center, y)
+        self.center = self.center.lerp(output.detach().mean(0), 0.2)
+        return loss
+
+
+class DetachedFocalWeights(nn.Module):
+    """Keeps the batch's targets in an attribute, and switches the gradient mode."""
+
+    def forward(self, output, y):
+        self.targets = F.one_hot(y, 3).type_as(output)
+        losses = F.binary_cross_entropy_with_logits(output, self.targets, reduction="none")
+        with torch.set_grad_enabled(False):
+            weights = (output.sigmoid() - self.targets).square()
+        losses *= weights
+        return losses.sum() / len(y)

@@ -1,0 +1,58 @@
+"""Generated networks give the result of a plain loop, without a warning or a fallback."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+from tests.differential.comparison import find_differences, measure_distance, run_fedlocal
+from tests.differential.networks import generate_run
+from tests.differential.plain_loop import run_plain_loop
+
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed > 10 else ()) for seed in range(1000)]
+
+
+def perturb_model(case, seed):
+    """Return the initial model, with other last bits in its weights."""
+    model, rng = case.create_model(), torch.Generator().manual_seed(seed)
+    for parameter in model.parameters():
+        noise = torch.randn(parameter.shape, generator=rng, dtype=case.dtype)
+        parameter.data *= 1 + 2 * torch.finfo(case.dtype).eps * noise
+    return model
+
+
+def find_unexplained_differences(case, found, keeps_models):
+    """Return the differences that exceed the plain loop's own sensitivity to rounding.
+
+    Rounding changes a gradient by much if it moves a value across the kink of a ReLU or a maximum.
+    """
+    expected = run_plain_loop(case, keeps_models)
+    errors = find_differences(case, found, expected)
+    for seed in range(8 if errors else 0):
+        other = run_plain_loop(
+            replace(case, build=partial(perturb_model, case, seed)), keeps_models
+        )
+        errors = {
+            name: error
+            for name, error in errors.items()
+            if not error <= 2 * measure_distance(other[name], expected[name])
+        }
+    return errors
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_network_equals_the_plain_loop(seed):
+    case, mode, resumes = generate_run(seed)
+    print(mode, case)
+    outcome = run_fedlocal(case, mode, resumes)
+    assert not outcome.refusal
+    assert not find_unexplained_differences(case, outcome.tensors, mode == "kept")
+    assert not outcome.warnings
+    assert not outcome.fallbacks
+
+
+def test_the_comparison_detects_a_slightly_wrong_learning_rate():
+    case = replace(generate_run(1)[0], dtype=torch.float32)
+    found = run_plain_loop(replace(case, lr=1.002 * case.lr))
+    assert "/models/0/0.weight" in find_unexplained_differences(case, found, keeps_models=False)
