@@ -2,8 +2,9 @@
 
 import logging
 import warnings
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass, field
+from io import StringIO
 from logging.handlers import BufferingHandler
 from math import inf
 from tempfile import TemporaryDirectory
@@ -86,12 +87,13 @@ def record_warnings(outcome):
     handler.setLevel(logging.WARNING)
     logger.addHandler(handler)
     try:
-        with warnings.catch_warnings(record=True) as caught:
+        with warnings.catch_warnings(record=True) as caught, redirect_stderr(StringIO()) as printed:
             warnings.simplefilter("always")
             yield
     finally:
         logger.removeHandler(handler)
-    for text in [str(one.message) for one in caught] + [one.getMessage() for one in handler.buffer]:
+    texts = [str(one.message) for one in caught] + [one.getMessage() for one in handler.buffer]
+    for text in texts + printed.getvalue().splitlines():
         (outcome.fallbacks if FALLBACK in text else outcome.warnings).append(text)
 
 

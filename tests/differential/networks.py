@@ -189,10 +189,10 @@ def draw_small_body(rng, shape):
     return body
 
 
-def draw_wide_body(rng, shape):
+def draw_wide_body(rng, shape, turn):
     """Return layers that are large enough for one of the optimizations of traced steps on a CPU."""
     stem = nn.Sequential(nn.Conv2d(shape[0], 128, 1), nn.Tanh())
-    bias, kind = rng.random() < 0.5, rng.choice(["many pixels", "few pixels", "many parameters"])
+    bias, kind = rng.random() < 0.5, ("many pixels", "few pixels", "many parameters")[turn % 3]
     if kind == "many pixels":
         return stem.extend(
             [nn.Conv2d(128, 128, 3, padding=1, bias=bias), nn.SiLU(), nn.AvgPool2d(4)]
@@ -216,8 +216,11 @@ def generate_run(seed):
     shape = (3, 8, 8) if is_wide else (rng.choice([1, 3]), rng.randint(4, 8), rng.randint(4, 8))
     with torch.random.fork_rng():
         torch.manual_seed(seed)
-        model = (draw_wide_body if is_wide else draw_small_body)(rng, shape)
-        model.extend([nn.Flatten(), nn.Linear(try_network(model, shape)[0].numel(), 3)])
+        model = draw_wide_body(rng, shape, seed) if is_wide else draw_small_body(rng, shape)
+        features = try_network(model, shape).detach().flatten(1)
+        model.extend([nn.Flatten(), nn.Linear(features.shape[1], 3)])
+    # Large features would make the last layer diverge.
+    lr = 2.0 ** -(32 + features.square().sum(1).mean()).log2().round().item()
     modes = 5 * ["traced", "traced_alone"] + ["loop", "batched", "method", "kept"]
     mode = "traced_alone" if is_wide else rng.choice(modes)
     options = draw_options(
@@ -228,5 +231,5 @@ def generate_run(seed):
         if mode in METHOD
         else [{}, {"momentum": 0.9}, {"momentum": 0.5, "nesterov": True}],
     )
-    case = Case(partial(deepcopy, model), shape=shape, rounds=2, lr=0.02, seed=seed, **options)
+    case = Case(partial(deepcopy, model), shape=shape, rounds=2, lr=lr, seed=seed, **options)
     return case, mode, rng.random() < 0.2

@@ -10,7 +10,7 @@ from tests.differential.comparison import find_differences, measure_distance, ru
 from tests.differential.networks import generate_run
 from tests.differential.plain_loop import run_plain_loop
 
-SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed > 10 else ()) for seed in range(1000)]
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed > 20 else ()) for seed in range(1000)]
 
 
 def perturb_model(case, seed):
@@ -49,7 +49,10 @@ def test_network_equals_the_plain_loop(seed):
     assert not outcome.refusal
     assert not find_unexplained_differences(case, outcome.tensors, mode == "kept")
     assert not outcome.warnings
-    assert not outcome.fallbacks
+    # BatchNorm without a momentum reads its counter in Python, which no trace can record.
+    if mode.startswith("traced") and "momentum=None" not in repr(case.create_model()):
+        assert not outcome.fallbacks
+        assert "local steps recorded" in outcome.executor
 
 
 def test_the_comparison_detects_a_slightly_wrong_learning_rate():

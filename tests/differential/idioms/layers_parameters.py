@@ -136,6 +136,23 @@ class MergedAdapter(Dense):
         return super().forward(x) + (0 if self.is_merged else x * self.adapter)
 
 
+class Bfloat16Logits(nn.Linear):
+    """A frozen head in bfloat16, whose loss needs more bits than its logits have."""
+
+    settings: ClassVar = FLOAT32 | {
+        "build": lambda: nn.Sequential(nn.Linear(6, 2), Bfloat16Logits()),
+        "rounds": 2,
+        "steps": 1,
+    }
+
+    def __init__(self):
+        super().__init__(2, 3, bias=False, dtype=torch.bfloat16)
+        self.requires_grad_(False)
+
+    def forward(self, x):
+        return super().forward(x.to(self.weight.dtype))
+
+
 class TransposedStorage(Dense):
     def __init__(self):
         super().__init__()

@@ -1,5 +1,7 @@
 """Losses of three logits and a class label."""
 
+from typing import ClassVar
+
 import torch
 from torch import nn
 from torch.nn import functional as F
@@ -13,6 +15,22 @@ class ClassMargins(nn.Module):
     def forward(self, output, y):
         is_target = torch.zeros_like(output, dtype=torch.bool).scatter_(1, y.data[:, None], True)
         return F.cross_entropy(output - is_target * self.margins, y, weight=self.margins)
+
+
+class ExactFit(nn.Module):
+    """The loss and the gradients fall to the level of rounding."""
+
+    settings: ClassVar = {
+        "build": lambda: nn.Sequential(nn.Conv2d(8, 3, 3), nn.Flatten()),
+        "dtype": torch.float32,
+        "shape": (8, 3, 3),
+        "sizes": (4, 4),
+        "rounds": 40,
+        "lr": 0.08,
+    }
+
+    def forward(self, output, y):
+        return (output - F.one_hot(y, 3)).square().mean()
 
 
 class MaskedHinge(nn.Module):
