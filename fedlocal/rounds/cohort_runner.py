@@ -13,6 +13,7 @@ from fedlocal.objective.steps.trimming import with_fixed_length
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.component_watch import WatchedClient, needs_watch
 from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE, Runner, RunSize
+from fedlocal.rounds.trace_status import attach_status
 from fedlocal.utils.huge_pages import are_huge_pages_requested
 from fedlocal.utils.memory import LARGEST_BLOCK, free_memory, keep_freed, keep_large_blocks
 from fedlocal.vectors.trees import leaves
@@ -46,7 +47,9 @@ def build_runner(sim: "Simulation") -> Runner:
     # A process may hold no client.
     batch = int(sim.widths[sim.clients.present].max(initial=1))
     ahead = RunSize(sim.rounds * steps, members, steps, batch)
-    return sim.runtime.runner(_build_client(sim, gradients), ahead)
+    runner = sim.runtime.runner(_build_client(sim, gradients), ahead)
+    attach_status(runner, sim.tracing)
+    return runner
 
 
 def _build_client(sim: "Simulation", gradients: Gradients) -> Client:

@@ -14,6 +14,7 @@ from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.synchronous import barrier_round
+from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.slots import Timing
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.vectors.running_sums import is_large
@@ -46,10 +47,11 @@ def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecor
     began = perf_counter()
     # Making the runner calls `init` of the components, which may set their attributes.
     _ = sim.cohort
+    sim.tracing.begin_round(state.round_index + 1, get_eager_reason(state))
     with sim.watch.observe():
         after, row, record = ROUNDS[sim.strategy.timing](sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
-    return after._replace(wall_seconds=row["wall_seconds"]), row, record
+    return sim.tracing.store(after)._replace(wall_seconds=row["wall_seconds"]), row, record
 
 
 @contextmanager

@@ -7,23 +7,24 @@ from typing import cast
 
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import have_own_rows
+from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, model_metrics
 from fedlocal.rounds.plain_runs import without_ranks
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.progress import Progress, map_tables
-from fedlocal.rounds.ranks.group import Ranks, from_first
+from fedlocal.rounds.ranks.group import Ranks, from_first, gather_values
 from fedlocal.rounds.ranks.population import OnRanks
 from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.ranks.tables import PartialTable, collect_states
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import Step
 from fedlocal.runtime.distributed import DistributedRunner, reduces_sums
 
 
@@ -48,12 +49,18 @@ class RankTrainer(SlotTrainer):
         self.spill = cast(InProcess, sim.population).spill
         self._shared_runner: Runner | None = None
 
-    def step(self, progress: Progress, release: bool) -> Step:
-        step = super().step(progress, not self.keeps_snapshots and release)
-        if self.sim.keep_best is None and not self.sim.goal.is_set:
-            return step
-        # Metrics may differ between ranks, and all must choose the same best and last round.
-        return step._replace(row=from_first(step.row))
+    def run_round(
+        self, sim: Simulation, progress: Progress, release: bool
+    ) -> tuple[RunState, Row, RoundRecord]:
+        state, row, record = super().run_round(sim, progress, not self.keeps_snapshots and release)
+        # All ranks stop tracing together, since only the state of rank 0 is stored.
+        has_stopped = sim.tracing.reason != get_eager_reason(progress.state)
+        if any(self.ranks.find_largest([has_stopped])):
+            sim.tracing.stop(next(filter(None, gather_values(sim.tracing.reason))))
+        if self.sim.keep_best is not None or self.sim.goal.is_set:
+            # Metrics may differ between ranks, and all must choose the same best and last round.
+            row = from_first(row)
+        return sim.tracing.store(state), row, record
 
     def evaluate(self, state: RunState) -> Row:
         assert self.running is not None, "an evaluation follows a round"
@@ -92,7 +99,7 @@ class RankTrainer(SlotTrainer):
             return sim
         self._shared_runner = runner = cast(DistributedRunner, sim.cohort)
         divided = replace(without_ranks(sim), population=OnRanks(self.spill, ranks=self.ranks))
-        vars(divided).update(cohort=runner.inner, watch=sim.watch)
+        vars(divided).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
         return divided
 
     @cached_property

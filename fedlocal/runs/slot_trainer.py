@@ -5,6 +5,7 @@ from collections.abc import Callable
 from torch import nn
 
 from fedlocal.rounds.extensions.guard import guard_of
+from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.memory_needs import stores_rows_once
 from fedlocal.rounds.messages.traffic import with_count_of
 from fedlocal.rounds.metrics import Row, model_metrics
@@ -14,6 +15,7 @@ from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.single_round import advance_progress
+from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.runs.checkpoints.fingerprint import Identity, has_same_settings, identity_of
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
 from fedlocal.runs.loop import run_rounds
@@ -52,7 +54,18 @@ class SlotTrainer(Trainer):
                 progress = progress._replace(state=state)
             else:
                 progress = with_whole_stacks(progress)
-        return Step(*advance_progress(self.running, progress, release), self.runner.about)
+        state, row, record = self.run_round(self.running, progress, release)
+        about, reason = self.runner.about, get_eager_reason(state)
+        if reason not in about:
+            # The steps ran in a batch of several runs, or on Flower's nodes.
+            about = f"{about}; local steps run eagerly, as {reason}".removeprefix("; ")
+        return Step(state, row, record, about)
+
+    def run_round(
+        self, sim: Simulation, progress: Progress, release: bool
+    ) -> tuple[RunState, Row, RoundRecord]:
+        """See `advance_progress`."""
+        return advance_progress(sim, progress, release)
 
     def build_result(self, progress: Progress) -> Result:
         return result_of(self.sim, progress)

@@ -31,6 +31,7 @@ from fedlocal.rounds.runtime_interface import (
     TrainsInGroups,
 )
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
 from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect, find_ranks
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
@@ -76,7 +77,7 @@ class Distributed:
         return DistributedRunner(self.inner.runner(client, of_process))
 
 
-class DistributedRunner:
+class DistributedRunner(TracingRunner):
     """Trains a share of each cohort, and returns the results of all ranks.
 
     Attributes:
@@ -91,6 +92,9 @@ class DistributedRunner:
     def about(self) -> str:
         """See `Runner.about`."""
         return f"{dist.get_world_size()} processes, each: {self.inner.about}"
+
+    def follow(self, status: TraceStatus) -> None:
+        attach_status(self.inner, status)
 
     def stop_tracing(self, reason: str) -> None:
         """See `Runner.stop_tracing`."""

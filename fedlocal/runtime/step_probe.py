@@ -17,7 +17,6 @@ from fedlocal.runtime.padded import pad_work
 from fedlocal.runtime.round_parts import begin_of_many, by_step, step_of_many
 from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.flop_count import count_flops
-from fedlocal.runtime.vmap_trial import UNBATCHED
 from fedlocal.vectors.trees import Tree, take, tree_map
 
 
@@ -89,5 +88,5 @@ class StepProbe:
 def _recording(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:
     try:
         return trace.record(step, arguments)
-    except (trace.NotTraceable, *UNBATCHED):
+    except trace.NotTraceable:
         return None

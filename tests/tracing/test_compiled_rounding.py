@@ -1,5 +1,7 @@
 """A compiled step is accepted if it rounds differently, and rejected if it is wrong."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
@@ -8,8 +10,8 @@ from fedlocal import models, simulate
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
-from fedlocal.runtime.tracing.rounding import close, differs_by_rounding
-from fedlocal.runtime.tracing.trace import record
+from fedlocal.runtime.tracing.rounding import EagerCall
+from fedlocal.runtime.tracing.trace import Traced, TraceMismatch
 from strategies import diloco
 from tests.usercode import plain
 
@@ -39,14 +41,17 @@ def rows():
     return torch.randn(8, 6, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 3
 
 
-@pytest.fixture(scope="module")
-def first_step():
-    """Return the graph of the first AdamW step, and its inputs."""
-    steps = []
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(backends, "compile_graph", lambda *step: steps.append(step) or step[0])
-        train(normalized, rows(), "compiled", clip_norm=1.0)
-    return steps[0]
+def train_compiled(monkeypatch, replacements):
+    compiler = partial(compile_graph, compiler=replacing(replacements))
+    monkeypatch.setattr(backends, "compile_graph", compiler)
+    return train(normalized, rows(), "compiled", clip_norm=1.0)
+
+
+def is_accepted(step, arguments, found):
+    """Return whether the result of a step on vectors passes for that of one client."""
+    arguments = tuple(vector[None] for vector in arguments)
+    eager = EagerCall(step, arguments, is_step=True, layout=None)
+    return not eager.find_difference(step(*arguments), found[None])
 
 
 def replacing(replacements):
@@ -72,11 +77,11 @@ def reversed_sum(values, dims, *rest):
 REORDERED = {aten.mm.default: reversed_product, aten.sum.dim_IntList: reversed_sum}
 
 
-def test_adam_may_amplify_another_order_of_sums(first_step):
-    graph, inputs = first_step
-    compiled = compile_graph(graph, inputs, replacing(REORDERED))
-    assert compiled is not None
-    assert not close(compiled(*inputs)[0], graph(*inputs)[0])
+def test_adam_may_amplify_another_order_of_sums(monkeypatch):
+    compiled = train_compiled(monkeypatch, REORDERED)
+    assert "steps compiled" in compiled.executor
+    eager = train(normalized, rows(), "direct", clip_norm=1.0)
+    assert (compiled.params - eager.params).abs().max() > 1e-5
 
 
 @pytest.mark.parametrize(
@@ -90,63 +95,51 @@ def test_adam_may_amplify_another_order_of_sums(first_step):
     ],
     ids=["scaled product", "coarse product", "short sum", "no root", "not a number"],
 )
-def test_a_wrong_compiler_is_rejected_although_adam_amplifies_rounding(first_step, caplog, fault):
-    assert compile_graph(*first_step, replacing(REORDERED | fault)) is None
-    assert "different results" in caplog.text
+def test_a_wrong_compiler_is_rejected_although_adam_amplifies_rounding(monkeypatch, fault):
+    result = train_compiled(monkeypatch, REORDERED | fault)
+    assert "differ in round 1" in result.executor
+    assert torch.equal(result.params, train(normalized, rows(), "direct", clip_norm=1.0).params)
 
 
 @pytest.mark.parametrize(("error", "is_rounding"), [(2e-5, True), (1e-3, False)])
 def test_a_long_sum_may_scale_the_whole_change_of_a_step(error, is_rounding):
+    def step(mean, grad):
+        return mean + grad / grad.norm()
+
     inputs = [torch.zeros(100), torch.linspace(-1, 1, 100)]
-    graph, _ = record(lambda mean, grad: mean + grad / grad.norm(), tuple(inputs))
-    expected = graph(*inputs)
-    scaled = (1 + error) * expected[0]
-    assert not close(scaled, expected[0])
-    assert differs_by_rounding(graph, inputs, expected, [scaled]) == is_rounding
+    assert is_accepted(step, inputs, (1 + error) * step(*inputs)) == is_rounding
 
 
 def test_a_small_step_of_large_parameters_must_be_right():
     inputs = [torch.ones(100), torch.linspace(-1, 1, 100)]
-    graph, _ = record(lambda x, grad: x - 1e-4 * grad, tuple(inputs))
-    assert not differs_by_rounding(graph, inputs, graph(*inputs), [inputs[0]])
+    assert not is_accepted(lambda x, grad: x - 1e-4 * grad, inputs, inputs[0])
+
+
+def test_a_value_within_rounding_of_a_threshold_may_fall_on_either_side():
+    def step(x):
+        return x - 0.1 * (x > 1)
+
+    near, far = torch.tensor([1.0, 2.0]), torch.tensor([0.999, 2.0])
+    assert is_accepted(step, [near], near - 0.1)
+    assert not is_accepted(step, [far], far - 0.1)
 
 
 def test_intermediate_results_may_be_more_accurate_than_bfloat16():
-    vector = torch.linspace(0, 3, 100)
-    graph, _ = record(lambda vector: vector.bfloat16().sin().exp().float(), (vector,))
-    fused = vector.sin().exp()
-    assert not close(fused, graph(vector)[0])
-    assert differs_by_rounding(graph, [vector], graph(vector), [fused])
-    assert not differs_by_rounding(graph, [vector], graph(vector), [1.1 * fused])
+    def fuse(factor):
+        def finish(graph, inputs):
+            return lambda vector: [factor * vector.sin().exp()]
+
+        return Traced(lambda vector: vector.bfloat16().sin().exp().float(), finish)
+
+    vector = torch.linspace(0, 3, 100)[None]
+    assert torch.equal(fuse(1.0)(vector), vector.sin().exp())
+    with pytest.raises(TraceMismatch):
+        fuse(1.1)(vector)
 
 
-def test_an_operation_without_a_float64_kernel_keeps_its_dtype():
-    def only_float32(values):
-        if values.dtype != torch.float32:
-            raise RuntimeError("not implemented for 'Double'")
-        return values.sin()
-
-    vector = torch.linspace(0, 3, 100)
-    graph, _ = record(lambda vector: (vector * 2).sin().bfloat16().float(), (vector,))
-    replacing({aten.sin.default: only_float32})(graph, [vector])
-    assert differs_by_rounding(graph, [vector], graph(vector), [(vector * 2).sin()])
-
-
-@pytest.mark.parametrize(
-    "function",
-    [
-        lambda vector: (vector.view(torch.int32) >> 20).float() % 8,
-        lambda vector: [copy := vector.clone(), copy[1:].add_(5), copy * 1][2],
-        lambda vector: (vector.bfloat16() * 100).long(),
-        lambda vector: 1 / (vector + 1e-9 - vector),
-    ],
-    ids=["bits", "write", "integers", "overflow"],
-)
-def test_float64_excuses_nothing_where_it_computes_something_else(function):
-    vector = torch.linspace(1, 3, 100)
-    graph, _ = record(function, (vector,))
-    expected = graph(vector)
-    assert not differs_by_rounding(graph, [vector], expected, [expected[0].clamp(max=10**9) + 1])
+def test_integers_must_be_equal():
+    counts = torch.tensor([10**9])
+    assert not is_accepted(lambda count: count + 1, [counts], counts)
 
 
 @pytest.mark.parametrize(("large", "compilations"), [(1 << 60, 1), (1, 0)])
@@ -170,5 +163,5 @@ def test_the_compiled_adamw_step_is_used(model, examples):
 @pytest.mark.parametrize("extreme", [torch.inf, -torch.inf, torch.nan])
 def test_an_entry_that_is_not_finite_does_not_widen_the_tolerance(extreme):
     expected = torch.tensor([extreme, 500.0])
-    assert close(expected.clone(), expected)
-    assert not close(torch.tensor([extreme, 1.0]), expected)
+    assert is_accepted(lambda x: expected[None], [torch.zeros(2)], expected.clone())
+    assert not is_accepted(lambda x: expected[None], [torch.zeros(2)], torch.tensor([extreme, 1.0]))

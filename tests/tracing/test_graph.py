@@ -13,6 +13,7 @@ from fedlocal.runtime.tracing.concatenations import in_parts
 from fedlocal.runtime.tracing.constant_folding import LARGEST, fold
 from fedlocal.runtime.tracing.graph_passes import lay_out, writes
 from fedlocal.runtime.tracing.trace import Traced, record
+from fedlocal.utils.torch_private import is_without_values
 from fedlocal.vectors.trees import leaves, scan
 from strategies import local_sgd
 from tests.usercode import plain
@@ -33,13 +34,14 @@ def test_every_layout_is_recorded_by_itself():
     calls = []
 
     def function(a):
-        calls.append(a.shape)
+        calls.append(is_without_values(a))
         return a.reshape(-1) * 2
 
     twice = recorded(function)
     for given in (torch.rand(2, 3), torch.rand(3, 2).T, torch.rand(4), torch.rand(2, 3)):
         assert torch.equal(twice(given), given.reshape(-1) * 2)
-    assert len(calls) == 3
+    # Each trace follows the eager call with which it is compared.
+    assert calls == [False, True] * 3
 
 
 @pytest.mark.parametrize("start", [torch.rand(2, 3), torch.rand(3, 2).T])
@@ -47,7 +49,7 @@ def test_a_scan_is_one_step_after_another(start):
     calls = []
 
     def step(state, row, rest):
-        calls.append(row)
+        calls.append(is_without_values(rest))
         x, (count,) = state
         # Transposed in memory from the second step on, whatever it was before.
         return ((row[0] * x + rest).T.contiguous().T, (count + 1,))
@@ -58,7 +60,7 @@ def test_a_scan_is_one_step_after_another(start):
     calls.clear()
     x, (count,) = recorded(step).scan(state, each, rest)
     assert torch.equal(x, expected[0]) and count == 5
-    assert len(calls) == (2 if start.is_contiguous() else 1)
+    assert calls == [False, True] * (2 if start.is_contiguous() else 1)
 
 
 def test_nothing_is_kept_of_what_was_given():

@@ -10,8 +10,6 @@ from torch.nn import functional as F
 
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped
-from fedlocal.runtime.tracing.pooled_relu import pool_before_relu
-from fedlocal.runtime.tracing.trace import record
 from strategies import fedavg
 from tests.tracing.convolutions import measure_errors, optimize, with_gradients
 from tests.usercode import plain
@@ -96,37 +94,3 @@ def test_a_model_that_views_its_images_equals_the_plain_runtime(clients_per_batc
         ]
     )
     assert (recorded - exact).abs().max() < 1e-6
-
-
-def pool_and_reuse_relu(x):
-    return F.max_pool2d(rectified := x.relu(), 2) + rectified.mean()
-
-
-def pool_and_read_indices(x):
-    pooled, indices = F.max_pool2d(x.relu(), 2, return_indices=True)
-    return pooled + indices
-
-
-@pytest.mark.parametrize(
-    ("function", "rectified"),
-    [
-        (lambda x: F.max_pool2d(x.relu(), 2), (3, 3)),
-        (lambda x: F.max_pool2d(F.relu(2 * x, inplace=True), 3, 2, 1), (4, 4)),
-        (lambda x: F.max_pool2d(x.relu(), 2, ceil_mode=True).square(), (4, 4)),
-        (pool_and_reuse_relu, (7, 7)),
-        (pool_and_read_indices, (7, 7)),
-    ],
-    ids=["plain", "overlapping", "ceil_mode", "reused", "indices"],
-)
-@pytest.mark.parametrize("special", [0.0, torch.nan, -torch.inf])
-def test_pooling_before_relu_gives_the_same_bits(function, rectified, special):
-    torch.manual_seed(0)
-    # Many windows have equal maxima, or no positive value.
-    x = torch.randint(-4, 3, (4, 3, 7, 7)).float()
-    x[0, 0, :2, :2] = special
-    both = with_gradients(function)
-    graph, _ = record(both, (x,))
-    pool_before_relu(graph)
-    (relu,) = graph.graph.find_nodes(op="call_function", target=aten.relu.default)
-    assert relu.meta["val"].shape[2:] == rectified
-    torch.testing.assert_close(tuple(graph(x)), both(x), rtol=0, atol=0, equal_nan=True)

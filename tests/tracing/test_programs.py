@@ -17,7 +17,6 @@ from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends as program
 from fedlocal.runtime.tracing import large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
-from fedlocal.runtime.tracing.rounding import close
 from fedlocal.runtime.tracing.trace import record
 from fedlocal.slots import Correction
 from fedlocal.vectors.trees import leaves
@@ -135,16 +134,6 @@ def graph_of(function):
     return record(function, tuple(GIVEN))[0]
 
 
-def test_a_compiler_that_gives_other_numbers_is_not_used(caplog):
-    graph = graph_of(lambda a: a * 2)
-
-    def wrong(graph, inputs):
-        return lambda a: [a * 2 + 1e-3]
-
-    assert compile_graph(graph, GIVEN, wrong) is None
-    assert "different results" in caplog.text
-
-
 def test_a_compiler_that_fails_is_not_used(caplog):
     def broken(graph, inputs):
         logging.getLogger("torch._inductor.scheduler").critical("hundreds of lines")
@@ -209,14 +198,6 @@ def test_convolutions_are_left_to_the_libraries(device, groups, compiles, monkey
     finish = program.BackendSelector("auto", 10**12)
     finish(graph, [x])
     assert finish.compiles == compiles
-
-
-def test_close_takes_rounding_for_equal_and_nothing_else():
-    a = torch.tensor([1e3, 1e-3, float("nan")])
-    assert close(a, a * (1 + 1e-7))
-    assert not close(a, a + torch.tensor([0.0, 0.1, 0.0]))
-    assert not close(a, torch.tensor([1e3, 1e-3, 0.0]))
-    assert not close(torch.tensor([1]), torch.tensor([2]))
 
 
 class Halved(torch.autograd.Function):

@@ -436,13 +436,11 @@ def test_a_change_outside_of_callbacks_is_found_in_the_last_round():
             change()
         return 0.0
 
-    with pytest.raises(RuntimeError, match="that has changed since; run with runtime=loop"):
-        simulate(
-            plain.seeded(lambda: nn.Linear(4, 3)), PAIRS, local_sgd(0.1, 3), ROUNDS, 10, loss=loss,
-            runtime=Vmapped(program="recorded"), test=PAIRS[0], metrics={"own": metric},
-            device="cpu",
-        )  # fmt: skip
-    assert len(rows) == ROUNDS - 1
+    result = simulate(
+        plain.seeded(lambda: nn.Linear(4, 3)), PAIRS, local_sgd(0.1, 3), ROUNDS, 10, loss=loss,
+        runtime=Vmapped(program="recorded"), test=PAIRS[0], metrics={"own": metric}, device="cpu",
+    )  # fmt: skip
+    assert "differ in round 7; rounds 4 to 6 may be affected" in result.executor
 
 
 def test_another_thread_may_draw_random_numbers():

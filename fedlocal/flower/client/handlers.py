@@ -20,6 +20,7 @@ from fedlocal.flower.client.private_site import (
     check_private_request,
     get_site_gradients,
 )
+from fedlocal.flower.eager_steps import follow_server, mark_eager, shares_status
 from fedlocal.flower.handshake import read_token, write_greeting
 from fedlocal.flower.limits.least_rows import check_trained_rows
 from fedlocal.flower.limits.required_settings import check_requested
@@ -158,7 +159,12 @@ def _reply(
     if _is_training(node, node_request, request):
         check_requested(node.sim, request.delivery.plan, limits)
     if isinstance(node, Node):
+        # An evaluation has the index of the next round.
+        number = request.delivery.plan.round_index + _is_training(node, node_request, request)
+        follow_server(node, content, number)
         reply, after = _run_slots(node, node_request, request, before, masker, site, limits)
+        if shares_status(node):
+            mark_eager(reply, node.sim.tracing)
     elif request.delivery.plan.scores:
         reply, after = node.score(request, before), None
     else:

@@ -11,6 +11,7 @@ from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
+from fedlocal.flower.eager_steps import follow_node
 from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.refusals import (
     CHANGES,
@@ -28,6 +29,7 @@ from fedlocal.flower.sites import named
 from fedlocal.flower.transport import stream_replies
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
@@ -85,11 +87,12 @@ def gather(
     needed = len(counted) if least is None else min(least, len(counted))
     values, reached = dict[int, Any](), np.array([], dtype=np.int64)
     pending, answered, wait = requests, set[int](), Wait(registry, needed)
+    tracing = sim.tracing if isinstance(sim, Simulation) else None
     while pending:
         present = registry.present()
         asked = {p: request for p, request in pending.items() if p in present}
         reader = _ReplyReader(read, _count_replies_at_once(sim), {})
-        replies = ask(registry, kind, asked, write(asked), reader)
+        replies = ask(registry, kind, asked, write(asked), reader, tracing)
         settled = settle(sim, asked, replies, read, registry.sites, may_reset, reader.values)
         values |= settled.values
         reached = np.union1d(reached, settled.reached)
@@ -146,6 +149,7 @@ def ask(
     asked: dict[int, Request],
     contents: dict[int, RecordDict],
     reader: _ReplyReader | None = None,
+    tracing: TraceStatus | None = None,
 ) -> dict[int, RecordDict]:
     """Return the replies that arrived, by partition; with a `reader`, only the refusals.
 
@@ -164,10 +168,10 @@ def ask(
     ):
         # If this site refuses, the others do not pay for a round that cannot count.
         others = {p: one for p, one in asked.items() if p != first}
-        replies = ask(registry, kind, {first: asked[first]}, contents, reader)
+        replies = ask(registry, kind, {first: asked[first]}, contents, reader, tracing)
         # Its budget has been raised, or its reply is lost.
         del record.steps_left[first]
-        return replies | ask(registry, kind, others, contents, reader)
+        return replies | ask(registry, kind, others, contents, reader, tracing)
     if record is not None:
         record.charge(plans)
     partitions = {registry.node_of(p): p for p in asked}
@@ -184,6 +188,8 @@ def ask(
     ):
         partition = partitions[node]
         restore_payloads(content)
+        if tracing is not None:
+            follow_node(tracing, content, registry.sites[partition].name)
         if reader is None or read_refusal(content):
             replies[partition] = content
         else:

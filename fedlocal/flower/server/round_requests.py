@@ -9,6 +9,7 @@ import numpy as np
 from flwr.app import RecordDict
 from torch import Tensor
 
+from fedlocal.flower.eager_steps import mark_eager
 from fedlocal.flower.node import FRESH, Delivery, clients_of
 from fedlocal.flower.node_data import DATA, expected_data
 from fedlocal.flower.noise_reports import write_expected_noise
@@ -118,6 +119,7 @@ def request_contents(
         content[BROADCAST] = arrays.setdefault((*map(id, delivery.payloads),), content[BROADCAST])
         if isinstance(sim.account, SiteAccount):
             write_expected_noise(content, sim.account.sites[partition][1])
+        mark_eager(content, sim.tracing)
         contents[partition] = state_expected_data(content, sites[partition])
     return contents
 

@@ -13,6 +13,7 @@ from fedlocal.rounds.client import Client
 from fedlocal.rounds.component_watch import watch_of
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner, RunSize
+from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.scheduling import ask
 from fedlocal.runtime.stacked.varying_numbers import Split, split
@@ -41,7 +42,7 @@ class BatchedRuntime:
 
 
 @dataclass(eq=False)
-class BatchedRunner:
+class BatchedRunner(TracingRunner):
     """See `BatchedRuntime`. Outside of a stack it runs a cohort like the inner runtime.
 
     Attributes:
@@ -55,6 +56,13 @@ class BatchedRunner:
     alone: Runner
     stacked: bool = False
     reasons: list[str] = field(default_factory=list[str])
+
+    def __post_init__(self) -> None:
+        self.status = TraceStatus()
+
+    def follow(self, status: TraceStatus) -> None:
+        self.status = status
+        attach_status(self.alone, status)
 
     @property
     def about(self) -> str:

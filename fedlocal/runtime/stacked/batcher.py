@@ -14,6 +14,7 @@ from fedlocal.objective.gradients import Batch, Gradients, LocalParts
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.run_state import Broadcast, ClientState, LocalState, PaddedWork, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner
+from fedlocal.rounds.trace_status import attach_status
 from fedlocal.runtime.stacked.batched_runtime import BatchedRunner, CohortTraining
 from fedlocal.runtime.stacked.varying_numbers import Path, with_values
 from fedlocal.runtime.tracing.trace import shapes
@@ -130,6 +131,8 @@ class SweepBatcher:
         if runner is None:
             return nothing
         values = [[varying[path] for path in paths] for varying in each]
+        # The runs of a batch have the same reason, and the first one warns for all.
+        attach_status(runner, status := members[0].status)
         try:
             outcomes = _stacked(runner, trainings, values)
         except NotBatchable as error:
@@ -140,7 +143,7 @@ class SweepBatcher:
             # Every run of this group ends with the error; runs of other groups continue.
             return [error] * len(trainings)
         for member in members:
-            member.stacked = True
+            member.stacked, member.status.reason = True, status.reason
         return outcomes
 
     def _data_index(self, training: CohortTraining) -> int:
@@ -193,6 +196,7 @@ def group_key(training: CohortTraining) -> GroupKey:
         *training.runner.group_key.items(),
         ("the layout of client states", shapes(one)),
         ("correction.reads_all_data", bool(training.work.full_batch)),
+        ("the tracing of steps", training.runner.status.reason),
         ("augment", bool(training.work.draws)),
     )
 

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import writes
+from fedlocal.runtime.tracing.graph_passes import remove_dead_code, writes
 
 aten = torch.ops.aten
 
@@ -32,8 +32,7 @@ def in_parts(graph: GraphModule) -> None:
             part.meta["val"] = node.meta["val"][:, :size]
         whole.meta["val"] = node.meta["val"]
         node.replace_all_uses_with(whole)
-    graph.graph.eliminate_dead_code()
-    graph.recompile()
+    remove_dead_code(graph)
 
 
 def _part_sizes(node: Node) -> list[int] | None:

@@ -5,7 +5,13 @@ from torch import Tensor
 from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
-from fedlocal.runtime.tracing.graph_passes import VIEWS, is_drawn, writes
+from fedlocal.runtime.tracing.graph_passes import (
+    VIEWS,
+    find_statistics,
+    is_drawn,
+    remove_dead_code,
+    writes,
+)
 from fedlocal.runtime.tracing.recorder import empty_like
 
 aten = torch.ops.aten
@@ -39,8 +45,9 @@ def fold(graph: GraphModule) -> None:
     if writes(graph):
         return
     values: dict[Node, Tensor] = {}
+    statistics = find_statistics(graph)
     for node in graph.graph.nodes:
-        if node.op == "call_function" and _is_constant(node, values):
+        if node.op == "call_function" and node not in statistics and _is_constant(node, values):
             # Constants depend on the shapes of other nodes, and not on their values.
             args, kwargs = map_arg(
                 (node.args, node.kwargs),
@@ -50,8 +57,7 @@ def fold(graph: GraphModule) -> None:
     for node, value in values.items():
         if any(user not in values for user in node.users):
             _keep(graph, node, value)
-    graph.graph.eliminate_dead_code()
-    graph.recompile()
+    remove_dead_code(graph)
 
 
 def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:

@@ -1,6 +1,6 @@
 """A recorded step on a GPU, with a form that updates its state in place for a CUDA graph."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -22,7 +22,7 @@ from fedlocal.runtime.tracing.kernel_needs import pin_layouts
 from fedlocal.runtime.tracing.large_updates import WITH_OUT
 from fedlocal.runtime.tracing.layer_updates import update_by_layer
 from fedlocal.runtime.tracing.split_parts import merge_parts
-from fedlocal.runtime.tracing.trace import Flat
+from fedlocal.runtime.tracing.trace import Flat, InPlaceStep
 from fedlocal.runtime.tracing.window_reads import HOST_READS
 from fedlocal.utils.torch_private import TO_COPY
 
@@ -33,7 +33,7 @@ _PLAIN_LINALG = (aten.linalg_vector_norm.default, aten.linalg_cross.default)
 
 
 @dataclass(frozen=True, eq=False)
-class DeviceStep:
+class DeviceStep(InPlaceStep):
     """A step whose result i is the next value of its argument i.
 
     Attributes:
@@ -55,6 +55,12 @@ class DeviceStep:
     def __call__(self, *tensors: Tensor) -> Any:
         """Take a step whose results are new tensors."""
         return self.forward(*tensors)
+
+    def in_place(self, *tensors: Tensor) -> Sequence[Tensor]:
+        if self.obstacle or not all(tensor.is_contiguous() for tensor in tensors):
+            return self.forward(*tensors)
+        self.advance(*tensors)
+        return tensors[: self.results]
 
 
 def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:

@@ -7,7 +7,7 @@ import torch
 from torch.fx import GraphModule, Node
 
 from fedlocal.runtime.tracing.graph_passes import writes
-from fedlocal.utils.torch_private import LOG_SOFTMAX
+from fedlocal.utils.torch_private import LOG_SOFTMAX, UNSAFE_VIEW
 
 aten = torch.ops.aten
 
@@ -47,7 +47,8 @@ def bind(graph: GraphModule) -> None:
     """
     # Some kernels lay out their results otherwise than the trace says, and a view may need a copy.
     # Where a graph writes, the copy would miss it.
-    functions = FUNCTIONS if writes(graph) else FUNCTIONS | {aten.view.default: torch.reshape}
+    views = () if writes(graph) else (aten.view.default, UNSAFE_VIEW)
+    functions = FUNCTIONS | dict.fromkeys(views, torch.reshape)
     for node in graph.graph.nodes:
         node.target = functions.get(node.target, node.target)
         _bind_by_arguments(node)

@@ -26,6 +26,8 @@ from fedlocal.utils.torch_private import (
 aten = torch.ops.aten
 # A constant of a graph must not share its memory with what the operations write to.
 COPIES: dict[Any, Any] = {aten.lift_fresh.default: aten.lift_fresh_copy.default}
+# The storage, dtype, shape, strides and offset of a tensor.
+_Memory = tuple[torch.UntypedStorage, torch.dtype, torch.Size, tuple[int, ...], int]
 
 
 class Recorder(OperationMode):
@@ -41,21 +43,41 @@ class Recorder(OperationMode):
         self.graph = Graph()
         self.constants: dict[str, Tensor] = {}
         self._nodes: dict[int, Node] = {}
+        # The memory of each node when it was recorded.
+        self._memory: dict[Node, _Memory] = {}
         self._in_place_of: dict[int, Tensor] = {}
-        # An id belongs to a tensor only while it lives.
-        self._alive: list[Tensor] = []
         for place, tensor in enumerate(inputs):
             self._name(tensor, self.graph.placeholder(f"input_{place}"))
 
     def node_of(self, argument: Any) -> Any:
         """Return the node that makes a tensor; other arguments are returned as they are."""
-        return self._nodes[id(self._empty(argument))] if is_tensor(argument) else argument
+        if not is_tensor(argument):
+            return argument
+        tensor = self._empty(argument)
+        node, memory = self._nodes.get(id(tensor)), _locate(tensor)
+        if node is not None and self._memory[node] == memory:
+            return node
+        # `tensor.data = other` is no operation, and gives a tensor the memory of another one.
+        for node in reversed(self._memory):
+            if self._memory[node] == memory:
+                return node
+        raise NotImplementedError("a tensor has been kept from an earlier call")
+
+    def restore_values(self) -> None:
+        """Give each node the layout that its tensor had, before `unsqueeze_` or the like."""
+        for node, memory in self._memory.items():
+            if _locate(tensor := node.meta["val"]) != memory:
+                storage, dtype, *layout = memory
+                whole = tensor.new_empty(storage.nbytes() // dtype.itemsize, dtype=dtype)
+                node.meta["val"] = whole.as_strided(*layout)
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         arguments = args, kwargs or {}
         args, kwargs = map_aggregate(arguments, self._empty)
+        # An operation in place may change the layout by which a node is found.
+        operands = map_aggregate(arguments, self.node_of) if writes(func) else None
         if func is TO_COPY and not is_tensor(args[0]) and kwargs.get("dtype"):
             # A scalar combined with batched tensors, whose value torch would keep.
             result = torch.empty((), dtype=kwargs["dtype"], device=kwargs.get("device"))
@@ -63,10 +85,9 @@ class Recorder(OperationMode):
             result = func(*args, **kwargs)
         made = [result] if is_tensor(result) else result
         several = isinstance(made, list | tuple) and any(map(is_tensor, made))
-        if several or writes(func):
-            node = self.graph.call_function(
-                COPIES.get(func, func), *map_aggregate(arguments, self.node_of)
-            )
+        if several or operands:
+            operands = operands or map_aggregate(arguments, self.node_of)
+            node = self.graph.call_function(COPIES.get(func, func), *operands)
             if is_tensor(result):
                 self._name(result, node)
             elif several:
@@ -87,9 +108,14 @@ class Recorder(OperationMode):
         return self._in_place_of[id(argument)]
 
     def _name(self, tensor: Tensor, node: Node) -> None:
+        # This also keeps the tensor alive, so that its id is not reused.
         node.meta["val"] = tensor
-        self._nodes[id(tensor)] = node
-        self._alive.append(tensor)
+        self._nodes[id(tensor)], self._memory[node] = node, _locate(tensor)
+
+
+def _locate(tensor: Tensor) -> _Memory:
+    layout = tensor.shape, tensor.stride(), int(tensor.storage_offset())
+    return tensor.untyped_storage(), tensor.dtype, *layout
 
 
 def empty_like(tensor: Tensor) -> Tensor:
@@ -113,4 +139,5 @@ def _recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -
         with Recorder(empty) as recorder:
             outputs = function(*empty)
         recorder.graph.output([recorder.node_of(tensor) for tensor in outputs])
+        recorder.restore_values()
     return GraphModule(recorder.constants, recorder.graph)

@@ -1,99 +1,146 @@
-"""Check that a compiled step differs from its graph by rounding only.
+"""Decide whether the result of a trace differs from the eager result by rounding only.
 
-A tolerance for each entry is not enough. The compiler adds up long sums in another order, which
-changes the norm of a clipped gradient and with it the whole update. Adam divides a gradient near
-zero by its own size, which turns a rounding error into a sizable part of the learning rate. So a
-result may also differ by a small part of the step's change, or by about the graph's own error.
+Each named tensor of each client is compared relative to its own change. No fixed tolerance is
+enough, because a step can amplify rounding without limit: a ReLU near zero switches, Adam divides a
+gradient near zero by its own size, and at a minimum the whole gradient is a rounding error. So a
+larger difference is held against the effect of the parameters' last bits on the eager result.
 """
 
-from collections.abc import Sequence
-from contextlib import suppress
-from functools import cache
-from typing import Any
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import product
+from math import sqrt
 
 import torch
 from torch import Tensor
-from torch.fx import GraphModule, Interpreter, Node
-from torch.fx.node import map_aggregate, map_arg
 
-from fedlocal.runtime.tracing.graph_passes import depends_on_strides, writes
+from fedlocal.objective.layout import Layout
+from fedlocal.vectors.trees import ParamSpec, Tree, like
 
-# A result may differ from that of the graph by this multiple of the graph's own error.
-_MARGIN = 8
+# Relative perturbations of the parameters, in units of their dtype's epsilon. Each is applied with
+# both signs, of which one moves a value near a threshold across it.
+_PERTURBATIONS = (16, 64, 256)
+# Multiple of a rounding error, or of a perturbation's effect, that a difference may reach.
+_MARGIN = 4
 
 
-def differs_by_rounding(
-    graph: GraphModule,
-    inputs: Sequence[Tensor],
-    expected: Sequence[Tensor],
-    outcome: Sequence[Tensor],
-) -> bool:
-    """Return whether another program's results differ from those of a graph by rounding only.
+@dataclass(frozen=True)
+class EagerCall:
+    """A call of a function, with which the result of its trace is compared.
 
-    Args:
-        graph: The recorded step; result i is the next value of argument i.
-        inputs: Arguments of the graph and of the program.
-        expected: Results of the graph.
-        outcome: Results of the program.
+    Attributes:
+        function: A pure function of trees, whose results have a row for each client.
+        trees: Its arguments.
+        is_step: Whether the result is the next value of the first argument.
+        layout: Names of the tensors in flat vectors; None compares whole vectors.
     """
-    exact = cache(lambda: _in_float64(graph, inputs) or expected)
 
-    def agrees(index: int, ours: Tensor, theirs: Tensor) -> bool:
-        if (is_close := close(ours, theirs)) or not theirs.is_floating_point():
-            return is_close
-        share = torch.finfo(theirs.dtype).eps ** 0.5
-        is_state = index < len(inputs) and inputs[index].shape == theirs.shape
-        if is_state and _is_within(ours - theirs, share, theirs - inputs[index]):
-            return True
-        return _is_within(ours - theirs, _MARGIN, theirs - exact()[index])
+    function: Callable[..., Tree]
+    trees: Tree
+    is_step: bool
+    layout: Layout | None
 
-    pairs = enumerate(zip(outcome, expected, strict=True))
-    return all(agrees(index, *pair) for index, pair in pairs)
+    def find_difference(self, expected: Tree, found: Tree, epsilon: float = 0.0) -> str:
+        """Return the name of a tensor that differs by more than rounding; "" if none does.
+
+        Args:
+            expected: The function's result.
+            found: The trace's result.
+            epsilon: Machine epsilon of the coarsest dtype in which the function computes.
+        """
+        theirs, before = dict(_name_leaves(expected)), self._name_state(self.trees)
+        excess: dict[tuple[str, str], Tensor] = {}
+        for path, ours in _name_leaves(found):
+            if (ours.shape, ours.dtype) != (theirs[path].shape, theirs[path].dtype):
+                return path
+            if not torch.equal(ours, theirs[path]):
+                if not (ours.is_floating_point() or ours.is_complex()):
+                    return path
+                excess |= self._measure_excess(path, ours, theirs[path], before.get(path))
+        for size, sign in product(_PERTURBATIONS, (1, -1)):
+            if excess:
+                excess = self._drop_explained(excess, theirs, self._perturb(size, sign, epsilon))
+        return next((name or path for path, name in excess), "")
+
+    def _measure_excess(
+        self, path: str, ours: Tensor, theirs: Tensor, before: Tensor | None
+    ) -> dict[tuple[str, str], Tensor]:
+        """Return the norms [G] of the differences that exceed the tolerance, by path and name."""
+        eps = torch.finfo(theirs.dtype).eps
+        errors, sizes = self._measure(path, theirs, ours), self._measure(path, theirs)
+        if not sizes.isfinite().all():
+            # The other entries still count, as in a buffer of minima that starts at infinity.
+            ours, theirs = (torch.where(theirs.isfinite(), one, 0) for one in (ours, theirs))
+            errors, sizes = self._measure(path, theirs, ours), self._measure(path, theirs)
+        changes = self._measure(path, theirs, before).nan_to_num(posinf=0.0)
+        # A gradient that should be zero holds rounding errors of the size of the others'.
+        floor = _MARGIN * eps * (sizes + changes.amax(0))
+        # Where the norm of the eager result overflows, the client has diverged either way.
+        errors = errors.masked_fill((errors <= sqrt(eps) * changes + floor) | ~sizes.isfinite(), 0)
+        rows = zip(self._split(path, theirs), errors, strict=True)
+        return {(path, name): error for name, error in rows if error.any()}
+
+    def _drop_explained(
+        self, excess: dict[tuple[str, str], Tensor], theirs: dict[str, Tensor], trees: Tree
+    ) -> dict[tuple[str, str], Tensor]:
+        """Return the differences that are larger than the effect of these perturbed arguments."""
+        other, left = dict(_name_leaves(self.function(*trees))), {}
+        before, moved = self._name_state(self.trees), self._name_state(trees)
+        for path in dict.fromkeys(path for path, _ in excess):
+            result = other.pop(path)
+            if path in before:
+                result = result - (moved[path] - before[path])
+            effects = self._measure(path, theirs[path], result)
+            for name, effect in zip(self._split(path, result), effects, strict=True):
+                if (error := excess.get((path, name))) is not None:
+                    left[path, name] = error.masked_fill(error <= _MARGIN * effect, 0)
+        return {key: error for key, error in left.items() if error.any()}
+
+    def _perturb(self, size: int, sign: int, epsilon: float) -> Tree:
+        """Return the arguments with other last bits in all vectors of the parameters' length."""
+
+        def perturb(path: str, tensor: Tensor) -> Tensor:
+            # A buffer may be a counter, on whose exact value the model branches.
+            is_fixed = "buffers" in path or (self.layout and not self._find_spec(path, tensor))
+            if is_fixed or not tensor.is_floating_point():
+                return tensor
+            scale = sign * max(size * torch.finfo(tensor.dtype).eps, epsilon / 2)
+            generator = torch.Generator().manual_seed(size)
+            noise = torch.empty(tensor.shape, device="cpu").uniform_(-1, 1, generator=generator)
+            return noise.to(tensor).mul_(scale).add_(1).mul_(tensor)
+
+        moved = self.trees[:1] if self.is_step else self.trees
+        tensors = (perturb(*leaf) for leaf in _name_leaves(moved))
+        return *like(moved, tensors), *self.trees[len(moved) :]
+
+    def _name_state(self, trees: Tree) -> dict[str, Tensor]:
+        return dict(_name_leaves(trees[0])) if self.is_step else {}
+
+    def _measure(self, path: str, tensor: Tensor, origin: Tensor | None = None) -> Tensor:
+        """Return the distance from `origin`, or the norm, of each name and client, [N, G]."""
+        parts = self._split(path, tensor).values()
+        if origin is not None and origin.shape == tensor.shape:
+            parts = map(torch.sub, parts, self._split(path, origin).values())
+        return torch.stack([part.norm(dim=1) for part in parts]).cpu()
+
+    def _split(self, path: str, tensor: Tensor) -> dict[str, Tensor]:
+        """Return the named parts [G, n] of a tensor; one part, without a name, if it has none."""
+        if (spec := self._find_spec(path, tensor)) is None:
+            return {"": tensor.reshape(len(tensor) if tensor.dim() else 1, -1)}
+        return dict(zip(spec.names, tensor.split_with_sizes(spec.sizes, 1), strict=True))
+
+    def _find_spec(self, path: str, tensor: Tensor) -> ParamSpec | None:
+        if self.layout is None:
+            return None
+        shared, personal, buffers = self.layout
+        spec = buffers if "buffers" in path else personal if "own." in path else shared
+        return spec if spec.names and tensor.shape[1:] == (spec.size,) else None
 
 
-def close(a: Tensor, b: Tensor) -> bool:
-    """Return whether two results agree in all but the last digits of the largest finite entry."""
-    if not a.is_floating_point():
-        return torch.equal(a, b)
-    scale = max(float(b.abs().nan_to_num(posinf=0.0).max()), 1e-30) if b.numel() else 1.0
-    allowed = scale * torch.finfo(a.dtype).eps ** 0.75
-    return bool(torch.isclose(a, b, rtol=0, atol=allowed, equal_nan=True).all())
-
-
-def _is_within(difference: Tensor, factor: float, scale: Tensor) -> bool:
-    """Return whether the norm of a difference is at most `factor` times that of a finite scale."""
-    allowed = factor * scale.norm()
-    return bool(allowed.isfinite() and difference.norm() <= allowed)
-
-
-def _in_float64(graph: GraphModule, inputs: Sequence[Tensor]) -> Sequence[Tensor] | None:
-    """Return the graph's results in float64; None if that would be another computation."""
-    # A copy in float64 has another memory layout, and does not pass on what is written to it.
-    return None if depends_on_strides(graph) or writes(graph) else _InFloat64(graph).run(*inputs)
-
-
-class _InFloat64(Interpreter):
-    """Runs each operation of a graph in float64 if the device has such a kernel."""
-
-    def run_node(self, n: Node) -> Any:
-        if n.op != "call_function":
-            return super().run_node(n)
-        operation: Any = n.target
-        # An index may read from all examples, which are not copied.
-        if operation is not torch.ops.aten.index.Tensor:
-            with suppress(RuntimeError, TypeError):
-                args, kwargs = map_aggregate(self.fetch_args_kwargs_from_env(n), _widened)
-                return operation(*args, **kwargs)
-        args, kwargs = map_arg((n.args, n.kwargs), self._in_recorded_dtype)
-        return operation(*args, **kwargs)
-
-    def _in_recorded_dtype(self, node: Node) -> Any:
-        value: Any = self.env[node]
-        return value.to(node.meta["val"].dtype) if isinstance(value, Tensor) else value
-
-
-def _widened(value: Any) -> Any:
-    """Return a floating-point tensor or dtype as float64, and any other value as it is."""
-    if isinstance(value, Tensor):
-        return value.double() if value.is_floating_point() else value
-    return torch.float64 if isinstance(value, torch.dtype) and value.is_floating_point else value
+def _name_leaves(tree: Tree, path: str = "") -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors of a tree with their paths, such as `own.buffers`."""
+    if not isinstance(tree, tuple):
+        yield path or "the result", tree
+        return
+    for field, part in zip(getattr(tree, "_fields", range(len(tree))), tree, strict=True):
+        yield from _name_leaves(part, f"{path}.{field}" if path else str(field))

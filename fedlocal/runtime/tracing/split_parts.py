@@ -12,7 +12,12 @@ from typing import Any
 import torch
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import is_drawn, result_of, writes
+from fedlocal.runtime.tracing.graph_passes import (
+    is_drawn,
+    remove_dead_code,
+    result_of,
+    writes,
+)
 from fedlocal.utils.torch_private import TO_COPY
 
 aten = torch.ops.aten
@@ -36,8 +41,7 @@ def merge_parts(graph: GraphModule) -> None:
         vector = split.all_input_nodes[0].meta["val"]
         if vector.dim() == 1 and len(vector) <= LONGEST:
             waiting += [_merged(split, alike) for alike in _equal_readers(split) if len(alike) > 1]
-    graph.graph.eliminate_dead_code()
-    graph.recompile()
+    remove_dead_code(graph)
 
 
 def _equal_readers(split: Node) -> list[dict[Node, Node]]:
