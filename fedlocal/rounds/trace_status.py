@@ -3,7 +3,7 @@
 import logging
 from abc import ABC, abstractmethod
 
-from fedlocal.objective.layout import Layout
+from fedlocal.objective import Objective
 from fedlocal.rounds.run_state import RunState
 
 log = logging.getLogger(__name__)
@@ -20,12 +20,14 @@ class TraceStatus:
 
     Attributes:
         layout: Names of the tensors in the run's flat vectors.
+        has_foreign_code: Whether a layer or the loss is from neither torch nor fedlocal.
         number: Number of the round, counted from 1.
         reason: Why the steps run eagerly for the rest of the run; "" while they may be traced.
     """
 
-    def __init__(self, layout: Layout | None = None) -> None:
-        self.layout = layout
+    def __init__(self, objective: Objective | None = None) -> None:
+        self.layout = objective and objective.layout
+        self.has_foreign_code = objective is None or _has_foreign_code(objective)
         self.begin_round(1, "")
 
     def begin_round(self, number: int, reason: str) -> None:
@@ -82,6 +84,12 @@ def attach_status(runner: object, status: TraceStatus) -> None:
 def get_eager_reason(state: RunState) -> str:
     """Return the reason that `TraceStatus.store` has put into a state; "" if there is none."""
     return dict(state.extensions).get(_KEY, "")
+
+
+def _has_foreign_code(objective: Objective) -> bool:
+    parts = *objective.model.modules(), objective.in_context or objective.loss
+    packages = {str(getattr(part, "__module__", "")).partition(".")[0] for part in parts}
+    return not packages <= {"torch", "torchvision", "fedlocal"}
 
 
 def _is_checked(number: int) -> bool:

@@ -43,15 +43,23 @@ class StepProbe:
         """Number of examples in the step."""
         return self._round[2].batches.indices.shape[-1]
 
-    def gradient_flops(self) -> int:
-        """Compute the step's gradient, and return its multiplications and additions."""
+    def compute_gradient(self) -> Tree:
+        """Return the step's gradient, which is computed eagerly."""
         state, broadcast, work = self._round
         points = broadcast.model, self.client.parts(state, broadcast), batch(work, 0)
-        return count_flops(lambda: self.client.gradients.step(*take(points, 0)))
+        return self.client.gradients.step(*take(points, 0))
+
+    def gradient_flops(self) -> int:
+        """Compute the step's gradient, and return its multiplications and additions."""
+        # Padding the work may take trial gradients, which must not be counted.
+        _ = self._round
+        return count_flops(self.compute_gradient)
 
     @cached_property
     def single(self) -> GraphModule | None:
         """The operations of the step in a group of one; None if it cannot be traced."""
+        if self.client.gradients.alone:
+            return None
         _, broadcast, work = self._round
         at_start, local = self._begun
         if isinstance(gradient := self.client.gradients.step, TrimmedGradient):
@@ -67,6 +75,8 @@ class StepProbe:
     @cached_property
     def vmapped(self) -> GraphModule | None:
         """The operations of the step under vmap, which are more; None if they cannot be traced."""
+        if self.client.gradients.alone:
+            return None
         _, broadcast, work = self._round
         at_start, local = self._begun
         arguments = local, at_start, batch(work, 0), broadcast.correction, work.rates[0]
