@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 
@@ -20,6 +21,11 @@ def lazy(
 
     def load(name: str) -> Any:
         if name not in homes:
+            if (
+                name.islower()
+                and Path(sys.modules[package].__path__[0], name, "__init__.py").is_file()
+            ):
+                return import_module(f"{package}.{name}")
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         return getattr(import_module(f"{package}.{homes[name]}"), name)
 

@@ -1,5 +1,7 @@
 """Shapes, published sizes, and what every model must keep to run vectorised."""
 
+from importlib import import_module
+
 import pytest
 import torch
 from torch import nn
@@ -177,3 +179,9 @@ def test_grey_pictures_need_no_channel(name):
         return getattr(models, name)(shape, 10)(torch.rand(2, *shape))
 
     assert torch.equal(outputs(28, 28), outputs(1, 28, 28))
+
+
+def test_the_package_of_models_is_imported_on_first_use(monkeypatch):
+    package = import_module("fedlocal")
+    monkeypatch.delattr(package, "models")
+    assert package.models.__name__ == "fedlocal.models"
