@@ -2,6 +2,7 @@
 
 import logging
 import warnings
+from contextlib import nullcontext
 from dataclasses import replace
 from numbers import Real
 from typing import Any, NamedTuple
@@ -37,6 +38,7 @@ from fedlocal.objective.checks.trial_examples import (
     trim_examples,
 )
 from fedlocal.objective.checks.trimming_check import trimming_of
+from fedlocal.objective.checks.write_trial import warn_of_attributes
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
 from fedlocal.objective.criteria import place_loss
@@ -44,6 +46,7 @@ from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.losses import cross_entropy, squared_error
+from fedlocal.objective.network.attributes import restore_attributes
 from fedlocal.objective.network.evaluation_state import (
     alias_to_vector,
     check_mode_switch,
@@ -63,6 +66,7 @@ from fedlocal.objective.network.model import (
     split_parameters,
 )
 from fedlocal.objective.network.upcasting import list_stored
+from fedlocal.objective.network.writes import set_writes
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
@@ -155,7 +159,9 @@ def objective_of(
     first = DryRun(model, criterion, *examples(few))
     with torch.no_grad():
         check_all_targets(criterion, replace(first, model=deep_copy(model).eval()), y)
-    traits, still = inspect_training(model, criterion, clients, batch_size, tried, options.buffers)
+    traits, writes, still = inspect_training(
+        model, criterion, clients, batch_size, tried, options.buffers
+    )
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, checksums)
     check_real_buffers(traits.changed, model)
@@ -189,6 +195,7 @@ def objective_of(
         trimming=trimming if rowwise and not traits.changed and not traits.unkeyed else None,
         dense=dense_targets(steps.augment, x.shape[1:], y, in_context or placed),
     )
+    set_writes(model, writes)
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
         raise ValueError(
@@ -206,7 +213,9 @@ def objective_of(
     inputs, _ = trim_examples(objective.trimming, x[rows], y[rows])
     objective = isolate_evaluations(objective, initial, own, inputs)
     start = BuiltObjective(objective, initial, own)
-    check_gradient(*start, rows)
+    with restore_attributes(model) if writes.attributes else nullcontext():
+        check_gradient(*start, rows)
+    warn_of_attributes(writes)
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
         check_accumulation(
@@ -236,6 +245,11 @@ def _prepare_model(
     check_model_fits(sum(one.nbytes for one in trained), FEWEST_COPIES)
     model = separate_parameters(model)
     check_mode_switch(model)
+    # A model's own `train()` may freeze further parameters.
+    frozen = [one for one in model.parameters() if not one.requires_grad]
+    model.train()
+    for parameter in frozen:
+        parameter.requires_grad_(False)
     return model, adapted
 
 

@@ -16,6 +16,9 @@ from torch.nn import functional as F
 from fedlocal.objective.network.hub_kernels import without_hub_kernels
 from fedlocal.utils.checks import check_number
 
+# Attribute of a placed loss module that holds its attributes before its first call.
+INITIAL_ATTRIBUTES = "_fedlocal_initial"
+
 
 class Criterion(nn.Module):
     """Loss that can be checked against the data before a run."""
@@ -193,4 +196,8 @@ def place_loss(loss: Any, like: Tensor) -> Any:
         )
     if not isinstance(loss, nn.Module):
         return loss
-    return without_hub_kernels(deepcopy(loss)).to(like.device, like.dtype)
+    placed = without_hub_kernels(deepcopy(loss)).to(like.device, like.dtype)
+    # A loss may keep values of its last batch, which must not enter the run's digest.
+    for module in (one for one in placed.modules() if not isinstance(one, Criterion)):
+        vars(module)[INITIAL_ATTRIBUTES] = dict(vars(module))
+    return placed

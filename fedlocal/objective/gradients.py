@@ -75,6 +75,20 @@ class StepGradient(NamedTuple):
     buffers: Tree
 
 
+class RewrittenGradient(NamedTuple):
+    """A `StepGradient` of a call that changed parameters; the step starts from their new values.
+
+    Attributes:
+        point: The new shared parameters [P], and the new personal parameters, [Q] or ().
+    """
+
+    shared: Tensor
+    personal: Tree
+    loss: Tensor
+    buffers: Tree
+    point: tuple[Tensor, Tree]
+
+
 class FullBatch(NamedTuple):
     """All examples of a client, in C chunks that are evaluated one after another.
 

@@ -76,9 +76,10 @@ class ModelTensors:
         return [held[key] for _, held, key in self._places]
 
     def restore(self, before: list[Tensor]) -> None:
-        """Put the tensors of `held` back."""
+        """Put the tensors of `held` back; a table that `forward` has resized keeps its new size."""
         for (_, held, key), tensor in zip(self._places, before, strict=True):
-            held[key] = tensor
+            if (now := held.get(key)) is None or now is tensor or not is_resized(tensor, now):
+                held[key] = tensor
 
     def put(self, named: Mapping[str, Tensor]) -> None:
         """Put these tensors into the model, by name."""
@@ -89,6 +90,11 @@ class ModelTensors:
     def now(self) -> dict[str, Tensor]:
         """Return the tensors that the model has now, by name: `forward` may assign buffers."""
         return {name: held[key] for name, held, key in self._places}
+
+
+def is_resized(before: Tensor, after: Tensor) -> bool:
+    """Return whether a buffer has become a table of another size, as a cache of positions does."""
+    return before.numel() not in (1, after.numel())
 
 
 def _last_layer(model: nn.Module) -> list[str]:

@@ -9,6 +9,7 @@ import numpy as np
 from fedlocal.objective import Objective, padding_is_exact
 from fedlocal.objective.gradients import Gradients
 from fedlocal.objective.network.memory_options import describe_memory_options
+from fedlocal.objective.network.writes import get_writes
 from fedlocal.objective.steps.trimming import with_fixed_length
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.component_watch import WatchedClient, needs_watch
@@ -36,7 +37,10 @@ def build_runner(sim: "Simulation") -> Runner:
         objective.gradient,
         objective.precision,
         pads=lambda: sim.pads,
-        alone=objective.alone or objective.too_long_to_trace or saves_memory,
+        alone=objective.alone
+        or objective.too_long_to_trace
+        or saves_memory
+        or get_writes(objective.model).reason,
         in_context=objective.in_context is not None,
         targets=objective.counted_targets,
     )

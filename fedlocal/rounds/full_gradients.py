@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts
+from fedlocal.objective.widening import widen
 from fedlocal.vectors.trees import Tree
 
 
@@ -40,14 +41,17 @@ def _over_all(value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.d
     def at(part: int) -> Tensor:
         keyed = key if key == () else key + part
         mask = real if real == () else real[part]
-        return value(Batch(indices[part], mask, key=keyed))
+        return widen(value(Batch(indices[part], mask, key=keyed)))
 
     if real == ():
         # One part, or parts of equal length: their mean.
-        return sum((at(part) for part in range(1, len(indices))), at(0)) / len(indices)
+        return (sum(map(at, range(1, len(indices))), at(0)) / len(indices)).to(dtype)
     # The sum converts the whole mask to its own type.
-    counts, total = real.sum(1, dtype=torch.int32).to(dtype), 0.0
+    counts, total = (
+        real.sum(1, dtype=torch.int32).to(torch.promote_types(dtype, torch.float32)),
+        0.0,
+    )
     for part in range(len(counts)):
         # A part that consists of padding has no mean.
         total = total + torch.where(counts[part] > 0, counts[part] * at(part), 0.0)
-    return total / counts.sum()
+    return (total / counts.sum()).to(dtype)

@@ -6,7 +6,7 @@ from functools import cached_property, partial
 import torch
 from torch import Tensor
 
-from fedlocal.objective.gradients import Batch, Gradients, StepGradient
+from fedlocal.objective.gradients import Batch, Gradients, RewrittenGradient, StepGradient
 from fedlocal.rounds.run_state import (
     CompanionState,
     LocalState,
@@ -39,6 +39,9 @@ class LocalStep:
         drawn = batch if at_start.known == () else batch._replace(known=at_start.known)
         batch = drawn.half(0) if self._pairs else drawn
         grad = self.gradients.step(local.x, local.own.parts, batch)
+        before = local
+        if isinstance(grad, RewrittenGradient):
+            local = local._replace(x=grad.point[0], own=local.own._replace(personal=grad.point[1]))
 
         direction, correction, companion = grad.shared, local.correction, local.companion
         if not self._is_plain:
@@ -59,7 +62,7 @@ class LocalStep:
         if batch.shared != ():
             after = _one_part(batch.shared, local, after)
         # The state of a client that has finished its steps stays the same.
-        return after if batch.active == () else select(batch.active, after, local)
+        return after if batch.active == () else select(batch.active, after, before)
 
     def _step_shared(
         self, local: LocalState, grad: StepGradient, direction: Tensor, batch: Batch, lr: Tensor

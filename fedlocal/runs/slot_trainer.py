@@ -18,6 +18,7 @@ from fedlocal.rounds.single_round import advance_progress
 from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.runs.checkpoints.fingerprint import Identity, has_same_settings, identity_of
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
+from fedlocal.runs.checkpoints.model_corrections import correct_progress
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import consensus_model, result_of
@@ -85,7 +86,8 @@ class SlotTrainer(Trainer):
     def begin(self, stored: Progress | None = None, version: str | None = None) -> ActiveRun:
         sim, state, warnings = keep_legacy_behavior(self.sim, stored and stored.state, version)
         progress = Progress(state, [], []) if stored is None else add_new_columns(sim, stored)
-        return ActiveRun(SlotTrainer(sim), progress._replace(state=state), warnings)
+        progress, corrections = correct_progress(sim, progress._replace(state=state), version)
+        return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
 
     @property
     def runner(self) -> Runner:

@@ -30,7 +30,8 @@ def test_a_branch_on_values(runtime):
     pairs, model = clients(4), plain.seeded(lambda: Branching(4, 3))
     expected = plain.local_sgd(model, pairs, LOSS)
     assert {True, False} == set(Branching.ways)
-    ours = trained(model, pairs, RUNTIMES[runtime])
+    with pytest.warns(UserWarning, match="forward changes the attribute ways"):
+        ours = trained(model, pairs, RUNTIMES[runtime])
     assert plain.largest(dict(ours.model.state_dict()), expected.tensors) <= 1e-12
 
 

@@ -19,10 +19,12 @@ from fedlocal.objective.checks.trial_examples import (
     trial_size,
     trim_examples,
 )
+from fedlocal.objective.checks.write_trial import find_writes
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.loss_context import layers_of, loss_in_trials
 from fedlocal.objective.network.model import set_train_mode
+from fedlocal.objective.network.writes import Writes
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers
 from fedlocal.utils.arrays import IntArray
@@ -35,8 +37,8 @@ def inspect_training(
     batch_size: int | None,
     pool: Callable[[IntArray], tuple[Tensor, Tensor]],
     buffers: Buffers,
-) -> tuple[Traits, tuple[str, ...]]:
-    """Return the traits of the model, and the names of its modules that stay in eval mode."""
+) -> tuple[Traits, Writes, tuple[str, ...]]:
+    """Return the model's traits and writes, and the names of its modules that stay in eval mode."""
     here = clients.present
     widths = clients.widths(batch_size)[here]
     rows = (
@@ -45,15 +47,21 @@ def inspect_training(
         else np.zeros(NUM_TRIAL_EXAMPLES, int)
     )
     given, still = pool(rows) if len(here) else draw_stand_ins(*pool(rows)), ()
-    traits = inspect(set_train_mode(model, still), loss, *given)
+
+    def try_model() -> tuple[Traits, Writes]:
+        traits = inspect(set_train_mode(model, still), loss, *given)
+        writes = find_writes(DryRun(model, loss, *given), traits.changed)
+        return traits._replace(changed=writes.buffers), writes
+
+    traits, writes = try_model()
     if buffers == "frozen" and traits.changed:
         still = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
-        traits = inspect(set_train_mode(model, still), loss, *given)
+        traits, writes = try_model()
     if len(here) and widths.min() < len(rows):
         smallest = here[widths.argmin()]
         rows = first_examples(clients, smallest, widths.min())
         _check_smallest_batch(set_train_mode(model, still), loss, smallest, pool(rows))
-    return traits, still
+    return traits, writes, still
 
 
 def _check_smallest_batch(

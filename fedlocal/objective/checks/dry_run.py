@@ -16,8 +16,10 @@ from fedlocal.data.arrays import short
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
+from fedlocal.objective.network.attributes import read_attributes
 from fedlocal.objective.network.frozen import alias_parameters, find_frozen
 from fedlocal.objective.randomness.seeded_random import DrawingFunctions, seed_generators
+from fedlocal.objective.widening import call_widened
 
 # torch's error message for an image whose number of channels does not match the layer.
 CHANNELS = re.compile(r"to have (\d+) channels, but got")
@@ -115,7 +117,7 @@ class DryRun:
             with failing, warnings.catch_warnings():
                 # For shapes [n, 1] and [n], torch only warns, and computes n x n differences.
                 warnings.filterwarnings("error", message=BROADCAST)
-                value = self.loss(output, self.targets.clone())
+                value = call_widened(self.loss, output, self.targets.clone())
         except ValueError as error:
             cause = error.__cause__
             if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST):
@@ -148,7 +150,7 @@ def check_pairing(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) 
     # With distinct outputs and targets, a loss of pairs changes when the targets are reordered.
     count = torch.arange(output.numel(), dtype=output.dtype, device=output.device)
     outputs, values = (0.1 * count).reshape(output.shape), count.square().reshape(targets.shape)
-    together, shuffled = loss(outputs, values), loss(outputs, values.flip(0))
+    together, shuffled = (call_widened(loss, outputs, one) for one in (values, values.flip(0)))
     if len(output) > 1 and torch.allclose(together, shuffled, rtol=1e-5, atol=0):
         raise ValueError(_describe_shape_mismatch(output, targets))
 
@@ -212,11 +214,8 @@ def deep_copy(
 
 def _find_non_leaf_attribute(model: nn.Module) -> str | None:
     """Return the name of an attribute that is in an autograd graph, and so cannot be copied."""
-    for place, module in model.named_modules():
-        for key, value in vars(module).items():
-            if isinstance(value, Tensor) and not value.is_leaf:
-                return f"{place}.{key}".lstrip(".")
-    return None
+    found = read_attributes(model).items()
+    return next((path for path, one in found if isinstance(one, Tensor) and not one.is_leaf), None)
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
+from fedlocal.objective.widening import call_widened
 from fedlocal.vectors.trees import Tree, assign
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
@@ -46,6 +47,11 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         parts = LocalParts(personal, other_parts.buffers)
         with _explain_in_place_error():
             ours = objective.gradient(at, parts, Batch(rows, key=key))
+        if parts.buffers != () and ours.buffers.shape != parts.buffers.shape:
+            raise ValueError(
+                "forward changes the size of one of the buffers"
+                f" {', '.join(objective.layout.buffers.names)}; register it with its final shape"
+            )
         model = _copy_with_values(objective, at, parts)
         # This check has the peak memory of a site.
         del at
@@ -99,7 +105,7 @@ def _compute_reference_gradients(
     layout = objective.layout
     inputs, targets = objective.examples(Batch(rows))
     with torch.enable_grad(), objective.drawn_from(key, inputs):
-        objective.loss(model(inputs), targets).backward()
+        call_widened(objective.loss, model(inputs), targets).backward()
     trained = {*layout.shared.names, *layout.personal.names} - layout.shared.held
     return {
         name: torch.zeros_like(p) if p.grad is None else p.grad

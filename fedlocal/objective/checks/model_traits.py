@@ -24,11 +24,14 @@ from fedlocal.objective.checks.dry_run import (
     explain_failure,
 )
 from fedlocal.objective.checks.varying_sums import varies_by_rounding
+from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.frozen import compute_checksums, find_changed, find_frozen
 from fedlocal.objective.network.upcasting import list_computing_dtypes
+from fedlocal.objective.network.writes import are_identical
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.random_ops import is_keyed
 from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
+from fedlocal.objective.widening import call_widened
 from fedlocal.utils.determinism import cudnn_mode
 
 # Number of inspections in which a global random state has to change before the model is refused.
@@ -125,7 +128,7 @@ def _detect_traits(
         torch.no_grad(),
         explain_failure("the loss fails in evaluations, which run without gradients"),
     ):
-        loss(second.output.detach().clone(), targets.clone())
+        call_widened(loss, second.output.detach().clone(), targets.clone())
     others = [each.__name__ for each in (*first.drawn, *second.drawn) if not is_keyed(each)]
     others += ["the backward pass"] if later.found else []
     random = bool(first.drawn) or later.found, bool(second.drawn)
@@ -165,18 +168,11 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
 @torch.no_grad()
 def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
     """Call the model and the loss after restoring the initial buffers."""
-    for name, buffer in dry_run.model.named_buffers():
+    for name, buffer in _list_buffers(dry_run.model, before):
         buffer.copy_(before[name])
     output, loss, drawn = dry_run.trial()
     # Their graph holds all activations.
     return Trial(output.detach(), loss.detach(), drawn)
-
-
-def are_identical(a: Tensor, b: Tensor) -> bool:
-    """Return whether two tensors have the same values, NaN included."""
-    return a.shape == b.shape and torch.allclose(
-        a.detach(), b.detach(), rtol=0, atol=0, equal_nan=True
-    )
 
 
 def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
@@ -242,7 +238,15 @@ def _check_parameters_unchanged(model: nn.Module, before: dict[str, Tensor]) -> 
 
 def _find_changed_buffers(model: nn.Module, before: dict[str, Tensor]) -> tuple[str, ...]:
     """Return the names of the buffers that differ from before."""
-    return tuple(name for name, b in model.named_buffers() if not are_identical(b, before[name]))
+    buffers = _list_buffers(model, before)
+    return tuple(name for name, b in buffers if not are_identical(b, before[name]))
+
+
+def _list_buffers(model: nn.Module, before: dict[str, Tensor]) -> list[tuple[str, Tensor]]:
+    """Return the named buffers, except those that a call has created or resized."""
+    return [
+        (n, b) for n, b in model.named_buffers() if n in before and not is_resized(before[n], b)
+    ]
 
 
 def _clone_tensors(model: nn.Module) -> dict[str, Tensor]:

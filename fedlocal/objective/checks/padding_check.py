@@ -29,6 +29,7 @@ from fedlocal.objective.losses import (
     cross_entropy,
     squared_error,
 )
+from fedlocal.objective.network.writes import get_writes
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.utils.arrays import IntArray
@@ -94,7 +95,7 @@ def padding_is_exact(
         examples: Indices of the examples that may be tried, as many as the largest batch has or
             more; None for all.
     """
-    if own.buffers != () or objective.in_context is not None:
+    if own.buffers != () or objective.in_context is not None or get_writes(objective.model).reason:
         return False
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None
     if adds_ignored or not is_mean(objective.loss, objective.y):

@@ -73,6 +73,12 @@ def split_into_blocks(tensor: Tensor) -> tuple[Tensor, ...]:
     return tensor.split(max(1, _BLOCK * len(tensor) // tensor.numel()))
 
 
+def split_sparse(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the indices and the values of a sparse tensor."""
+    entries = tensor.detach().to_sparse_coo().coalesce()
+    return entries.indices(), entries.values()
+
+
 def compute_checksums(model: nn.Module) -> dict[str, int]:
     """Return a sum over the bits of each frozen parameter, by name."""
     return {name: sum_bits(parameter.detach()) for name, parameter in find_frozen(model).items()}

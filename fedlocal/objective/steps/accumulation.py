@@ -8,7 +8,8 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, StepGradient
 from fedlocal.objective.randomness.random_stream import Stream
-from fedlocal.vectors.trees import Tree, take, tree_map
+from fedlocal.objective.widening import widen
+from fedlocal.vectors.trees import Tree, leaves, like, take, tree_map
 
 # With gradient accumulation, a batch of more tokens than this is read one micro-batch at a time.
 _TOKENS_AT_ONCE = 1 << 20
@@ -72,11 +73,13 @@ def accumulate_gradients(
     # With a single key, dropout would drop the same units in every micro-batch.
     keys = () if batch.key == () else Stream(batch.key).bits((parts,))
 
-    total_count = examples.weight(slice(None))
+    total_count, dtypes = examples.weight(slice(None)), list[torch.dtype]()
 
     def share(index: int, rows: slice) -> StepGradient:
         indices, mask = take((batch.indices, batch.mask), rows)
         found = gradient(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
+        dtypes[:] = [one.dtype for one in leaves(found)]
+        found = tree_map(widen, found)
         weight = examples.weight(rows).to(found.shared.dtype) / total_count
         # A mean over no target may be NaN.
         return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)
@@ -85,7 +88,7 @@ def accumulate_gradients(
     total = share(*first)
     for part in others:
         total = tree_map(torch.add, total, share(*part))
-    return total
+    return like(total, map(Tensor.to, leaves(total), dtypes))
 
 
 def _slices(count: int, parts: int) -> Iterator[slice]:

@@ -17,17 +17,22 @@ from fedlocal.objective.loss_context import (
     OtherModel,
     layers_of,
 )
+from fedlocal.objective.network.attributes import restore_attributes
+from fedlocal.objective.network.writes import get_writes, store_assigned, watch_constants
 from fedlocal.objective.precision import Precision
 from fedlocal.objective.randomness.random_source import select_random_source
 from fedlocal.objective.steps.differentiation import (
     Point,
+    add_l2_gradient,
     differentiate_by_autograd,
     differentiate_by_transform,
+    is_traced,
     is_transformed,
 )
 from fedlocal.objective.steps.trimming import Trimming
+from fedlocal.objective.widening import call_widened
 from fedlocal.utils.torch_private import in_transform
-from fedlocal.vectors.trees import Tree, leaves
+from fedlocal.vectors.trees import Tree, leaves, tree_map
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -61,17 +66,42 @@ class BatchLoss:
     ) -> StepGradient:
         """Compute the gradient in one forward and backward pass; see `Objective.gradient_on`."""
         point, rest = (x, own.personal), (own.buffers, inputs, targets, batch)
-        inside = in_transform() and any(map(is_transformed, leaves((point, rest))))
-        gradient = differentiate_by_transform if inside else differentiate_by_autograd
         before = self._tensors.held()
-        # The backward pass may draw random numbers, and read the model's tensors again.
+        # The backward pass may read the model's tensors again.
         try:
-            if not self.seeds_generators:
-                return gradient(self._value, point, rest)
-            with select_random_source(batch.key, None, self.unkeyed, self.trimming):
-                return gradient(self._value, point, rest)
+            if is_traced(x):
+                # A tensor that the model caches during a trace has no values.
+                with restore_attributes(self.model):
+                    return self._differentiate(point, rest)
+            if self.is_watched(x):
+                return self._differentiate_watched(point, rest)
+            return self._differentiate(point, rest)
         finally:
             self._tensors.restore(before)
+
+    def is_watched(self, x: Tensor) -> bool:
+        """Return whether a gradient at x looks for writes, and stores them in the given vectors."""
+        return get_writes(self.model).needs_watch and not in_transform() and not is_traced(x)
+
+    def _differentiate(self, point: Point, rest: Tree) -> StepGradient:
+        inside = in_transform() and any(map(is_transformed, leaves((point, rest))))
+        gradient = differentiate_by_transform if inside else differentiate_by_autograd
+        if not self.seeds_generators:
+            return gradient(self._value, point, rest)
+        # The backward pass may draw random numbers too.
+        with select_random_source(rest[-1].key, None, self.unkeyed, self.trimming):
+            return gradient(self._value, point, rest)
+
+    def _differentiate_watched(self, point: Point, rest: Tree) -> StepGradient:
+        with watch_constants(self.model, self._tensors):
+            grad = self._differentiate(point, rest)
+        now, penalized = self._tensors.now(), tree_map(torch.clone, point) if self.l2 else ()
+        store_assigned(self.layout.trained(*point), now)
+        if self.l2:
+            grad = add_l2_gradient(grad, self.l2, tree_map(torch.sub, point, penalized))
+        if get_writes(self.model).backward_buffers:
+            return grad._replace(buffers=self.layout.buffers.flat(now, point[0]))
+        return grad
 
     def _value(
         self, point: Point, buffers: Tree, inputs: Tensor, targets: Tensor, batch: Batch
@@ -90,7 +120,7 @@ class BatchLoss:
         done = self._forward(x, LocalParts(personal, buffers), inputs, observed=batch.known != ())
         after = () if buffers == () else self.layout.buffers.flat(self._tensors.now(), x)
         if batch.known == ():
-            loss = self._masked_loss(done.output, targets, batch.mask)
+            loss = call_widened(self._masked_loss, done.output, targets, batch.mask)
         else:
             loss = self._loss_in_context(done, point, inputs, targets, batch)
         weights = leaves(point if self.penalizes_shared else (personal,))
@@ -123,7 +153,7 @@ class BatchLoss:
             return OtherModel(self.layout.trained(x, own.personal), run)
 
         context = LossContext(done, self.layout.trained(*point), targets, of_client, other)
-        return self.in_context(done.output, targets, context)
+        return call_widened(self.in_context, done.output, targets, context)
 
     def _output(self, named: dict[str, Tensor], inputs: Tensor, dtype: torch.dtype) -> Tensor:
         lowered, device = self.precision == "bf16", inputs.device.type

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import partial
 from inspect import signature
 from math import isnan, nan
 from typing import Any
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.metrics import Evaluated, Metric, Undefined
+from fedlocal.objective.widening import call_widened
 from fedlocal.utils.device import in_float64
 
 log = logging.getLogger(__name__)
@@ -167,7 +169,7 @@ def value_of(metric: Any, evaluated: Evaluated) -> float:
         return metric.of(evaluated)
     # Copies: a function may write to what it is given.
     arguments = evaluated.outputs.clone(), evaluated.targets.clone()
-    result = _by_update(metric, *arguments) if _has_state(metric) else metric(*arguments)
+    result = call_widened(partial(_by_update, metric) if _has_state(metric) else metric, *arguments)
     if isinstance(result, Tensor) and result.numel() != 1:
         raise TypeError(f"it returned a tensor {list(result.shape)}, and one number is needed")
     if result is None or isinstance(result, str):
@@ -204,7 +206,7 @@ def _state(metric: Any, outputs: Tensor, targets: Tensor) -> dict[str, Any]:
     """Return the state of a metric after one set; {} where it has none that can be read."""
     with _without_warnings():
         metric.reset()
-        metric.update(outputs.clone(), targets.clone())
+        call_widened(metric.update, outputs.clone(), targets.clone())
     return dict(getattr(metric, "metric_state", {}))
 
 

@@ -18,6 +18,7 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metric_counts import MetricCounts
 from fedlocal.objective.metrics import R2, Evaluated
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens, target_weights
+from fedlocal.objective.widening import call_widened
 from fedlocal.rounds.evaluations.batched_metrics import can_be_summed, part_size
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, State, value_of
 from fedlocal.rounds.evaluations.model_outputs import evaluation_key, outputs
@@ -267,7 +268,7 @@ def score_predictions(
     output, targets, rule = evaluated
     count = Count(0, 0) if rule is None else count_right(output, targets, rule)
     # A loss may leave NaN out, as `nansum` does, and would be best for a model without predictions.
-    loss = float(criterion(output, targets.clone())) if evaluated.is_defined else nan
+    loss = float(call_widened(criterion, output, targets.clone())) if evaluated.is_defined else nan
     has_none = rule is not None and count.counted == 0 and isnan(loss)
     values = {
         "loss": None if has_none else loss,

@@ -55,7 +55,7 @@ def unpack_upload(form: Format, data: bytes, client: int, plan: RoundPlan, like:
     wanted = int(plan.steps[plan.members == client][0])
     if header.steps != wanted:
         raise ValueError(f"an upload after {wanted} local steps was expected, got {header.steps}")
-    loss = torch.tensor(header.loss, dtype=like.dtype, device=like.device)
+    loss = like.new_tensor(header.loss, dtype=torch.promote_types(like.dtype, torch.float32))
     inner, correction, *others = reports
     return Upload(message, inner, correction, loss, *others)
 

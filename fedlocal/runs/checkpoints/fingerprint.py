@@ -16,7 +16,8 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
 from fedlocal.data.windows.scan_cache import cached
-from fedlocal.objective.network.frozen import split_into_blocks
+from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
+from fedlocal.objective.network.frozen import split_into_blocks, split_sparse
 from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.server_training import ServerTrains
@@ -35,6 +36,8 @@ _OWN = "the personal parameters", "the buffers"
 
 def params_sha256(params: Tensor) -> str:
     """Return the digest of a parameter vector, in little-endian bytes of its own dtype."""
+    if params.layout != torch.strided:
+        return _sha256(params_sha256(part).encode() for part in split_sparse(params))
     blocks = (_as_numpy(block.cpu()) for block in split_into_blocks(params.detach()))
     return _sha256(one.astype(one.dtype.newbyteorder("<")).tobytes() for one in blocks)
 
@@ -294,6 +297,7 @@ def _describe_object(value: Any) -> str:
     kind = f"{type(value).__module__}.{type(value).__qualname__}"
     if not isinstance(value, nn.Module):
         return f"{kind} {describe_loss(vars(value))}" if hasattr(value, "__dict__") else kind
-    plain = {key: each for key, each in vars(value).items() if not key.startswith("_")}
+    attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
+    plain = {key: each for key, each in attributes.items() if not key.startswith("_")}
     parts = {key: describe_loss(each) for key, each in value.named_children()}
     return f"{kind} {describe_loss(plain)} {describe_loss(value.state_dict())} {parts}"

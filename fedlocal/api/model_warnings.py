@@ -1,0 +1,36 @@
+"""Warn where a method trains a model differently than a plain PyTorch loop would."""
+
+import warnings
+
+from fedlocal.objective.network.writes import get_writes
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.correction.weight_decay import decay_of
+from fedlocal.slots.custom import walk_fields
+
+
+def warn_of_lost_writes(sim: Simulation) -> None:
+    """Warn if the model writes to a parameter, and the run has steps that cannot store that."""
+    names, strategy = get_writes(sim.objective.model).parameters, sim.strategy
+    if names and (sim.objective.private or strategy.sends_gradients or strategy.companion):
+        warnings.warn(
+            f"forward writes to the parameter {names[0]}, but such writes are lost with"
+            " privacy=example, personalized models and methods that send gradients;"
+            " compute a new tensor instead, for example with torch.nn.utils.parametrize",
+            stacklevel=2,
+        )
+
+
+def warn_of_unused_decay(sim: Simulation) -> None:
+    """Warn if weight decay shrinks a parameter that gets no gradient."""
+    names = get_writes(sim.objective.model).unused
+    # A loss with a context may read layers that the output does not depend on.
+    if not names or sim.objective.in_context is not None:
+        return
+    decays = (getattr(part, "weight_decay", 0) for part in walk_fields(sim.strategy.inner))
+    if any(decays) or decay_of(sim.strategy.correction):
+        warnings.warn(
+            f"the parameter {names[0]} got no gradient on a trial batch. Weight decay shrinks it"
+            " in every step, whereas torch's optimizers skip such a parameter; freeze it if the"
+            " model never uses it",
+            stacklevel=2,
+        )

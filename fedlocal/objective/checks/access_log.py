@@ -1,0 +1,101 @@
+"""Log which tensors a call reads and writes, including writes that change no value."""
+
+import inspect
+from collections.abc import Iterable
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from fedlocal.objective.network.attributes import is_library
+from fedlocal.utils.torch_private import OperationMode, writes
+
+# Functions that pass the values of a tensor to Python.
+_CONVERSIONS = {
+    "__array__", "__bool__", "__contains__", "__float__", "__index__", "__int__", "allclose",
+    "argwhere", "equal", "is_nonzero", "item", "nonzero", "numpy", "tolist", "unique",
+}  # fmt: skip
+
+
+def find_storage(tensor: Tensor) -> Any:
+    """Return the memory that a tensor shares with its views and its `.data`."""
+    # All sparse tensors count as one.
+    return tensor.untyped_storage() if tensor.layout == torch.strided else Tensor
+
+
+class AccessLog(OperationMode):
+    """Collects the storages that operations use.
+
+    Attributes:
+        read: Storages of all arguments.
+        written: Storages that were changed in place.
+        varying: Storages whose values derive from those of the given tensors, or are random.
+    """
+
+    def __init__(self, varying: Iterable[Tensor]) -> None:
+        super().__init__()
+        self.read, self.written = WeakSet[Any](), WeakSet[Any]()
+        self.varying = WeakSet(map(find_storage, varying))
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        """Call the operation, and log its tensors."""
+        kwargs, name = kwargs or {}, operation.__name__.partition(".")[0]
+        reads_shape_only = name.startswith("new_") or name.endswith("_like")
+        read = [] if reads_shape_only else list_storages([*args, *kwargs.values()])
+        result = operation(*args, **kwargs)
+        written = list_storages(_list_written(operation, args, kwargs))
+        self.read.update(read)
+        self.written.update(written)
+        is_random = torch.Tag.nondeterministic_seeded in operation.tags
+        if is_random or any(one in self.varying for one in read):
+            self.varying.update(written + list_storages(result))
+        return result
+
+
+class ConversionLog(TorchFunctionMode):
+    """Finds out whether a user's code reads a tensor's values, and so may branch on them."""
+
+    found = False
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        if getattr(func, "__name__", "") in _CONVERSIONS:
+            frame: Any = inspect.currentframe()
+            while frame.f_code.co_name in (
+                "__torch_function__",
+                "handle_torch_function",
+                func.__name__,
+            ):
+                frame = frame.f_back
+            self.found |= not is_library(frame.f_globals.get("__name__", ""))
+        return func(*args, **(kwargs or {}))
+
+
+def updates_statistics(operation: Any, args: Any) -> bool:
+    """Return whether an operation is BatchNorm in train mode, with running statistics."""
+    is_forward = operation.__name__.endswith("_batch_norm.default")
+    # The arguments are the running mean, `training` and the momentum.
+    return is_forward and args[3] is not None and args[5] and args[6] != 0
+
+
+def _list_written(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    if updates_statistics(operation, args):
+        return args[3:5]
+    is_in_place = "_." in operation.__name__ and writes(operation)
+    return (
+        args[0]
+        if is_in_place and torch.Tag.inplace_view not in operation.tags
+        else kwargs.get("out")
+    )
+
+
+def list_storages(value: Any) -> list[Any]:
+    """Return the storages of a tensor, or of the tensors in nested lists."""
+    if isinstance(value, list | tuple):
+        return [storage for item in value for storage in list_storages(item)]
+    return [find_storage(value)] if isinstance(value, Tensor) else []

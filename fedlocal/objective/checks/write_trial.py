@@ -1,0 +1,194 @@
+"""Find the buffers, parameters and Python attributes to which a model writes in training.
+
+A write counts even if it changes no value in the trial, unless it only repeats a constant.
+"""
+
+import warnings
+from collections.abc import Collection
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.checks.access_log import AccessLog, ConversionLog, find_storage
+from fedlocal.objective.checks.dry_run import KEY, DryRun, deep_copy
+from fedlocal.objective.layout import is_resized
+from fedlocal.objective.network.attributes import read_attributes
+from fedlocal.objective.network.evaluation_state import has_only_known_code
+from fedlocal.objective.network.writes import Writes, are_identical
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.widening import call_widened
+
+# Further calls of a model that may write only in some calls, and their limit times its parameters.
+_LATER_CALLS = 128
+_LATER_WORK = 1 << 26
+
+
+def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
+    """Try a copy of a model in train mode; its first call changes the buffers `changed`."""
+    names = [name for name, _ in dry_run.model.named_buffers()]
+    if has_only_known_code(dry_run.model) and len(changed) == len(names):
+        return Writes(buffers=tuple(names))
+    try:
+        return _log_writes(dry_run, changed, len(names))
+    except (RuntimeError, ValueError):
+        # Some operations, such as `torch.cond`, cannot be logged. The run looks for writes instead.
+        return Writes(buffers=tuple(changed), is_conditional=True)
+
+
+def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> Writes:
+    trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed)
+    attributes = trial.find_state()
+    is_conditional = bool(attributes) or trial.conversions.found
+    size = sum(one.numel() for one in trial.model.parameters())
+    for call in range(min(_LATER_CALLS, _LATER_WORK // max(size, 1)) if is_conditional else 0):
+        if len(trial.list_buffers()) < num_buffers:
+            trial.call(KEY + call)
+    buffers = trial.list_buffers()
+    return Writes(
+        buffers=buffers,
+        late_buffers=tuple(name for name in buffers if name not in changed),
+        backward_buffers=tuple(name for name in buffers if name in trial.in_backward),
+        parameters=tuple(n for n, _ in dry_run.model.named_parameters() if n in trial.written),
+        attributes=attributes,
+        unused=tuple(sorted(trial.unused)),
+        is_conditional=is_conditional,
+    )
+
+
+def warn_of_attributes(writes: Writes) -> None:
+    """Warn if the model keeps state in a Python attribute."""
+    if writes.attributes:
+        warnings.warn(
+            f"forward changes the attribute {writes.attributes[0]}, so clients train eagerly and"
+            " one at a time. All clients of a process share this value, and evaluations,"
+            " checkpoints and the returned model do not get it; if results depend on it, keep it"
+            " in a tensor that __init__ passes to register_buffer",
+            stacklevel=2,
+        )
+
+
+class _WriteTrial:
+    """Calls a model and collects its writes.
+
+    Attributes:
+        written: Names of the parameters and buffers that were assigned or changed in place.
+        in_backward: Those of them that a backward pass wrote to.
+        unused: Names of the trained parameters that got no gradient in some call.
+    """
+
+    def __init__(self, dry_run: DryRun, changed: Collection[str]) -> None:
+        self._dry_run, self.model = dry_run, dry_run.model
+        self._initial = {name: one.detach().clone() for name, one in self.model.named_buffers()}
+        self._changed, self.written, self.in_backward = {*changed}, set[str](), set[str]()
+        trained = (one for one in self.model.parameters() if one.requires_grad)
+        buffers = map(self.model.get_buffer, changed)
+        self._log = AccessLog([dry_run.inputs, dry_run.targets, *trained, *buffers])
+        self.conversions, self.unused = ConversionLog(), set[str]()
+
+    def call(self, key: int = KEY, rows: slice = slice(None)) -> None:
+        """Run a forward and a backward pass."""
+        run, log = self._dry_run, self._log
+        with torch.enable_grad(), seed_generators(torch.tensor(key, device=run.inputs.device)):
+            before = self._begin_pass()
+            with log, self.conversions:
+                output = self.model(run.inputs[rows].clone())
+            self._end_pass(before)
+            loss = call_widened(run.loss, output, run.targets[rows].clone())
+            before = self._begin_pass()
+            if loss.requires_grad:
+                log.varying.add(find_storage(output))
+                with log:
+                    gradients = run.gradients(loss)
+                self.unused.update(name for name, one in gradients.items() if one is None)
+            self.in_backward |= self._end_pass(before)
+
+    def list_buffers(self) -> tuple[str, ...]:
+        """Return the names of the buffers whose values can change, in the model's order."""
+        return tuple(name for name in self._initial if name in self._changed)
+
+    def find_state(self) -> tuple[str, ...]:
+        """Call the model, and return the attributes that carry state from one call to another.
+
+        A cache of constants is no state, nor is a tensor that the model never reads again.
+        """
+        initial = self._read_attributes()
+        self.call()
+        first = self._read_attributes()
+        held = {
+            path: (find_storage(one), one.detach().clone())
+            for path, one in first.items()
+            if isinstance(one, Tensor) and (path in self.written or one is not initial.get(path))
+        }
+        if not held and not _list_changes(initial, first):
+            return ()
+        self._log.read.clear()
+        self.call()
+        second, log = self._read_attributes(), self._log
+        state = _list_changes(first, second)
+        for path, (storage, value) in held.items():
+            is_same = isinstance(now := second.get(path), Tensor) and are_identical(now, value)
+            if storage in log.read and (storage in log.varying or not is_same):
+                state.append(path)
+        numbers = [one for one in _list_changes(initial, first) if isinstance(first[one], float)]
+        if numbers and self.conversions.found:
+            # A number that other examples leave as it is was measured on the first batch.
+            self.call(rows=slice(max(2, len(self._dry_run.inputs) - 1)))
+            third = self._read_attributes()
+            state += [path for path in numbers if third.get(path) is first[path]]
+        return tuple(state or self._find_evaluated(held))
+
+    def _find_evaluated(self, paths: Collection[str]) -> list[str]:
+        """Return those attributes whose tensors training computes and eval mode reads."""
+        now, log, inputs = self._read_attributes(), self._log, self._dry_run.inputs
+        held = {path: find_storage(now[path]) for path in paths if torch.is_tensor(now.get(path))}
+        modes = [(layer, layer.training) for layer in self.model.modules()]
+        log.read.clear()
+        with seed_generators(torch.tensor(KEY, device=inputs.device)), log:
+            self.model.eval()(inputs.clone())
+        for layer, training in modes:
+            layer.training = training
+        return [path for path, one in held.items() if one in log.read and one in log.varying]
+
+    def _read_attributes(self) -> dict[str, Any]:
+        """Return the attributes and the new or resized buffers, without aliases."""
+        created = {n: one for n, one in self.model.named_buffers() if n not in self._initial}
+        known = {*map(find_storage, chain(self.model.parameters(), self.model.buffers()))}
+        found = read_attributes(self.model).items()
+        return created | {
+            path: one
+            for path, one in found
+            if not torch.is_tensor(one) or find_storage(one) not in known
+        }
+
+    def _list_tensors(self) -> dict[str, Tensor]:
+        named = chain(self.model.named_parameters(), self.model.named_buffers())
+        return {
+            n: t for n, t in chain(self._read_attributes().items(), named) if torch.is_tensor(t)
+        }
+
+    def _begin_pass(self) -> dict[str, Any]:
+        self._log.written.clear()
+        return {name: find_storage(one) for name, one in self._list_tensors().items()}
+
+    def _end_pass(self, before: dict[str, Any]) -> set[str]:
+        """Record the writes since `_begin_pass`, and return the names of their tensors."""
+        now, log = self._list_tensors(), self._log
+        after = {name: find_storage(one) for name, one in now.items()}
+        written = {n for n, one in after.items() if one is not before.get(n) or one in log.written}
+        for name in written & self._initial.keys() - self._changed:
+            varies = after[name] in log.varying or self.conversions.found
+            if is_resized(self._initial[name], now[name]):
+                del self._initial[name]
+            elif varies or not are_identical(now[name], self._initial[name]):
+                self._changed.add(name)
+        self.written |= written
+        return written
+
+
+def _list_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+    """Return the paths of the values, other than tensors, that are new or differ."""
+    plain = (path for path, one in after.items() if not isinstance(one, Tensor))
+    return [path for path in plain if repr(before.get(path)) != repr(after[path])]

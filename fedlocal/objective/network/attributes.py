@@ -1,0 +1,113 @@
+"""Read and restore the Python attributes of a model's modules."""
+
+import sys
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count, islice
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from fedlocal.utils.torch_private import tensor_dicts
+
+_LIBRARIES = {"fedlocal", "peft", "timm", "torch", "torchvision", "transformers"}
+_CONTAINERS = dict | list | deque | set
+# Items of a container, and levels of nested values, that are read.
+_ITEMS = 1024
+_LEVELS = 6
+_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+
+
+def is_library(module_name: str) -> bool:
+    """Return whether a Python module belongs to the standard library or to a library of models."""
+    package = module_name.partition(".")[0]
+    return package in _LIBRARIES or package in sys.stdlib_module_names
+
+
+def read_attributes(model: nn.Module) -> dict[str, Any]:
+    """Return the tensors in a model's attributes, and comparable forms of other values, by path.
+
+    >>> model = nn.Sequential(nn.Identity())
+    >>> model[0].seen = [7]
+    >>> read_attributes(model)
+    {'0.seen': 1, '0.seen[0]': 7}
+    """
+    return {path: _summarize(value) for path, value in _walk_model(model)}
+
+
+@contextmanager
+def restore_attributes(model: nn.Module) -> Iterator[None]:
+    """Undo a block's assignments to attributes and containers, without any tensor operation."""
+    values = [*model.modules(), *(value for _, value in _walk_model(model))]
+    holders: list[Any] = [vars(one) if _has_attributes(one) else one for one in values]
+    holders += [held for module in model.modules() for held in tensor_dicts(module)]
+    saved = [(one, _list_items(one)) for one in holders if isinstance(one, _CONTAINERS)]
+    try:
+        yield
+    finally:
+        for holder, items in saved:
+            if [*map(id, _list_items(holder))] != [*map(id, items)]:
+                _refill(holder, items)
+
+
+def _list_items(holder: Any) -> list[Any]:
+    return [*holder, *holder.values()] if isinstance(holder, dict) else [*holder]
+
+
+def _refill(holder: Any, items: list[Any]) -> None:
+    holder.clear()
+    if isinstance(holder, dict):
+        holder.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
+    else:
+        (holder.update if isinstance(holder, set) else holder.extend)(items)
+
+
+def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
+    seen = {id(module) for module in model.modules()}
+    for place, module in model.named_modules():
+        classes = [kind for kind in type(module).__mro__ if not is_library(kind.__module__)]
+        for owner in (*reversed(classes), module):
+            for name, value in vars(owner).items():
+                if name not in _OF_EVERY_MODULE and not name.startswith("__"):
+                    yield from _walk(f"{place}.{name}".removeprefix("."), value, seen, _LEVELS)
+
+
+def _walk(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[str, Any]]:
+    yield path, value
+    if id(value) in seen or levels == 0:
+        return
+    if isinstance(value, _CONTAINERS | tuple):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        # The text of another key, such as a tensor, may need its values.
+        parts = (
+            (f"{path}[{key if isinstance(key, str) else place!r}]", item)
+            for place, (key, item) in enumerate(items)
+        )
+    elif _has_attributes(value):
+        seen.add(id(value))
+        parts = ((f"{path}.{name}", item) for name, item in vars(value).items())
+    else:
+        return
+    for inner, item in islice(parts, _ITEMS):
+        yield from _walk(inner, item, seen, levels - 1)
+
+
+def _has_attributes(value: Any) -> bool:
+    """Return whether a value is a module or an object of the user's with its own attributes."""
+    if isinstance(value, _CONTAINERS | Tensor | type):
+        return False
+    is_custom = not is_library(type(value).__module__) and hasattr(value, "__dict__")
+    return is_custom or isinstance(value, nn.Module | SimpleNamespace)
+
+
+def _summarize(value: Any) -> Any:
+    if isinstance(value, Tensor | int | float | str | np.number):
+        return value
+    if isinstance(value, np.ndarray):
+        return hash(value.tobytes())
+    if isinstance(value, _CONTAINERS | tuple):
+        return len(value)
+    return repr(value) if isinstance(value, count) else type(value)

@@ -1,0 +1,117 @@
+"""What a model writes to in training, and how a gradient keeps or reports these writes."""
+
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.checks.dry_run import NOT_IN_PLACE
+from fedlocal.objective.layout import ModelTensors, is_resized
+from fedlocal.objective.network.frozen import (
+    count_frozen_bytes,
+    find_frozen,
+    split_sparse,
+    sum_bits,
+)
+
+# Attribute of a run's training model that holds its `Writes`; copies of the model keep it.
+_ATTRIBUTE = "_fedlocal_writes"
+# Bytes of frozen parameters up to which a watched gradient compares all of them.
+_WATCHED_BYTES = 16 << 20
+
+
+@dataclass(frozen=True)
+class Writes:
+    """The outcome of `find_writes`.
+
+    Attributes:
+        buffers: Buffers whose values can change.
+        late_buffers: Those of them that keep their values in the first call.
+        backward_buffers: Those of them that the backward pass writes to.
+        parameters: Parameters that are written to.
+        attributes: Python attributes that carry state from one call to another.
+        unused: Trained parameters for which a backward pass writes no gradient.
+        is_conditional: Whether the model may branch on state or values, and so write elsewhere.
+        reported: Buffers that `watch_constants` has warned of.
+    """
+
+    buffers: tuple[str, ...] = ()
+    late_buffers: tuple[str, ...] = ()
+    backward_buffers: tuple[str, ...] = ()
+    parameters: tuple[str, ...] = ()
+    attributes: tuple[str, ...] = ()
+    unused: tuple[str, ...] = ()
+    is_conditional: bool = False
+    reported: set[str] = field(default_factory=set[str])
+
+    @property
+    def reason(self) -> str:
+        """Why clients must train eagerly and one at a time; "" if they need not."""
+        names = self.attributes + self.parameters + self.backward_buffers
+        return f"the model writes to {names[0]}" if names else ""
+
+    @property
+    def needs_watch(self) -> bool:
+        """Whether each eager gradient must look for writes."""
+        return self.is_conditional or bool(self.reason)
+
+
+_NO_WRITES = Writes()
+
+
+def get_writes(model: nn.Module) -> Writes:
+    """Return the writes of a run's training model."""
+    return vars(model).get(_ATTRIBUTE, _NO_WRITES)
+
+
+def set_writes(model: nn.Module, writes: Writes) -> None:
+    """Attach the outcome of the trial to a run's training model."""
+    vars(model)[_ATTRIBUTE] = writes
+
+
+@contextmanager
+def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
+    """Warn if the block changes a buffer that the run treats as constant.
+
+    Raises:
+        ValueError: The block changes a frozen parameter.
+    """
+    writes, is_small = get_writes(model), count_frozen_bytes(model) <= _WATCHED_BYTES
+    frozen = find_frozen(model).items()
+    sums = {n: sum_bits(one.detach()) for n, one in frozen if is_small or n in writes.parameters}
+    known = {*writes.buffers, *writes.attributes, *writes.reported}
+    buffers = {name: one.clone() for name, one in model.named_buffers() if name not in known}
+    yield
+    now = tensors.now()
+    for name in (name for name in sums if sum_bits(now[name].detach()) != sums[name]):
+        raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
+    for name, before in buffers.items():
+        after = now.get(name, before)
+        if not is_resized(before, after) and not are_identical(after, before):
+            writes.reported.add(name)
+            warnings.warn(
+                f"forward has changed the buffer {name}, which it did not write to in the trial"
+                " before the first round. This buffer is not averaged, kept for each client or"
+                " saved, so results that depend on it are wrong; write to it in every call, as in"
+                " buffer.copy_(torch.where(condition, new, buffer))",
+                stacklevel=2,
+            )
+
+
+def store_assigned(views: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> None:
+    """Copy the values that a call has assigned to `.data` into the views of their vectors."""
+    for name, view in views.items():
+        if now[name].data_ptr() != view.data_ptr():
+            view.detach().copy_(now[name].detach())
+
+
+def are_identical(a: Tensor, b: Tensor) -> bool:
+    """Return whether two tensors have the same values, NaN included."""
+    if a.layout != torch.strided:
+        return all(map(are_identical, split_sparse(a), split_sparse(b)))
+    return a.shape == b.shape and torch.allclose(
+        a.detach(), b.detach().to(a.dtype), rtol=0, atol=0, equal_nan=True
+    )

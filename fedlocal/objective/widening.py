@@ -1,0 +1,46 @@
+"""Compute losses in at least float32, whatever the dtype of a model's output."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+
+def widen(value: Any) -> Any:
+    """Convert a floating-point tensor of fewer than 32 bits to float32; keep any other value.
+
+    >>> widen(torch.ones(1).bfloat16()).dtype, widen(torch.ones(1).double()).dtype
+    (torch.float32, torch.float64)
+    """
+    is_narrow = isinstance(value, Tensor) and value.is_floating_point() and value.itemsize < 4
+    return value.float() if is_narrow else value
+
+
+def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
+    """Call a loss or a metric on a model's output, in float32 if the output has fewer bits."""
+    if (widened := widen(output)) is output:
+        return function(output, *others)
+    arguments = [*map(widen, others)]
+    with _Widening():
+        return function(widened, *arguments)
+
+
+class _Widening(TorchFunctionMode):
+    """Widens the tensors of a loss, such as class weights, where they meet a float32 tensor."""
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        kwargs, name = kwargs or {}, getattr(func, "__name__", "")
+        dtypes = (one.dtype for one in (*args, *kwargs.values()) if isinstance(one, Tensor))
+        is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
+        if (
+            is_in_place
+            or "out" in kwargs
+            or name in ("to", "type_as")
+            or torch.float32 not in dtypes
+        ):
+            return func(*args, **kwargs)
+        return func(*map(widen, args), **{key: widen(one) for key, one in kwargs.items()})

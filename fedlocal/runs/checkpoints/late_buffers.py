@@ -1,0 +1,53 @@
+"""Add the buffers that versions before 0.7 treated as constant to a stored state."""
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.network.writes import get_writes
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.run_state import ClientState, RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.vectors.trees import Tree
+
+
+def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
+    """Return the state with the initial values of `Writes.late_buffers` in each buffer vector."""
+    if not get_writes(sim.objective.model).late_buffers:
+        return state
+    if isinstance(table := state.clients, ClientTable):
+        blocks = (b._replace(states=_extend_clients(sim, b.states, b.size)) for b in table.blocks)
+        table = replace(table, fresh=_extend_clients(sim, table.fresh), blocks=tuple(blocks))
+        state = state._replace(clients=table)
+    if sim.averaged_buffers == ():
+        return state
+    if (late := state.late) != ():
+        uploads = _extend(sim, late.received.uploads, len(late.received.members))
+        late = late._replace(received=late.received._replace(uploads=uploads))
+    return state._replace(server=_extend(sim, state.server), late=late)
+
+
+def _extend_clients(sim: Simulation, states: ClientState, *rows: int) -> ClientState:
+    fresh = sim.fresh_client()
+    if fresh.own.buffers != ():
+        states = states._replace(own=_extend(sim, states.own, *rows))
+    if fresh.companion != () and fresh.companion.buffers != () and states.companion != ():
+        states = states._replace(companion=_extend(sim, states.companion, *rows))
+    return states
+
+
+def _extend(sim: Simulation, holder: Any, *rows: int) -> Tree:
+    """Return a tuple whose field `buffers`, [*rows, B] or (), also has the late buffers."""
+    spec, late = sim.objective.layout.buffers, get_writes(sim.objective.model).late_buffers
+    is_stored = torch.tensor([name not in late for name in spec.names])
+    is_stored = is_stored.repeat_interleave(torch.tensor(spec.sizes))
+    buffers = sim.own.buffers.repeat(*rows, 1)
+    if isinstance(stored := holder.buffers, Tensor):
+        if stored.shape[-1] != is_stored.sum():
+            # The checkpoint of another model.
+            return holder
+        buffers = buffers.to(stored)
+        buffers[..., is_stored] = stored
+    return holder._replace(buffers=buffers)

@@ -1,0 +1,110 @@
+"""Resume a run whose model versions before 0.7 computed wrongly: correct it, and warn."""
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.checks.access_log import find_storage, list_storages, updates_statistics
+from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.checks.trial_examples import trial_size
+from fedlocal.objective.gradients import Batch
+from fedlocal.objective.network.writes import are_identical, get_writes
+from fedlocal.objective.widening import widen
+from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.run_state import ServerState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.late_buffers import add_late_buffers
+from fedlocal.utils.formats import parse_release
+from fedlocal.utils.torch_private import OperationMode
+
+_CORRECTED_IN = (0, 7)
+
+
+def correct_progress(
+    sim: Simulation, progress: Progress, version: str | None
+) -> tuple[Progress, list[str]]:
+    """Return the progress in the present layout, and a warning for each fault that affected it.
+
+    Args:
+        sim: The run.
+        progress: Progress of its checkpoint, or its start.
+        version: Version that wrote the checkpoint or began the run's sweep, or None.
+    """
+    state, best = progress.state, progress.best
+    is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
+    if not is_earlier or not isinstance(state.server, ServerState):
+        return progress, []
+    done = state.round_index
+    change = f"changes after round {done}" if done else "differs from earlier jobs"
+    is_eager = any(one in progress.executor for one in ("run eagerly", "one client after another"))
+    warnings = [
+        f"{change}, because a fault of versions before 0.7 is corrected from round {done + 1} on:"
+        f" {fault}; run again in a new folder to correct all rounds"
+        for fault in _find_faults(sim, was_traced=not is_eager)
+    ]
+    best = best and best._replace(state=add_late_buffers(sim, best.state))
+    return progress._replace(state=add_late_buffers(sim, state), best=best), warnings
+
+
+def _find_faults(sim: Simulation, was_traced: bool) -> Iterator[str]:
+    objective, writes = sim.objective, get_writes(sim.objective.model)
+    model = deep_copy(objective.model)
+    count = min(len(objective.x), trial_size(objective.accumulate, model))
+    examples = objective.examples(Batch(torch.arange(count, device=sim.start.device)))
+    buffers = {name: model.get_buffer(name) for name in writes.buffers}
+    storages = {name: find_storage(one) for name, one in buffers.items()}
+    log = _NormalizationLog()
+    with log if was_traced and buffers else nullcontext():
+        output, loss, _ = DryRun(model, objective.loss, *examples).trial()
+    faults = {
+        "the buffer {} was treated as constant": writes.late_buffers,
+        "writes of the backward pass to the buffer {} were lost": writes.backward_buffers,
+        "writes to the parameter {} could be lost": writes.parameters,
+        "the attribute {} did not change in every step of every client": writes.attributes,
+    }
+    if was_traced:
+        lost = log.list_lost(loss)
+        faults["traced steps lost assignments to {}.data"] = tuple(
+            name for name, one in buffers.items() if find_storage(one) is not storages[name]
+        )
+        faults["traced steps skipped unused or repeated BatchNorm calls that update {}"] = tuple(
+            name for name, one in buffers.items() if any(one is mean for mean in lost)
+        )
+    yield from (text.format(names[0]) for text, names in faults.items() if names)
+    if widen(output) is not output or widen(sim.start) is not sim.start:
+        yield "losses, metrics and sums were computed in 16 bits"
+
+
+class _NormalizationLog(OperationMode):
+    """Follows the outputs of the BatchNorm calls that update running statistics."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        # The input and the running mean of each call.
+        self._calls: list[tuple[Tensor, Tensor]] = []
+        # Indices of the calls from which the values of each storage derive.
+        self._sources = WeakKeyDictionary[Any, set[int]]()
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        sources = {call for one in list_storages(args) for call in self._sources.get(one, ())}
+        if updates_statistics(operation, args):
+            sources.add(len(self._calls))
+            self._calls.append((args[0], args[3]))
+        result = operation(*args, **(kwargs or {}))
+        self._sources.update(dict.fromkeys(list_storages(result), sources))
+        return result
+
+    def list_lost(self, loss: Tensor) -> list[Tensor]:
+        """Return the running means of calls that the loss does not use, or that repeat a call."""
+        return [
+            mean
+            for at, (inputs, mean) in enumerate(self._calls)
+            if at not in self._sources[find_storage(loss)]
+            or any(m is mean and are_identical(x, inputs) for x, m in self._calls[:at])
+        ]
