@@ -53,7 +53,9 @@ REPORTS = [
     ("DerivedRecurrentWeight", BUILT_IN, "copied with the attribute layer.cell.weight_hh"),
     ("LabelCounter", METHOD, r"state\['labels'\] is of type Counter"),
     ("MaskedWeights", BUILT_IN, "writes to the parameter layer.weight"),
-    ("MaxNorm", BUILT_IN, "writes to the parameter layer.weight"),
+    ("GradientWarmup", BUILT_IN, "forward changes the attribute layer.steps"),
+    ("ResizedScales", BUILT_IN, "changes the size of .* layer.scales"),
+    ("UnusedParameter", BUILT_IN, "layer.bias got no gradient"),
     ("MomentumEncoder", BUILT_IN, "parameter layer.target.weight"),
     ("NumpyReply", METHOD, "is of type ndarray; convert it"),
     ("PreviousModel", METHOD, r"state\['previous'\] .* change it in place"),
@@ -61,7 +63,7 @@ REPORTS = [
     ("StatisticsAsParameters", BUILT_IN, "writes to the parameter layer.running_mean"),
 ]
 # Idioms whose traced steps may give way to eager steps. Their results are compared all the same.
-FALLBACKS = set()
+FALLBACKS = {"FeatureQueue", "RoutedExperts", "SparseAdjacency"}
 
 
 def list_modes(name):
