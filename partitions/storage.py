@@ -21,7 +21,7 @@ from .statistics import (
 )
 
 # Format of the file, that of `fedlocal.utils.formats`.
-FORMAT = 5
+FORMAT = 6
 # Number of clients above which a matrix of all pairs is large.
 _MANY = 1000
 

@@ -46,6 +46,7 @@ from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.global_rng import seed_globals
 
 
+@torch.inference_mode(False)
 def prepare_method(
     problem: Problem, algorithm: Algorithm, environment: Environment, observation: Observation
 ) -> MethodSimulation:

@@ -7,7 +7,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.packing import is_dense
 from fedlocal.methods.participants import Server, get_weights
+from fedlocal.objective.widening import widen
 
 
 class _RunningMean:
@@ -16,15 +18,17 @@ class _RunningMean:
     def __init__(self, target: Tensor) -> None:
         is_whole = not (target.is_floating_point() or target.is_complex())
         self._target, self._is_whole = target, is_whole
-        self._total = torch.zeros_like(target, dtype=torch.float32 if is_whole else None)
+        dtype = torch.float32 if is_whole or target.itemsize < 4 else target.dtype
+        self._total = torch.zeros_like(target, dtype=dtype)
         self._weight = 0.0
         # The mean of equal values may round differently, and a constant must keep its bits.
         self._is_constant = not target.requires_grad
 
     def add(self, value: Tensor, weight: float) -> None:
+        value = widen(value)
         self._total.add_(value, alpha=weight)
         self._weight += weight
-        self._is_constant = self._is_constant and torch.equal(value, self._target)
+        self._is_constant = self._is_constant and torch.equal(value, widen(self._target))
 
     def write(self) -> None:
         if not self._is_constant:
@@ -63,7 +67,7 @@ def _select_tensors(client: Any, reply: Any, entries: Mapping[str, Any]) -> dict
             raise _refuse(client, f"has the key {name!r}, which the global model lacks")
         if getattr(value, "shape", None) != getattr(entries[name], "shape", None):
             raise _refuse(client, f"has {name!r} in another shape than the global model")
-    return {name: value for name, value in reply.items() if isinstance(value, Tensor)}
+    return {name: value for name, value in reply.items() if is_dense(value)}
 
 
 def _refuse(client: Any, problem: str) -> MethodError:

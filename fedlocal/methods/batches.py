@@ -1,6 +1,6 @@
 """Draw, read and augment the batches of one client's round, and count those that it takes."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -74,11 +74,13 @@ class BatchDrawer:
 
     Attributes:
         steps: Number of batches that the hook has taken.
+        on_batch: Is called before the hook gets a batch.
     """
 
     def __init__(self, data: TrainingData, client: int, round_index: int, seed: int) -> None:
         self._data, self._client, self._round_index, self._seed = data, client, round_index, seed
         self._calls = self.steps = 0
+        self.on_batch: Callable[[], None] = lambda: None
 
     def draw(self) -> "RoundBatches":
         """Return random batches; those of the first call are the ones of `rounds/cohort.py`."""
@@ -138,4 +140,5 @@ class RoundBatches(Iterator[Any]):
             self._is_exhausted = True
             raise
         self._drawer.steps += 1
+        self._drawer.on_batch()
         return batch

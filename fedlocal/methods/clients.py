@@ -10,9 +10,11 @@ from torch import nn
 from fedlocal.methods.batches import BatchDrawer
 from fedlocal.methods.evaluation import score_client
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.module_values import ModuleValues, Values
+from fedlocal.methods.model_watch import ClientWatch
+from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, list_tensors
 from fedlocal.methods.packing import Packed, pack, unpack
 from fedlocal.methods.participants import Client, get_logs
+from fedlocal.methods.reset_watch import ResetWatch
 from fedlocal.methods.simulation import (
     MethodPopulation,
     MethodSimulation,
@@ -21,6 +23,7 @@ from fedlocal.methods.simulation import (
     Update,
 )
 from fedlocal.methods.state_store import StateStore
+from fedlocal.methods.working_model import WorkingModel
 
 # The stored state of each client; None for one that is as `setup_client` left it.
 StoredClients = tuple[Packed | None, ...]
@@ -31,6 +34,8 @@ class _Setup:
     """What `setup_client` has created. initial: Its values, until the client has stored others."""
 
     model: nn.Module
+    working: WorkingModel | None
+    eval_layers: list[nn.Module]
     store: StateStore
     initial: Packed | None
 
@@ -39,7 +44,7 @@ class ClientRunner:
     """Runs the client hooks. It keeps objects between rounds, and its caller keeps their values."""
 
     def __init__(self, sim: MethodSimulation) -> None:
-        self._sim = sim
+        self._sim, self._resets = sim, ResetWatch(sim)
         self._setups: dict[int, _Setup] = {}
 
     def train(self, client_id: int, number: int, message: Packed, stored: Packed | None) -> Update:
@@ -47,16 +52,21 @@ class ClientRunner:
         sim, call = self._sim, HookCall("train", number, client_id)
         with sim.hooks.locate(call):
             model, state = self.load(client_id, stored)
+            setup, watch = self._setups[client_id], ClientWatch(sim, model)
+            if stored is not None:
+                setup.store.check(stored)
+            enter_train_mode(model, setup.eval_layers)
             drawer = BatchDrawer(sim.data, client_id, number - 1, sim.seed)
-            client = self._create_view(call, model.train(), state, drawer)
-            reply = sim.hooks.run(call, client, unpack(message, sim.constants, sim.device))
-            reply, setup = pack(reply, "the reply", sim.constants), self._setups[client_id]
-            after = setup.store.save(state)
-        if sim.keeps_models:
+            added = setup.working.added if setup.working else ()
+            client = self._create_view(call, model, state, drawer)
+            with self._resets.observe(model, call, added) as drawer.on_batch:
+                reply = sim.hooks.run(call, client, unpack(message, sim.constants, sim.device))
+            reply = pack(reply, "the reply", sim.constants)
+            logs = get_logs(client).compute_means() | watch.report()
             model.zero_grad()
+            after = setup.store.save(state)
         # A node that loses such a state loses nothing.
         is_initial = not after.tensors and after == setup.initial
-        logs = get_logs(client).compute_means()
         return Update(client_id, reply, drawer.steps, logs, None if is_initial else after)
 
     def score(
@@ -74,8 +84,8 @@ class ClientRunner:
         setup = self._setups.get(client_id)
         if setup is None or (stored is None and setup.initial is None):
             setup = self._setups[client_id] = self._set_up(client_id)
-        if not self._sim.keeps_models:
-            self._reset_working_model()
+        if setup.working is not None:
+            setup.working.reset()
         if stored is not None:
             setup.initial = None
         values = stored or setup.initial
@@ -84,19 +94,19 @@ class ClientRunner:
 
     def load_global(self, model: Packed) -> nn.Module:
         """Return the working model with the values of the global model."""
-        module, access, _ = self._working
-        access.write(unpack(model, self._sim.constants, self._sim.device), "server.model")
-        return module
+        values = unpack(model, self._sim.constants, self._sim.device)
+        self._working.access.write(values, "server.model")
+        return self._working.module
 
     def _set_up(self, client_id: int) -> _Setup:
         sim, call = self._sim, HookCall("setup_client", 0, client_id)
         with sim.hooks.locate(call):
-            model = sim.create_model(client_id) if sim.keeps_models else self._reset_working_model()
+            model = sim.create_model(client_id) if sim.keeps_models else self._working.reset()
             drawer, state = BatchDrawer(sim.data, client_id, 0, sim.seed), dict[Any, Any]()
             sim.hooks.run(call, self._create_view(call, model.train(), state, drawer))
-            kept = model if sim.keeps_models else None
-            store = StateStore("client", state, kept, sim.constants, sim.device)
-            return _Setup(model, store, store.save(state))
+            working = None if sim.keeps_models else self._working.record_setup()
+            store = StateStore(sim, "client", state, working or model)
+            return _Setup(model, working, list_eval_layers(model), store, store.save(state))
 
     def _create_view(
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], drawer: BatchDrawer
@@ -104,21 +114,16 @@ class ClientRunner:
         sim, client_id = self._sim, call.client or 0
         size = int(sim.clients.sizes[client_id])
         return Client(
-            *(client_id, call.round, model, sim.loss, size, state, sim.device, sim.public),
+            *(client_id, call.round, model, sim.client_loss, size, state, sim.device, sim.public),
             *(sim.new_model, drawer),
         )
 
-    def _reset_working_model(self) -> nn.Module:
-        module, access, initial = self._working
-        access.write(initial, "client.model")
-        return module
-
     @cached_property
-    def _working(self) -> tuple[nn.Module, ModuleValues, Values]:
-        """The model that all clients train in turn, the access to it, and its initial values."""
+    def _working(self) -> WorkingModel:
         assert self._sim.model is not None
         module = self._sim.create_model(0)
-        return module, ModuleValues(module), ModuleValues(self._sim.model).read("the model")
+        module.train()
+        return WorkingModel(module, dict(list_tensors(self._sim.model)))
 
 
 class LocalClients(MethodPopulation):

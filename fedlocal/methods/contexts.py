@@ -1,9 +1,14 @@
 """Keep the contexts that surround a hook's call, such as autocast, out of the hook."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
+from functools import partial
+from typing import Any
 
 import torch
+
+from fedlocal.utils.torch_private import list_context_settings
 
 
 @contextmanager
@@ -22,3 +27,50 @@ def reset_modes(device: torch.device) -> Iterator[None]:
             torch.autocast_decrement_nesting()
             stack.callback(torch.autocast_increment_nesting)
         yield
+
+
+class OuterContext:
+    """The settings of torch and the context variables that hold when this object is created."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._settings = device, _list_settings(device.type)
+        self._values, self._variables = self._read(), copy_context()
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        """Call a function outside all contexts that were entered since then."""
+        with ExitStack() as stack:
+            for (get, put), outer in zip(self._settings, self._values, strict=True):
+                if (inner := get()) != outer:
+                    put(outer)
+                    stack.callback(put, inner)
+            stack.enter_context(reset_modes(self._device))
+            result = self._variables.run(function)
+            # A global flag that one client sets holds for the next, as in a plain loop.
+            self._values = self._read()
+            return result
+
+    def _read(self) -> list[Any]:
+        return [get() for get, _ in self._settings]
+
+
+def _list_settings(device: str) -> list[tuple[Callable[[], Any], Callable[[Any], object]]]:
+    """Return the getter and the setter of each setting that a context of torch changes."""
+    cuda, cudnn, mkldnn = torch.backends.cuda, torch.backends.cudnn, torch.backends.mkldnn
+    flags = [(cudnn, name) for name in ("enabled", "benchmark", "deterministic")]
+    flags += [(mkldnn, "enabled"), (mkldnn, "deterministic")]
+    return [
+        *list_context_settings(),
+        (torch.get_default_dtype, torch.set_default_dtype),
+        (partial(torch.get_autocast_dtype, device), partial(torch.set_autocast_dtype, device)),
+        (torch.is_autocast_cache_enabled, torch.set_autocast_cache_enabled),
+        (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
+        (
+            lambda: (torch.is_anomaly_enabled(), torch.is_anomaly_check_nan_enabled()),
+            lambda pair: torch.set_anomaly_enabled(*pair),
+        ),
+        *((partial(getattr, *flag), partial(setattr, *flag)) for flag in flags),
+        *(
+            (getattr(cuda, f"{kernel}_sdp_enabled"), getattr(cuda, f"enable_{kernel}_sdp"))
+            for kernel in ("flash", "mem_efficient", "math", "cudnn")
+        ),
+    ]

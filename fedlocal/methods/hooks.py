@@ -1,5 +1,6 @@
 """Call a method's hooks with seeded random numbers, and say where an error happened."""
 
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
@@ -36,7 +37,13 @@ class HookRunner:
         self._method, self._seed, self._device = method, seed, device
         classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
         self._settings = Snapshot(method, _COMPARED, classes)
-        self._public = public
+        self._public, self._warned = public, set[str]()
+
+    def warn_once(self, topic: str, message: str) -> None:
+        """Warn about the method, unless this process has warned about the topic."""
+        if topic not in self._warned:
+            self._warned.add(topic)
+            warnings.warn(f"{type(self._method).__name__}: {message}", stacklevel=2)
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
         """Return the result of a hook; call this inside `locate`."""

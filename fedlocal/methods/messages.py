@@ -52,6 +52,7 @@ def has_finite_values(tensor: Tensor) -> bool:
     """Return whether all numbers of a tensor are finite."""
     if not (tensor.is_floating_point() or tensor.is_complex()):
         return True
+    tensor = tensor.float() if tensor.itemsize == 1 else tensor
     # A finite sum proves it in one pass, but a sum may overflow.
     return isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())
 

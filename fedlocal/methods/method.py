@@ -11,6 +11,7 @@ from torch import nn
 from fedlocal.methods.averaging import average_replies
 from fedlocal.methods.participants import Client, Server
 from fedlocal.methods.scoring import run_model, score_batches
+from fedlocal.objective.widening import call_widened
 
 
 @dataclass(eq=False)
@@ -66,6 +67,7 @@ class Method:
         """Fill `client.state` before the client's first round, and again when a run resumes.
 
         Create all modules and optimizers of the state here; stored values are loaded into them.
+        Changes to `client.model`, such as frozen layers and hooks, hold in this client's `train`.
 
         Args:
             client: The client, with its initial model.
@@ -96,7 +98,7 @@ class Method:
         optimizer = torch.optim.SGD(model.parameters(), lr=self.lr)
         for batch in client.batches():
             optimizer.zero_grad()
-            loss = client.loss(*run_model(model, batch))
+            loss = call_widened(client.loss, *run_model(model, batch))
             loss.backward()
             optimizer.step()
             losses.append(loss.detach())

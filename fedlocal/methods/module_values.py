@@ -5,28 +5,32 @@ and points `.data` at other tensors. None of that may reach the next client, or 
 """
 
 from collections.abc import Iterator
-from copy import deepcopy
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.packing import are_equal, pack
-from fedlocal.utils.torch_private import remove_gradient_hooks
+from fedlocal.methods.module_structure import Structure, outline_module
+from fedlocal.methods.packing import are_equal, can_pack
 
 Values = dict[str, Any]
-# The private attributes of every module: its parameters, buffers, layers and hooks.
-_OF_TORCH = {key for key in vars(nn.Module()) if key.startswith("_")}
 
 
 class ModuleValues:
     """Access to the values of a module whose layers are those that it has now."""
 
-    def __init__(self, module: nn.Module) -> None:
-        self._module = module
-        self._layers = {name: _Layer(layer) for name, layer in module.named_modules()}
-        self._memory = {name: (tensor, tensor.data) for name, tensor in _list_tensors(module)}
+    def __init__(self, module: nn.Module, base: "ModuleValues | None" = None) -> None:
+        """Record the module, and share the records of unchanged layers with an earlier access."""
+        earlier = () if base is None else base._parts.values()
+        same = {id(part.owner): part for part in earlier if not part.has_changed()}
+        named = (*module.named_modules(), *module.named_parameters())
+        self._parts: dict[str, Structure] = {
+            name: same.get(id(one)) or Structure(one) for name, one in named
+        }
+        self._module, self._outline = module, outline_module(module)
+        self._memory = {name: (tensor, tensor.data) for name, tensor in list_tensors(module)}
         self._shapes = _collect_shapes(module)
 
     def read(self, path: str) -> Values:
@@ -36,11 +40,17 @@ class ModuleValues:
             MethodError: The module has other parameters than it had; `path` is its name.
         """
         self._check_shapes(_collect_shapes(self._module), path)
-        attributes = {name: layer.find_changes() for name, layer in self._layers.items()}
+        attributes = {
+            name: {k: v for k, v in part.find_changes().items() if _can_store(v, part.owner)}
+            for name, part in self._parts.items()
+        }
         parameters = dict(self._module.named_parameters())
+        buffers = [name for name, _ in self._module.named_buffers()]
+        new = {*buffers} - self._memory.keys()
         return {
-            "tensors": {name: tensor.detach() for name, tensor in _list_tensors(self._module)},
-            "buffers": [name for name, _ in self._module.named_buffers()],
+            "tensors": {name: tensor.detach() for name, tensor in list_tensors(self._module)},
+            "buffers": buffers,
+            "not persistent": sorted(new - self._module.state_dict().keys()) if new else [],
             "trained": {name: one.requires_grad for name, one in parameters.items()},
             "attributes": {name: changes for name, changes in attributes.items() if changes},
         }
@@ -54,24 +64,50 @@ class ModuleValues:
         """
         tensors, trained = values["tensors"], values["trained"]
         self._check_shapes({name: tensors[name].shape for name in trained}, path)
-        for layer in self._layers.values():
-            layer.restore()
+        for part in self._parts.values():
+            part.restore()
         for name, value in tensors.items():
             if name in trained:
                 self._write_parameter(name, value, trained[name])
             else:
-                self._write_other(name, value, name in values["buffers"])
-        for name, changes in values["attributes"].items():
-            vars(self._module.get_submodule(name)).update(deepcopy(changes))
+                self._write_other(name, value, values)
+        self.write_extras(values["attributes"], {})
+
+    def write_extras(self, attributes: dict[str, Any], gradients: dict[str, Tensor]) -> None:
+        """Give the layers these attributes and the parameters these gradients, by their names."""
+        for name, changes in attributes.items():
+            vars(self._parts[name].owner).update(changes)
+        for name, gradient in gradients.items():
+            parameter, _ = self._memory[name]
+            parameter.grad = gradient.to(parameter)
+
+    def holds(self, values: Values) -> bool:
+        """Return whether the module has its recorded structure and memory, and these values."""
+        return not any(part.has_changed() for part in self._parts.values()) and all(
+            tensor.data_ptr() == memory.data_ptr()
+            and tensor.requires_grad == values["trained"].get(name, tensor.requires_grad)
+            and are_equal(tensor, values["tensors"][name])
+            for name, (tensor, memory) in self._memory.items()
+        )
+
+    def find_unstored_change(self) -> str:
+        """Describe a change that `read` leaves out and `write` undoes; "" if there is none."""
+        for name, part in self._parts.items():
+            for key, value in part.find_changes().items():
+                # New attributes and containers of other types are mostly caches of `forward`.
+                is_setting = part.attributes.get(key) is not None or key == "forward"
+                if is_setting and not (isinstance(value, Tensor | list) or _is_value(value)):
+                    return "the attribute " + f"{name}.{key}".lstrip(".")
+        now, before = outline_module(self._module), self._outline
+        return next((key for key in (*now, *before) if now.get(key) != before.get(key)), "")
 
     def _write_parameter(self, name: str, value: Tensor, is_trained: bool) -> None:
         parameter, memory = self._memory[name]
         parameter.grad = None
         parameter.data = memory.copy_(value)
-        if parameter.requires_grad_(is_trained).requires_grad:
-            remove_gradient_hooks(parameter)
+        parameter.requires_grad_(is_trained)
 
-    def _write_other(self, name: str, value: Tensor, is_buffer: bool) -> None:
+    def _write_other(self, name: str, value: Tensor, values: Values) -> None:
         tensor, memory = self._memory.get(name, (value, None))
         if memory is not None and (memory.shape, memory.dtype) == (value.shape, value.dtype):
             # A constant may be an expanded view, which cannot be written.
@@ -79,8 +115,8 @@ class ModuleValues:
             return
         owner, _, key = name.rpartition(".")
         layer = self._module.get_submodule(owner)
-        if is_buffer and not hasattr(layer, key):
-            layer.register_buffer(key, value.clone())
+        if name in values["buffers"] and not hasattr(layer, key):
+            layer.register_buffer(key, value.clone(), name not in values.get("not persistent", ()))
         else:
             setattr(layer, key, value.clone())
 
@@ -93,61 +129,39 @@ class ModuleValues:
             )
 
 
-class _Layer:
-    """The attributes of one layer, with the contents of its dicts, lists and sets."""
-
-    def __init__(self, layer: nn.Module) -> None:
-        self._layer, self._attributes = layer, dict(vars(layer))
-        self._contents = {
-            key: value.copy()
-            for key, value in self._attributes.items()
-            if isinstance(value, dict | list | set)
-        }
-
-    def restore(self) -> None:
-        vars(self._layer).clear()
-        vars(self._layer).update(self._attributes)
-        for key, content in self._contents.items():
-            if content or self._attributes[key]:
-                container = self._attributes[key]
-                container.clear()
-                (container.extend if isinstance(container, list) else container.update)(content)
-
-    def find_changes(self) -> dict[str, Any]:
-        """Return the attributes that have changed and can be stored, except tensors."""
-        return {
-            key: value
-            for key, value in vars(self._layer).items()
-            if key not in _OF_TORCH and self._has_changed(key, value) and _can_store(value)
-        }
-
-    def _has_changed(self, key: str, value: Any) -> bool:
-        if key not in self._attributes or value is not self._attributes[key]:
-            return True
-        return key in self._contents and _list_ids(value) != _list_ids(self._contents[key])
+def list_eval_layers(module: nn.Module | None) -> list[nn.Module]:
+    """Return the layers that are in eval mode although the whole module is in train mode."""
+    layers = module.modules() if module is not None and module.training else ()
+    return [layer for layer in layers if not layer.training]
 
 
-def _list_ids(container: Any) -> list[int]:
-    return [*map(id, container.values() if isinstance(container, dict) else container)]
+def enter_train_mode(module: nn.Module, eval_layers: list[nn.Module]) -> None:
+    """Put a module in train mode, except these layers."""
+    module.train()
+    for layer in eval_layers:
+        layer.training = False
 
 
-def _can_store(value: Any) -> bool:
-    # A copy of a list of parameters, such as an LSTM has, would not be trained.
+def _can_store(value: Any, owner: Any) -> bool:
+    # `list_tensors` yields the tensors of layers.
+    return _is_value(value) and (isinstance(owner, Tensor) or not isinstance(value, Tensor))
+
+
+def _is_value(value: Any) -> bool:
+    if isinstance(value, np.ndarray):
+        return value.dtype.kind in "biufc"
     parts = value.values() if isinstance(value, dict) else value
+    # A copy of a list of parameters, such as an LSTM has, would not be trained.
     if isinstance(value, dict | list | tuple) and any(isinstance(p, nn.Parameter) for p in parts):
         return False
-    try:
-        pack(value, "", {})
-    except MethodError:
-        return False
-    return not isinstance(value, Tensor)
+    return can_pack([*value] if isinstance(value, set) else value)
 
 
 def _collect_shapes(module: nn.Module) -> dict[str, torch.Size]:
     return {name: parameter.shape for name, parameter in module.named_parameters()}
 
 
-def _list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
+def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """Yield the parameters, the dense buffers, and the dense tensors in attributes."""
     yield from module.named_parameters()
     attributes = (

@@ -2,11 +2,13 @@
 
 Messages and states share this form, which can be copied, sent and stored without pickle. In the
 structure, None, numbers and strings stand for themselves. Anything else is a pair [kind, content].
+A container adds its class, and a `state_dict` its attributes, which hold the versions of layers.
 """
 
 import json
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -14,10 +16,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.methods.containers import create_container, describe_container
 from fedlocal.methods.errors import MethodError
 
-# The containers that a state gets back as it stored them.
-_EXACT = (dict, OrderedDict, list, tuple, torch.Size)
 _ALLOWED = "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
 
 
@@ -35,7 +36,7 @@ class Packer:
     Attributes:
         constants: Tensors that every participant has, by their names in the model. A dict entry
             with such a name and an equal value is stored as a reference.
-        objects: Objects that are stored as references to their positions.
+        objects: The modules, optimizers and trained tensors of a state.
         device: If given, tensors on another device are unpacked to the CPU.
         advice: The remedy for a module or an optimizer that is not among `objects`.
     """
@@ -47,22 +48,14 @@ class Packer:
     _tensors: list[Tensor] = field(default_factory=list)
     _positions: dict[Any, int] = field(default_factory=dict)
 
-    def __post_init__(self) -> None:
-        self._objects = {id(one): position for position, one in enumerate(self.objects)}
-
-    def add(self, value: Any, path: str, is_exact: bool = False) -> Any:
-        """Return the structure of a value.
-
-        Args:
-            value: The value.
-            path: Its name in error messages.
-            is_exact: Whether to refuse containers that would come back as another class.
+    def add(self, value: Any, path: str) -> Any:
+        """Return the structure of a value; `path` is its name in error messages.
 
         Raises:
             MethodError: A part of the value has an unsupported type.
         """
         try:
-            return self._convert(value, path, is_exact)
+            return self._convert(value, path)
         except RecursionError:
             raise MethodError(f"{path} contains itself, or is nested too deeply") from None
 
@@ -70,39 +63,42 @@ class Packer:
         """Return a structure from `add`, or a container of several, with its tensors."""
         return Packed(json.dumps(structure), tuple(self._tensors))
 
-    def _convert(self, value: Any, path: str, is_exact: bool) -> Any:
+    def add_tensor(self, tensor: Tensor, key: Any = None) -> list[Any]:
+        """Return the structure of a dense tensor that a dict may hold under a key."""
+        if isinstance(key, str) and are_equal(tensor, self.constants.get(key)):
+            return ["constant", key]
+        return ["cpu" if self.device not in (None, tensor.device) else "tensor", self._keep(tensor)]
+
+    def _convert(self, value: Any, path: str, key: Any = None) -> Any:
         if isinstance(value, np.number | np.bool_):
             value = value.item()
         if value is None or isinstance(value, int | float | str):
             return value
-        if id(value) in self._objects:
-            return ["object", self._objects[id(value)]]
-        if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested:
-            return [
-                "cpu" if self.device not in (None, value.device) else "tensor",
-                self._keep(value),
-            ]
-        if not isinstance(value, dict | list | tuple) or (is_exact and type(value) not in _EXACT):
-            raise MethodError(f"{path} is {self._describe_unsupported(value)}")
+        if is_dense(value):
+            return self.add_tensor(value, key)
+        if isinstance(value, Tensor) and are_equal(value, self.constants.get(key)):
+            return ["constant", key]
         if isinstance(value, dict):
-            return [
-                "dict",
-                [self._convert_entry(*entry, path, is_exact) for entry in value.items()],
-            ]
-        parts = [self._convert(part, f"{path}[{at}]", is_exact) for at, part in enumerate(value)]
-        return ["list" if isinstance(value, list) else "tuple", parts]
+            kind, parts = "dict", [self._convert_entry(*entry, path) for entry in value.items()]
+        elif isinstance(value, list | tuple | deque):
+            kind = "tuple" if isinstance(value, tuple) else "list"
+            parts = [self._convert(part, f"{path}[{at}]") for at, part in enumerate(value)]
+        else:
+            raise MethodError(f"{path} is {self.describe_unsupported(value)}")
+        structure = [kind, parts, describe_container(value) or [kind]]
+        if type(value) is OrderedDict and vars(value):
+            with suppress(TypeError):
+                structure.append(json.dumps(vars(value)))
+        return structure
 
-    def _convert_entry(self, key: Any, value: Any, path: str, is_exact: bool) -> list[Any]:
+    def _convert_entry(self, key: Any, value: Any, path: str) -> list[Any]:
         key = key.item() if isinstance(key, np.integer) else key
         if not isinstance(key, int | str):
             raise MethodError(
                 f"{path} has a key of type {type(key).__name__}; keys must be strings or integers,"
                 " for example int(label)"
             )
-        is_constant = isinstance(key, str) and are_equal(value, self.constants.get(key))
-        if is_constant and id(value) not in self._objects:
-            return [key, ["constant", key]]
-        return [key, self._convert(value, f"{path}[{key!r}]", is_exact)]
+        return [key, self._convert(value, f"{path}[{key!r}]", key)]
 
     def _keep(self, tensor: Tensor) -> int:
         """Return the position of a tensor; tied weights have the same one."""
@@ -112,7 +108,8 @@ class Packer:
             self._tensors.append(tensor.detach())
         return self._positions[key]
 
-    def _describe_unsupported(self, value: Any) -> str:
+    def describe_unsupported(self, value: Any) -> str:
+        """Return the type of a value that cannot be packed, and the remedy."""
         if isinstance(value, Tensor):
             return "a sparse or nested tensor; convert it to dense tensors"
         advice = _ALLOWED
@@ -131,42 +128,67 @@ def pack(value: Any, path: str, constants: Mapping[str, Tensor]) -> Packed:
     return packer.finish(packer.add(value, path))
 
 
-def unpack(
+def can_pack(value: Any) -> bool:
+    """Return whether a value has the types of a message."""
+    with suppress(MethodError):
+        return bool(pack(value, "", {}))
+    return False
+
+
+def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
+    """Return the packed value, with a new copy of every tensor on a device."""
+    return rebuild(json.loads(packed.structure), create_readers(packed, constants, device))
+
+
+def create_readers(
     packed: Packed,
     constants: Mapping[str, Tensor],
     device: torch.device,
     objects: Sequence[Any] = (),
-) -> Any:
-    """Return the packed value, with a new copy of every tensor on a device."""
-    leaves: dict[str, Callable[[Any], Any]] = {
+) -> dict[str, Callable[[Any], Any]]:
+    """Return the `leaves` with which `rebuild` copies tensors; format 5 refers to `objects`."""
+    return {
         "tensor": lambda position: copy_tensor(packed.tensors[position], device),
         "cpu": lambda position: copy_tensor(packed.tensors[position], torch.device("cpu")),
         "constant": lambda name: copy_tensor(constants[name], device),
         "object": objects.__getitem__,
     }
-    return rebuild(json.loads(packed.structure), leaves)
 
 
 def rebuild(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) -> Any:
     """Return the value of a structure; `leaves` converts each kind of reference."""
     if not isinstance(structure, list):
         return structure
-    kind, content = structure
+    kind, content, *details = structure
     if kind == "dict":
-        return {key: rebuild(part, leaves) for key, part in content}
-    if kind in ("list", "tuple"):
-        parts = [rebuild(part, leaves) for part in content]
-        return parts if kind == "list" else tuple(parts)
-    return leaves[kind](content)
+        items = [(key, rebuild(part, leaves)) for key, part in content]
+    elif kind in ("list", "tuple"):
+        items = [rebuild(part, leaves) for part in content]
+    else:
+        return leaves[kind](content)
+    container = create_container(details[0] if details else [kind], items)
+    for attributes in details[1:]:
+        named = json.loads(attributes).items()
+        vars(container).update(pair for pair in named if not hasattr(container, pair[0]))
+    return container
+
+
+def is_dense(value: Any) -> bool:
+    """Return whether a value is a tensor that is neither sparse nor nested."""
+    return isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested
 
 
 def copy_tensor(tensor: Tensor, device: torch.device | None = None) -> Tensor:
     """Return a contiguous copy: products round by memory layout, and Flower sends no strides."""
-    return tensor.to(device, copy=True, memory_format=torch.contiguous_format)
+    layout = torch.contiguous_format if is_dense(tensor) else torch.preserve_format
+    return tensor.to(device, copy=True, memory_format=layout)
 
 
 def are_equal(value: Any, tensor: Tensor | None) -> bool:
-    """Return whether a value is a dense tensor with the device, dtype and numbers of another."""
+    """Return whether a value is a tensor with the device, dtype and numbers of another."""
     if tensor is None or not isinstance(value, Tensor) or value.layout != tensor.layout:
         return False
+    if value.layout != torch.strided:
+        a, b = (one.to_sparse_coo().coalesce() for one in (value, tensor))
+        return are_equal(a.indices(), b.indices()) and are_equal(a.values(), b.values())
     return (value.device, value.dtype) == (tensor.device, tensor.dtype) and value.equal(tensor)

@@ -20,7 +20,7 @@ class Client:
     Attributes:
         id: The client's number, from 0 to K - 1.
         round: The number of the round, from 1; 0 in `setup_client`.
-        model: The model to train, in train mode. It has the initial weights at the start of every
+        model: The model to train, in train mode. It is as `setup_client` left it at the start of
             `train`, unless models last between rounds (`keeps_models`, or a model per client).
         loss: The run's loss function, (output, target) -> scalar.
         num_examples: The number of the client's training examples.

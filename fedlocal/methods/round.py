@@ -13,6 +13,7 @@ from fedlocal.methods.evaluation import average_client_models, score_global, sum
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import average_over_clients
 from fedlocal.methods.messages import count_bytes, has_finite_values, is_finite
+from fedlocal.methods.model_watch import UNFROZE, UPDATED, ServerWatch
 from fedlocal.methods.packing import unpack
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import MethodSimulation, MethodState, Update
@@ -31,6 +32,8 @@ class _Inbox:
     """Receives the updates of a round, and keeps everything except their replies, by client."""
 
     sim: MethodSimulation
+    watch: ServerWatch
+    facts: set[str] = field(default_factory=set)
     steps: dict[int, int] = field(default_factory=dict)
     nbytes: dict[int, int] = field(default_factory=dict)
     logs: dict[int, dict[str, float]] = field(default_factory=dict)
@@ -46,6 +49,8 @@ class _Inbox:
                 self.not_finite.append(client)
                 if sim.guard.mode == "skip":
                     continue
+            self.watch.check_message("train", reply)
+            self.facts.update(name for name in (UPDATED, UNFROZE) if logs.pop(name, None))
             self.logs[client], self.stored[client] = logs, stored
             yield client, unpack(reply, sim.constants, sim.device)
 
@@ -111,9 +116,10 @@ def _train(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, _Inbox, RoundRecord]:
     """Return the state after the server's step, the round's updates and its ledger record."""
-    index, number, inbox = state.round_index, state.round_index + 1, _Inbox(sim)
+    index, number, inbox = state.round_index, state.round_index + 1, _Inbox(sim, server.watch)
     selected = UniformSampling().cohort(len(sim.clients), sim.participation, sim.seed, index)
     server.load(state.server)
+    server.watch.begin_round()
     messages = server.broadcast(number, selected.tolist())
     members = sim.faults.answering(selected, sim.seed, index).tolist()
     ids, updates = sim.population.train(sim, state, {k: messages[k] for k in members})
@@ -125,6 +131,7 @@ def _train(
             log.warning("replies of clients %s are left out: not finite", inbox.not_finite)
     if ids:
         server.aggregate(number, ids, pairs)
+        server.watch.end_round(inbox.facts)
     record = RoundRecord(
         round_index=index,
         clients=selected,

@@ -4,6 +4,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -15,6 +16,7 @@ from fedlocal.objective.accuracy import Count, rule_of
 from fedlocal.objective.checks.dry_run import BROADCAST, check_pairing
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
+from fedlocal.objective.widening import call_widened, widen
 from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity, is_token_likelihood
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import (
@@ -47,6 +49,18 @@ class Scoring:
 
 
 SCORING = ContextVar[Scoring]("scoring")
+
+
+class WidenedLoss(partial[Tensor]):
+    """A loss, with its attributes, that computes in float32 on outputs of fewer bits."""
+
+    def __call__(self, *arguments: Any, **options: Any) -> Tensor:
+        """Return the loss."""
+        loss = partial(self.func, **{name: widen(one) for name, one in options.items()})
+        return call_widened(loss, *arguments) if arguments else loss()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.func, name)
 
 
 def run_model(model: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
@@ -126,5 +140,5 @@ def _score_outputs(scoring: Scoring, output: Tensor, targets: Tensor) -> tuple[S
     scores, count = score_predictions(scoring.loss, evaluated, scoring.metrics, scoring.place)
     if not targets.is_floating_point():
         return scores, count
-    columns = output.reshape(len(output), -1), targets.reshape(len(targets), -1)
+    columns = widen(output).reshape(len(output), -1), widen(targets).reshape(len(targets), -1)
     return {"r2": compute_r2(Evaluated(*columns, evaluated.rule))} | scores, count

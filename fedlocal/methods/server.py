@@ -3,18 +3,19 @@
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
 
-from fedlocal.methods.contexts import reset_modes
+from fedlocal.methods.contexts import OuterContext
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import Logs
 from fedlocal.methods.messages import Outbox
-from fedlocal.methods.module_values import ModuleValues
-from fedlocal.methods.packing import Packed, are_equal, pack
+from fedlocal.methods.model_watch import ServerWatch
+from fedlocal.methods.module_values import ModuleValues, enter_train_mode, list_eval_layers
+from fedlocal.methods.packing import Packed, are_equal, can_pack, pack
 from fedlocal.methods.participants import Server
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.state_store import StateStore
@@ -26,12 +27,14 @@ class ServerRunner:
     Attributes:
         model: `server.model`, with the values that were loaded last.
         is_global: Whether that model is the run's result. Otherwise the clients' models are.
+        watch: Observes the global model.
     """
 
     def __init__(self, sim: MethodSimulation) -> None:
         self._sim, self._sizes = sim, tuple(sim.clients.sizes.tolist())
         self._state, self._logs = dict[Any, Any](), Logs()
         self.model = given = None if sim.model is None else sim.create_model(0)
+        self._eval_layers: list[nn.Module] = []
         call, server = HookCall("setup_server"), self._create_view(0, [])
         with sim.hooks.locate(call):
             sim.hooks.run(call, server)
@@ -39,8 +42,12 @@ class ServerRunner:
             self.is_global = self.model is not None and (
                 self.model is not given or not sim.keeps_models
             )
-            self._store = StateStore("server", self._state, self.model, sim.constants, sim.device)
+            self._store = StateStore(sim, "server", self._state, self.model)
             self._access = None if self.model is None else ModuleValues(self.model)
+        self._eval_layers = list_eval_layers(self.model)
+        self.watch = ServerWatch(
+            sim, cast(nn.Module, self.model) if self.is_global else nn.Module()
+        )
 
     def load(self, stored: Packed) -> dict[Any, Any]:
         """Give the model and the state their stored values; return the state."""
@@ -63,7 +70,11 @@ class ServerRunner:
     def pack_model(self) -> Packed:
         """Return the values of the global model, for `ClientRunner.load_global`."""
         assert self._access is not None
-        return pack(self._access.read("server.model"), "server.model", self._sim.constants)
+        values = self._access.read("server.model")
+        for changes in values["attributes"].values():
+            for key in [key for key, value in changes.items() if not can_pack(value)]:
+                del changes[key]
+        return pack(values, "server.model", self._sim.constants)
 
     def compute_logs(self) -> dict[str, float]:
         """Return the metrics that the hooks have logged since `load`."""
@@ -76,6 +87,7 @@ class ServerRunner:
             with sim.hooks.locate(call := HookCall("broadcast", number, client)):
                 message = sim.hooks.run(call, server, client)
                 messages[client] = outbox.keep(pack(message, "the message", sim.constants))
+            self.watch.check_message("broadcast", messages[client])
         return messages
 
     def aggregate(self, number: int, ids: list[int], pairs: Iterator[tuple[int, Any]]) -> None:
@@ -92,7 +104,9 @@ class ServerRunner:
             replies.finish()
 
     def _create_view(self, number: int, selected: Sequence[int]) -> Server:
-        sim, model = self._sim, None if self.model is None else self.model.train()
+        sim, model = self._sim, self.model
+        if model is not None:
+            enter_train_mode(model, self._eval_layers)
         return Server(
             *(model, number, self._state, [*selected], self._sizes, sim.device, sim.public),
             *(sim.new_model, sim.clients.counts, self._logs),
@@ -109,7 +123,8 @@ class Replies:
         device: torch.device,
         check: Callable[[], None],
     ) -> None:
-        self._pairs, self._count, self._device, self._check = pairs, count, device, check
+        self._pairs, self._count, self._check = pairs, count, check
+        self._outer = OuterContext(device)
         self._has_begun = False
         self._error: BaseException | None = None
 
@@ -132,14 +147,15 @@ class Replies:
 
     def _take_next(self) -> tuple[int, Any] | None:
         try:
-            # A change that `aggregate` has made must not be blamed on `train`.
-            self._check()
-            # Nor may the modes that it has entered reach the client.
-            with reset_modes(self._device):
-                return next(self._pairs, None)
+            return self._outer.run(self._receive)
         except BaseException as error:
             self._error = error
             raise
+
+    def _receive(self) -> tuple[int, Any] | None:
+        # A change that `aggregate` has made must not be blamed on `train`.
+        self._check()
+        return next(self._pairs, None)
 
 
 def _check_model(model: Any, sim: MethodSimulation) -> nn.Module | None:

@@ -17,6 +17,8 @@ from fedlocal.methods.hooks import HookRunner
 from fedlocal.methods.messages import find_constants
 from fedlocal.methods.method import Method
 from fedlocal.methods.packing import Packed
+from fedlocal.methods.scoring import WidenedLoss
+from fedlocal.methods.setup_objects import SetupObjects, find_shared
 from fedlocal.methods.sources import ExampleSet, Source
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
@@ -166,6 +168,18 @@ class MethodSimulation:
     def hooks(self) -> HookRunner:
         """The runner of the method's hooks."""
         return HookRunner(self.method, self.seed, self.device, self.public)
+
+    @cached_property
+    def client_loss(self) -> Callable[..., Tensor]:
+        """The user's loss as it is, or a built-in loss that computes in at least float32."""
+        is_built_in = str(getattr(self.loss, "__module__", "")).startswith("fedlocal.")
+        return WidenedLoss(self.loss) if is_built_in else self.loss
+
+    @cached_property
+    def shared(self) -> SetupObjects:
+        """The objects that belong to no participant, such as the closures of the model's hooks."""
+        model = self.create_model(0) if self.model is None else self.model
+        return find_shared(self.method, self.public, self.client_loss, model)
 
     @cached_property
     def constants(self) -> dict[str, Tensor]:

@@ -4,43 +4,67 @@ Every round starts from the stored copy. An uninterrupted run therefore takes th
 resumed one, and no state shares memory with a model that another client trains.
 """
 
-from collections.abc import Iterator, Mapping
+import json
+from contextlib import suppress
+from functools import partial
 from typing import Any
+from uuid import uuid4
 
 import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.module_values import ModuleValues
-from fedlocal.methods.packing import Packed, Packer, copy_tensor, unpack
+from fedlocal.methods.module_structure import list_entries
+from fedlocal.methods.module_values import ModuleValues, list_tensors
+from fedlocal.methods.packing import (
+    Packed,
+    Packer,
+    can_pack,
+    copy_tensor,
+    create_readers,
+    is_dense,
+    rebuild,
+)
+from fedlocal.methods.setup_objects import (
+    PLAIN,
+    SetupObjects,
+    list_named_hooks,
+)
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.state_entries import list_values, needs_setup, select_objects
+from fedlocal.methods.state_reader import MissingObject, StateReader, load_format_5
+from fedlocal.methods.state_writer import StateWriter
+from fedlocal.methods.working_model import WorkingModel
 
 
 class StateStore:
     """The objects that a setup hook has created, into which stored values are loaded."""
 
-    def __init__(
-        self,
-        role: str,
-        state: dict[Any, Any],
-        model: nn.Module | None,
-        constants: Mapping[str, Tensor],
-        device: torch.device,
-    ) -> None:
+    def __init__(self, sim: MethodSimulation, role: str, state: dict[Any, Any], model: Any) -> None:
         """Record the objects.
 
         Args:
+            sim: The run.
             role: "client" or "server".
             state: The state after the setup hook.
-            model: The model, if it lasts between rounds.
-            constants: See `Packer`.
-            device: The run's device.
+            model: A module that lasts between rounds, a `WorkingModel`, or None.
         """
-        self._role, self._constants, self._device = role, constants, device
-        found = [] if model is None else [(f"{role}.model", model)]
-        found += _find_objects(state, f"{role}.state")
-        self._paths, self._objects = [path for path, _ in found], [one for _, one in found]
-        modules = (one for one in self._objects if isinstance(one, nn.Module))
-        self._modules = {id(module): ModuleValues(module) for module in modules}
+        self._sim, self._role = sim, role
+        entries = [*list_values(state, f"{role}.state", set())]
+        self._objects = {f"{role}.model": model} if isinstance(model, nn.Module) else {}
+        self._objects |= select_objects(entries)
+        self._kept = {
+            path: one for path, one in self._objects.items() if isinstance(one, nn.Module)
+        }
+        self._access = {path: ModuleValues(one) for path, one in self._kept.items()}
+        self._modules, self._added = dict(self._kept), {}
+        if isinstance(model, WorkingModel):
+            self._modules["client.model"], self._added = model.module, model.added
+        self._known, self._roots = self._find_known(entries)
+        # Objects that cannot be stored stay alive. `_is_lost` says whether a resume needs them.
+        self._unstored, self._is_lost = dict[str, Any](), dict[str, bool]()
+        self._latest: Packed | None = None
+        self._id = uuid4().hex
 
     def save(self, state: dict[Any, Any]) -> Packed:
         """Return a copy of a state, of the values of its objects, and of the model.
@@ -48,65 +72,170 @@ class StateStore:
         Raises:
             MethodError: An entry cannot be stored; the message names its key.
         """
-        advice = f"create it in setup_{self._role} and change it in place, or keep its state_dict()"
-        packer = Packer(self._constants, self._objects, self._device, advice)
-        parts = [packer.add(state, f"{self._role}.state", is_exact=True)]
-        for path, one in zip(self._paths, self._objects, strict=True):
-            parts.append(packer.add(self._read(one, path), f"{path}.state_dict()"))
-        packed = packer.finish(["list", parts])
-        return packed._replace(tensors=tuple(map(copy_tensor, packed.tensors)))
+        graph, tensors, self._unstored = self._describe(state)
+        stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
+        if self._unstored.keys() - self._is_lost.keys():
+            self._find_lost(state, stored)
+        if lost := [path for path in self._unstored if self._is_lost[path]]:
+            self._sim.hooks.warn_once(f"{self._role} lost", _describe_lost(lost))
+            stored = stored._replace(structure=json.dumps(graph | {"lost": lost, "id": self._id}))
+        self._latest = stored if self._objects or self._unstored else None
+        return stored
 
+    def check(self, stored: Packed) -> None:
+        """Raise MethodError if a state is incomplete without the objects of another process."""
+        if self._id not in stored.structure:
+            check_complete(stored)
+
+    @torch.no_grad()
     def load(self, stored: Packed) -> dict[Any, Any]:
-        """Load what `save` returned into the objects and the model; return a new state."""
+        """Load what `save` returned into the objects and the model; return the state."""
         try:
-            state, *contents = unpack(stored, self._constants, self._device, self._objects)
-            parts = [*zip(self._paths, self._objects, contents, strict=True)]
-        except (IndexError, ValueError):
+            return self._load(stored)
+        except MissingObject:
             raise MethodError(
                 f"setup_{self._role} creates other modules or optimizers than the stored run has;"
                 " restore the method, or run in another folder"
             ) from None
-        for path, one, content in parts:
-            self._write(one, content, path)
-        return state
 
-    def _read(self, one: Any, path: str) -> Any:
-        if isinstance(one, nn.Module):
-            return self._modules[id(one)].read(path)
-        return one.detach() if isinstance(one, Tensor) else one.state_dict()
+    def _load(self, stored: Packed) -> dict[Any, Any]:
+        graph, unpack = json.loads(stored.structure), self._create_unpacker(stored)
+        is_format_5 = isinstance(graph, list)
+        contents = graph[1][1:] if is_format_5 else graph["objects"]
+        if len(contents) != len(self._objects):
+            raise MissingObject
+        for (path, one), content in zip(self._objects.items(), contents, strict=True):
+            if isinstance(one, nn.Module):
+                self._access[path].write(unpack(content), path)
+            elif isinstance(one, Tensor):
+                if content is not None:
+                    one.grad, one.data = None, unpack(content)
+            elif is_format_5:
+                load_format_5(one, unpack(content))
+        if is_format_5:
+            return unpack(graph[1][0])
+        if stored is not self._latest:
+            self._latest = None
+            self._load_state_dicts(stored)
+        is_alive = stored is self._latest or graph.get("id") == self._id
+        reader = StateReader(
+            graph["nodes"], self._known, unpack, self._unstored if is_alive else {}
+        )
+        for reference in graph["roots"]:
+            with suppress(MissingObject):
+                reader.read(reference)
+        for name, (table, key) in self._added.items():
+            with suppress(MissingObject, KeyError):
+                table[key] = reader.read(graph["added"][name])
+        for access, references in zip(self._access.values(), graph["extras"], strict=True):
+            access.write_extras(*map(reader.read, references))
+        return reader.read(graph["state"])
 
-    def _write(self, one: Any, content: Any, path: str) -> None:
-        if isinstance(one, nn.Module):
-            self._modules[id(one)].write(content, path)
-        elif isinstance(one, Tensor):
-            one.grad, one.data = None, content
-        else:
-            one.load_state_dict(content)
+    def _describe(self, state: dict[Any, Any]) -> tuple[Any, tuple[Tensor, ...], dict[str, Any]]:
+        """Return the graph of the live objects, its tensors, and what it leaves out."""
+        role, sim = self._role, self._sim
+        advice = f"create it in setup_{role} and change it in place, or keep its state_dict()"
+        packer = Packer(sim.constants, [*self._objects.values()], sim.device, advice)
+        writer = StateWriter(self._known, packer)
+        graph: dict[str, Any] = {"nodes": writer.nodes, "objects": [], "extras": []}
+        graph["state"] = writer.add(state, f"{role}.state", is_entry=True)
+        graph["roots"] = [writer.add(one, path) for path, one in self._roots]
+        graph["added"] = {
+            name: writer.add(table.get(key), f"client.model.{name}")
+            for name, (table, key) in self._added.items()
+        }
+        for path, one in self._objects.items():
+            if isinstance(one, nn.Module):
+                values = self._access[path].read(path)
+                extras = values["attributes"], _read_gradients(one, path)
+                graph["extras"].append([writer.add(part, path) for part in extras])
+                content = packer.add(values | {"attributes": {}}, path)
+            elif isinstance(one, Tensor):
+                content = packer.add_tensor(one) if id(one) in self._known.fixed else None
+            else:
+                content = writer.add(one.state_dict(), f"{path}.state_dict()")
+            graph["objects"].append(content)
+        fixed = (one for one in self._known.by_path.values() if id(one) in self._known.fixed)
+        self._warn_of_differences(writer.link_views([*filter(is_dense, fixed)]))
+        return graph, packer.finish(None).tensors, writer.unstored
+
+    def _warn_of_differences(self, copied: list[tuple[str, Tensor]]) -> None:
+        warn = self._sim.hooks.warn_once
+        for path, access in self._access.items():
+            if change := access.find_unstored_change():
+                warn(
+                    f"{path} undone",
+                    f"a change to {change} in {path} is undone after each round; make the change in"
+                    f" setup_{self._role}, or repeat it in every round",
+                )
+            own = {id(one) for _, one in list_tensors(self._kept[path])} if copied else ()
+            if entry := next((entry for entry, base in copied if id(base) in own), None):
+                warn(
+                    f"{path} copied",
+                    f"{entry} shares memory with {path}, but is a separate copy in the next round;"
+                    " store a clone() or deepcopy, or use the module itself",
+                )
+
+    def _load_state_dicts(self, stored: Packed) -> None:
+        """Restore what an object keeps outside its attributes."""
+        graph = json.loads(stored.structure)
+        reader = StateReader(graph["nodes"], self._known, self._create_unpacker(stored), {}, True)
+        for one, content in zip(self._objects.values(), graph["objects"], strict=True):
+            if not isinstance(one, nn.Module | Tensor):
+                with suppress(MissingObject):
+                    one.load_state_dict(reader.read(content))
+
+    def _find_lost(self, state: dict[Any, Any], stored: Packed) -> None:
+        """Record which unstored objects are not rebuilt by the `load_state_dict` of their owner."""
+        self._load_state_dicts(stored)
+        after = {*map(id, self._describe(state)[2].values())}
+        for path, one in self._unstored.items():
+            # Some optimizers keep the closure or the loss function of their last step.
+            is_closure = callable(one) and not (isinstance(one, nn.Module) and one.state_dict())
+            is_closure = is_closure and ".hooks[" not in path and path not in self._known.by_path
+            self._is_lost[path] = not (is_closure or can_pack(one)) and (
+                id(one) in after or ".state_dict()" in path
+            )
+
+    def _create_unpacker(self, stored: Packed) -> Any:
+        sim, objects = self._sim, [*self._objects.values()]
+        return partial(rebuild, leaves=create_readers(stored, sim.constants, sim.device, objects))
+
+    def _find_known(self, entries: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
+        """Return all objects that setup has built, and those from which the others are reached."""
+        roots = [*self._objects.items(), *(pair for pair in entries if needs_setup(pair[1]))]
+        shared = self._sim.shared.paths.keys() - {id(one) for _, one in roots}
+        added = [(f"client.model.{name}", table[key]) for name, (table, key) in self._added.items()]
+        parts = []
+        for path, module in self._modules.items():
+            for name, one in (*module.named_modules(), *list_tensors(module)):
+                parts.append((f"{path}.{name}".rstrip("."), one))
+                roots += list_named_hooks(one, parts[-1][0])
+        for path, module in self._kept.items():
+            values = ((f"{path}.{name}", table[key]) for name, table, key in list_entries(module))
+            roots += (pair for pair in values if not isinstance(pair[1], (*PLAIN, Tensor)))
+        fixed = {id(one) for _, one in parts} - {id(one) for _, one in added if is_dense(one)}
+        if not (roots or added):
+            # Plain values never refer to the model, and a run may have very many clients.
+            parts = []
+        return SetupObjects([*parts, *roots, *added], fixed | shared), roots
 
 
-def _find_objects(state: dict[Any, Any], path: str) -> list[tuple[str, Any]]:
-    """Return the modules, optimizers, schedulers and trained tensors of a state, each once."""
-    leaves = {id(leaf): (place, leaf) for place, leaf in _list_leaves(state, path, set())}
-    optimized = {
-        id(tensor)
-        for _, leaf in leaves.values()
-        if isinstance(leaf, torch.optim.Optimizer)
-        for group in leaf.param_groups
-        for tensor in group["params"]
-    }
-
-    def is_object(leaf: Any) -> bool:
-        if isinstance(leaf, Tensor):
-            return id(leaf) in optimized or (leaf.requires_grad and leaf.is_leaf)
-        return hasattr(leaf, "state_dict") and hasattr(leaf, "load_state_dict")
-
-    return [(place, leaf) for place, leaf in leaves.values() if is_object(leaf)]
+def check_complete(stored: Packed) -> None:
+    """Raise MethodError if a stored state lacks something that a resumed run needs."""
+    graph = json.loads(stored.structure) if '"lost"' in stored.structure else {}
+    if "lost" in graph:
+        raise MethodError(_describe_lost(graph["lost"]))
 
 
-def _list_leaves(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    if not isinstance(value, dict | list | tuple):
-        yield path, value
-    elif id(value) not in seen:
-        seen.add(id(value))
-        for key, part in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _list_leaves(part, f"{path}[{key!r}]", seen)
+def _describe_lost(paths: list[str]) -> str:
+    return (
+        f"{', '.join(paths[:3])} cannot be stored, so the run cannot resume or move to another"
+        " process; create it in the setup hook, or rebuild it in its owner's load_state_dict"
+    )
+
+
+def _read_gradients(module: nn.Module, path: str) -> dict[str, Any]:
+    """Return a module's gradients; those of the clients' models would double their memory."""
+    named = () if path == "client.model" else module.named_parameters()
+    return {name: one.grad for name, one in named if is_dense(one.grad)}

@@ -4,20 +4,23 @@ from functools import cache, cached_property
 
 import torch
 
+from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.round import evaluate_state, run_round
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
+from fedlocal.methods.state_store import check_complete
 from fedlocal.rounds.extensions.tokens import TOKENS
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.method_corrections import describe_corrections
 from fedlocal.runs.checkpoints.method_identity import identify_method_run
 from fedlocal.runs.results.method_result import build_method_result
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import RunSettings, Step, Trainer
+from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.memory import keep_freed
 
@@ -37,17 +40,29 @@ class MethodTrainer(Trainer):
     @cached_property
     def server(self) -> ServerRunner:
         """The server, after `setup_server`."""
-        return ServerRunner(self.sim)
+        with reset_modes(self.sim.device):
+            return ServerRunner(self.sim)
 
     def create_state(self) -> MethodState:
         stored = self.server.save(HookCall("setup_server"))
         return MethodState(0, stored, self.sim.population.create_state(self.sim))
 
+    def begin(self, stored: Progress | None = None, version: str | None = None) -> ActiveRun:
+        # The caller refuses the checkpoint of another kind of run.
+        if stored is None or not isinstance(state := stored.state, MethodState):
+            return super().begin(stored, version)
+        clients = state.clients if type(state.clients) is tuple else ()
+        for one in (state.server, *clients) if state.round_index < self.sim.rounds else ():
+            if one is not None:
+                check_complete(one)
+        return ActiveRun(self, stored, describe_corrections(self.sim, version, state.round_index))
+
     def step(self, progress: Progress, release: bool) -> Step:
         keep_freed()
         if self.sim.population.is_local:
             _load_optimizers()
-        state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
+        with reset_modes(self.sim.device):
+            state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         before = progress.history[-1] if progress.history else {}
         if (tokens := self.sim.data.count_tokens(record)) is not None:
             row.setdefault(TOKENS, int(before.get(TOKENS) or 0) + tokens)

@@ -149,6 +149,7 @@ def list_sent_texts(lab):
     ],
     ids=["states", "some_clients", "own_architectures", "public", "left_out"],
 )
+@pytest.mark.filterwarnings("ignore:Beside.*initial running statistics")
 def test_nodes_give_the_bits_of_the_local_run(nodes, run_locally, overrides):
     nodes.run(overrides)
     assert_same_run(nodes, local := run_locally(overrides))

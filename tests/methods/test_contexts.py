@@ -1,11 +1,14 @@
 """The contexts of fedlocal, of `aggregate` and of the caller do not change what a hook computes."""
 
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 
 import pytest
 import torch
 from torch.nn import functional as F
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.utils import parametrize
+from torch.utils.flop_counter import FlopCounterMode
 
 from fedlocal import Method
 from tests.methods.problem import TEST, assert_close, create_mlp, run
@@ -42,3 +45,81 @@ def test_autocast_in_train_uses_the_weights_of_each_step(mode):
 
     result = run(Mixed(), create_mlp().float(), rounds=1)
     assert_close(result.model.state_dict(), take_mixed_steps(create_mlp().float()), atol=0)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_modes_of_the_caller_reach_no_hook(mode):
+    class OnServer(Method):
+        def aggregate(self, server, replies):
+            super().aggregate(server, replies)
+            take_mixed_steps(server.model)
+
+    model = create_mlp().float()
+    with MODES[mode]():
+        inside = run(OnServer(period=2), model)
+    assert (
+        inside.history[-1]["test_loss"] == run(OnServer(period=2), model).history[-1]["test_loss"]
+    )
+
+
+@contextmanager
+def use_float64():
+    torch.set_default_dtype(torch.float64)
+    try:
+        yield
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+def differentiate_square():
+    x = torch.ones((), requires_grad=True)
+    return torch.autograd.grad(x * x, x)[0].item()
+
+
+def has_cached_weight():
+    layer = parametrize.register_parametrization(torch.nn.Linear(1, 1), "weight", torch.nn.Tanh())
+    return layer.weight is layer.weight
+
+
+@pytest.mark.parametrize(
+    ("context", "observe"),
+    [
+        (use_float64, torch.get_default_dtype),
+        (partial(torch.device, "meta"), lambda: torch.zeros(1).device),
+        (partial(torch.autocast, "cpu", torch.float16), partial(torch.get_autocast_dtype, "cpu")),
+        (partial(sdpa_kernel, SDPBackend.MATH), torch.backends.cuda.flash_sdp_enabled),
+        (partial(torch.autograd.set_detect_anomaly, True), torch.is_anomaly_enabled),
+        (
+            partial(torch.autograd.graph.saved_tensors_hooks, torch.zeros_like, torch.clone),
+            differentiate_square,
+        ),
+        (parametrize.cached, has_cached_weight),
+    ],
+)
+def test_a_context_of_aggregate_holds_only_there(context, observe):
+    outside = observe()
+
+    class Observing(Method):
+        def train(self, client, message):
+            return observe() == outside
+
+        def aggregate(self, server, replies):
+            with context():
+                server.state["seen"] = [(reply, observe() == outside) for _, reply in replies]
+
+    assert run(Observing(), rounds=1).server_state["seen"] == [(True, False)] * 4
+
+
+def test_a_dispatch_mode_sees_the_clients_only_if_the_caller_entered_it():
+    class Counting(Method):
+        def aggregate(self, server, replies):
+            with FlopCounterMode(display=False) as counter:
+                super().aggregate(server, replies)
+            server.log(flops=counter.get_total_flops())
+
+        def evaluate(self, model, batches):
+            return {}
+
+    with FlopCounterMode(display=False) as outer:
+        assert run(Counting(period=1), rounds=1).history[0]["flops"] == 0
+    assert outer.get_total_flops() > 0

@@ -9,6 +9,7 @@ from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.sources import ExampleSet, OrderedBatches, TensorSource
 from fedlocal.objective.accuracy import rule_of
 from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.widening import widen
 from fedlocal.runs.results.predictions import build_predictions, name_clients
 from fedlocal.runs.results.predictions_file import Predictions
 from fedlocal.runs.results.result import Result
@@ -38,7 +39,7 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
         return None
     pairs = [pair for each in zip(models, sets, strict=True) for pair in _run_on_set(sim, *each)]
     output, targets = map(torch.cat, zip(*pairs, strict=True))
-    evaluated = Evaluated(output, targets, rule_of(output, targets, sim.loss))
+    evaluated = Evaluated(widen(output), targets, rule_of(output, targets, sim.loss))
     return build_predictions({"": evaluated}, targets, places, [len(one.rows) for one in sets])
 
 

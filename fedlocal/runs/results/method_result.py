@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
 from fedlocal.methods.server import ServerRunner
+from fedlocal.methods.setup_objects import SetupObjects
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.rounds.directions import DECLARED, beyond_names
 from fedlocal.rounds.ledger import Ledger
@@ -61,7 +62,7 @@ class _FinalClients:
         if self.load is None:
             return vars(self)
         copies = [
-            deepcopy((m if self.kind else None, s)) for m, s in map(self.load, range(self.count))
+            _copy((m if self.kind else None, s)) for m, s in map(self.load, range(self.count))
         ]
         return vars(self) | {"load": copies.__getitem__}
 
@@ -87,14 +88,14 @@ class MethodResult(Result):
 
     @property
     def client_states(self) -> list[dict[Any, Any]]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return [deepcopy(self.clients.read(client)[1]) for client in range(self.clients.count)]
+        return [_copy(self.clients.read(client)[1]) for client in range(self.clients.count)]
 
     def client_model(self, client: int) -> nn.Module:
         count = self.clients.count
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
         model = self.clients.read(int(client))[0] if self.clients.kind else self.model
-        return deepcopy(model).eval()
+        return _copy(model).eval()
 
     def personal_tensors(self) -> dict[str, Tensor]:
         count = self.clients.count if self.clients.kind else 0
@@ -134,7 +135,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     """Return the result of a run that ends with this progress."""
     state: MethodState = progress.state  # type: ignore[assignment]
     server_state = server.load(state.server)
-    model, server_state = deepcopy((server.model if server.is_used() else None, server_state))
+    model, server_state = _copy((server.model if server.is_used() else None, server_state))
     params = sim.like if model is None else _flatten(model.eval(), sim.like)
     seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
     unused: Any = None
@@ -170,6 +171,17 @@ def _collect_clients(
         return clients
     load = sim.population.get_runner(sim).load
     return replace(clients, load=partial(_load_client, load, progress.state.clients))
+
+
+def _copy(value: Any) -> Any:
+    """Return a deep copy, also of pruned layers and of optimizers that skip their constructor."""
+    parts, memo = SetupObjects([("", value)]).by_path.values(), dict[int, Any]()
+    memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
+    bare = [o for o in parts if isinstance(o, torch.optim.Optimizer) and not hasattr(o, "defaults")]
+    memo |= {id(one): object.__new__(type(one)) for one in bare}
+    for one in bare:
+        vars(memo[id(one)]).update(deepcopy(vars(one), memo))
+    return deepcopy(value, memo)
 
 
 def _load_client(load: Callable[..., Any], stored: Sequence[Any], client: int) -> Any:

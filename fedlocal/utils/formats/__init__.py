@@ -14,7 +14,7 @@ from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import FileRefused
 
 # A change of anything stored gets the next number, and a step from this one.
-FORMAT = 5
+FORMAT = 6
 # Key of the loader version, for files that releases of fedlocal read differently; docs/formats.md
 # lists the differences.
 READING = "dataset.reading"

@@ -1,0 +1,69 @@
+"""Describe the class of a container in JSON, and create such a container without pickle."""
+
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+
+MUTABLE = dict | list | deque | set
+_CLASSES = {
+    kind.__name__: kind
+    for kind in (dict, OrderedDict, Counter, defaultdict, list, deque, set, tuple, torch.Size)
+}
+# The results of functions such as `torch.topk`.
+_CLASSES |= {kind.__name__: kind for kind in torch.return_types.all_return_types}
+_FACTORIES = {kind.__name__: kind for kind in (int, float, *_CLASSES.values())}
+# A class that a function defines cannot be found in its module.
+_NAMED_TUPLES = WeakValueDictionary[str, type]()
+
+
+def describe_container(value: Any) -> list[Any] | None:
+    """Return the name of a container's class and its options; None for an unsupported class."""
+    kind = type(value)
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        _NAMED_TUPLES[name := f"{kind.__module__}:{kind.__name__}"] = kind
+        return ["namedtuple", name, value._fields]
+    if _CLASSES.get(kind.__name__) is not kind:
+        return None
+    if kind is defaultdict and (factory := value.default_factory) is not None:
+        return ["defaultdict", factory.__name__] if factory in _FACTORIES.values() else None
+    return ["deque", value.maxlen] if kind is deque else [kind.__name__]
+
+
+def create_container(description: list[Any], items: list[Any]) -> Any:
+    """Return a container of a described class; the items of a dict are pairs."""
+    match description:
+        case ["namedtuple", name, fields]:
+            return tuple.__new__(_find_named_tuple(name, tuple(fields)), items)
+        case ["defaultdict", *factory]:
+            return defaultdict(_FACTORIES[factory[0]] if factory else None, items)
+        case ["deque", length]:
+            return deque(items, length)
+    kind = _CLASSES[description[0]]
+    return kind(dict(items) if issubclass(kind, dict) else items)
+
+
+def list_items(container: Any) -> list[Any]:
+    """Return the items of a container; those of a dict are pairs."""
+    return [*(container.items() if isinstance(container, dict) else container)]
+
+
+def fill_container(container: Any, items: list[Any]) -> None:
+    """Replace the items of a mutable container."""
+    container.clear()
+    if isinstance(container, dict):
+        for key, value in items:
+            container[key] = value
+    else:
+        (container.update if isinstance(container, set) else container.extend)(items)
+
+
+def _find_named_tuple(name: str, fields: tuple[str, ...]) -> Any:
+    """Return a class that the program has defined, or else a new one with these fields."""
+    module, _, short = name.partition(":")
+    kind = _NAMED_TUPLES.get(name) or getattr(sys.modules.get(module), "__dict__", {}).get(short)
+    if getattr(kind, "_fields", None) == fields:
+        return kind
+    return namedtuple(short, fields, rename=True, module=module)

@@ -1,0 +1,133 @@
+"""Warn about a method that mishandles running statistics, frozen layers or a stateful loss."""
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.module_structure import outline_module
+from fedlocal.methods.packing import Packed, are_equal
+from fedlocal.methods.simulation import MethodSimulation
+
+# Entries of `Update.logs` with which a client reports what it did to its model; never columns.
+UPDATED, UNFROZE = "_updated_statistics", "_unfroze_parameters"
+
+
+class ClientWatch:
+    """Observes a client's model during one call of `train`."""
+
+    def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
+        self._model, self._statistics = model, _read_statistics(model)
+        named = model.named_parameters()
+        self._frozen = [
+            one for name, one in named if name in sim.constants or not one.requires_grad
+        ]
+
+    def report(self) -> dict[str, float]:
+        """Return the entries for `Update.logs`."""
+        facts = {
+            UPDATED: not are_equal(_read_statistics(self._model), self._statistics),
+            UNFROZE: any(one.requires_grad or one.grad is not None for one in self._frozen),
+        }
+        return {name: 1.0 for name, holds in facts.items() if holds}
+
+
+class ServerWatch:
+    """Compares the global model with its values after setup, and checks the first messages."""
+
+    def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
+        self._sim, self._model = sim, model
+        self._statistics = _read_statistics(model)
+        self._sums = _sum_parameters(model) if len(self._statistics) else []
+        self._frozen = {
+            name: sim.constants[name] if are_equal(one, sim.constants.get(name)) else one.clone()
+            for name, one in model.named_parameters()
+            if not one.requires_grad and (sim.model is None or name in sim.constants)
+        }
+        self._of_loss = {name: one.clone() for name, one in _list_buffers(sim.loss)}
+        self._is_first, self._sent = True, dict[str, str]()
+        if sim.model is not None and sim.client_test is not None and not sim.keeps_models:
+            own, initial = outline_module(model), outline_module(sim.model)
+            if change := next((k for k in own if "layer" in k and own[k] != initial.get(k)), ""):
+                sim.hooks.warn_once(
+                    "client tests",
+                    f"setup_server changes {change}, but the columns client_* score the global"
+                    " weights in the initial model; change the model that the run is given",
+                )
+
+    def begin_round(self) -> None:
+        """Ignore the frozen parameters that changed before the run resumed."""
+        for name in self._list_changed() if self._is_first else ():
+            del self._frozen[name]
+        self._is_first = False
+
+    def check_message(self, hook: str, message: Packed) -> None:
+        """Look for frozen parameters in the first message of a hook."""
+        if hook not in self._sent:
+            self._sent[hook] = self._find_frozen(message)
+
+    def end_round(self, facts: set[str]) -> None:
+        """Warn about the round; `facts` holds the entries that any client has reported."""
+        warn = self._sim.hooks.warn_once
+        is_stale = UPDATED in facts and are_equal(_read_statistics(self._model), self._statistics)
+        if is_stale and self._sums and _sum_parameters(self._model) != self._sums:
+            warn(
+                "statistics",
+                "server.model is evaluated with its initial running statistics (BatchNorm),"
+                " although its parameters move and the clients update their statistics; send and"
+                " aggregate the buffers too",
+            )
+        for name, buffer in _list_buffers(self._sim.loss):
+            if not are_equal(buffer, self._of_loss.get(name, buffer)):
+                warn(
+                    "loss",
+                    f"the buffer {name} of the loss changes, but all clients and evaluations share"
+                    " the loss and it is not stored; create such a loss in client.state",
+                )
+        if UNFROZE in facts:
+            self._frozen.clear()
+        for name in self._list_changed():
+            del self._frozen[name]
+            warn(
+                "frozen changed",
+                f"the frozen parameter {name} of server.model has changed, so it counts as sent;"
+                " if it should stay fixed, leave it out of aggregate: even a mean of equal values"
+                " rounds",
+            )
+        for hook, name in self._sent.items():
+            if name in self._frozen:
+                warn(
+                    "frozen sent",
+                    f"{hook} sends a tensor for the frozen parameter {name}, and its bytes count;"
+                    " leave it out, or send it unchanged under its name in the state_dict",
+                )
+
+    def _list_changed(self) -> list[str]:
+        named = self._model.named_parameters() if self._frozen else ()
+        frozen = ((n, one) for n, one in named if n in self._frozen and not one.requires_grad)
+        return [name for name, one in frozen if not are_equal(one, self._frozen[name])]
+
+    def _find_frozen(self, message: Packed) -> str:
+        """Return a frozen matrix of which a message has a copy or a difference of zeros, or ""."""
+        trained = [one for one in self._model.parameters() if one.requires_grad]
+        for name, frozen in self._frozen.items():
+            if name not in self._sim.constants or frozen.dim() < 2:
+                continue
+            alike = [one for one in trained if one.shape == frozen.shape]
+            for sent in (one for one in message.tensors if one.shape == frozen.shape):
+                is_copy = are_equal(frozen.to(sent), sent) and not any(map(frozen.equal, alike))
+                if is_copy or not (alike or sent.bool().any()):
+                    return name
+        return ""
+
+
+def _list_buffers(loss: object) -> list[tuple[str, Tensor]]:
+    return [*loss.named_buffers()] if isinstance(loss, nn.Module) else []
+
+
+def _read_statistics(model: nn.Module) -> Tensor:
+    means = (getattr(layer, "running_mean", None) for layer in model.modules())
+    found = [one.detach().flatten() for one in means if isinstance(one, Tensor)]
+    return torch.cat(found) if found else torch.empty(0)
+
+
+def _sum_parameters(model: nn.Module) -> list[float]:
+    return [one.detach().abs().sum(dtype=torch.float32).item() for one in model.parameters()]

@@ -1,0 +1,101 @@
+"""Record and restore everything about a module except the numbers in its tensors."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from torch import Tensor, nn
+
+from fedlocal.methods.containers import MUTABLE, fill_container, list_items
+from fedlocal.utils.torch_private import get_gradient_hooks, tensor_dicts
+
+# The private attributes of every module: its parameters, buffers, layers and hooks.
+OF_TORCH = {key for key in vars(nn.Module()) if key.startswith("_")}
+
+
+class Structure:
+    """The class, attributes and hooks of a layer or parameter, with the items of its containers."""
+
+    def __init__(self, owner: nn.Module | Tensor) -> None:
+        self.owner, self.attributes = owner, dict(vars(owner))
+        # A parametrization gives its layer another class.
+        self._class = type(owner)
+        self._containers = [one for one in self.attributes.values() if isinstance(one, MUTABLE)]
+        self._items = {id(one): list_items(one) for one in self._list_containers() if one}
+
+    def restore(self) -> None:
+        """Undo all changes."""
+        if type(self.owner) is not self._class:
+            self.owner.__class__ = self._class  # type: ignore[assignment]
+        vars(self.owner).clear()
+        vars(self.owner).update(self.attributes)
+        for container in filter(self._has_other_items, self._list_containers()):
+            fill_container(container, self._items.get(id(container), []))
+
+    def has_changed(self) -> bool:
+        """Return whether `restore` has anything to undo."""
+        return (
+            type(self.owner) is not self._class
+            or vars(self.owner).keys() != self.attributes.keys()
+            or bool(self.find_changes())
+            or any(map(self._has_other_items, self._list_containers()))
+        )
+
+    def find_changes(self) -> dict[str, Any]:
+        """Return the attributes that were assigned or have other items, except those of torch."""
+        return {
+            key: value
+            for key, value in vars(self.owner).items()
+            if key not in OF_TORCH
+            and (
+                value is not self.attributes.get(key, self)
+                or (isinstance(value, MUTABLE) and self._has_other_items(value))
+            )
+        }
+
+    def _list_containers(self) -> list[Any]:
+        if isinstance(self.owner, Tensor):
+            hooks = (one for one in get_gradient_hooks(self.owner) if one is not None)
+            return [*self._containers, *hooks]
+        return self._containers
+
+    def _has_other_items(self, container: Any) -> bool:
+        before = self._items.get(id(container), ())
+        if not before or len(before) != len(container):
+            return len(before) != len(container)
+        pairs = zip(before, list_items(container), strict=True)
+        if isinstance(container, dict):
+            return any(a[0] is not b[0] or a[1] is not b[1] for a, b in pairs)
+        return any(a is not b for a, b in pairs)
+
+
+def is_hook_table(key: str, value: Any) -> bool:
+    """Return whether an attribute is one of torch's dicts of hooks, whose keys vary by process."""
+    return isinstance(value, dict) and key.startswith("_") and "_hooks" in key
+
+
+def list_hooks(owner: Any) -> list[Any]:
+    """Return the hooks of a layer, an optimizer or a tensor."""
+    tables = [value for key, value in vars(owner).items() if is_hook_table(key, value)]
+    tables += get_gradient_hooks(owner) if isinstance(owner, Tensor) else ()
+    return [hook for table in tables if table for hook in table.values()]
+
+
+def outline_module(module: nn.Module) -> dict[str, Any]:
+    """Return the properties of a module that are not stored, by their descriptions."""
+    outline: dict[str, Any] = {}
+    for name, one in (*module.named_modules(), *module.named_parameters()):
+        if isinstance(one, Tensor):
+            outline[f"the dtype of {name}"] = one.dtype
+        else:
+            name = f"layer {name}" if name else "the outermost layer"
+            outline[f"the class of {name}"] = type(one).__name__
+        outline[f"the hooks of {name}"] = len(list_hooks(one))
+    return outline
+
+
+def list_entries(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
+    """Yield the name of each parameter, buffer and own attribute, with its dict and its key."""
+    for name, one in (*module.named_modules(), *module.named_parameters()):
+        for table in (vars(one), *(tensor_dicts(one) if isinstance(one, nn.Module) else ())):
+            keys = (key for key in table if key not in OF_TORCH and key != "training")
+            yield from ((f"{name}.{key}".lstrip("."), table, key) for key in keys)

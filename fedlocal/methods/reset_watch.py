@@ -1,0 +1,153 @@
+"""Warn if a client relies on something in its model that is reset between rounds."""
+
+import dis
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager, nullcontext
+from inspect import isfunction, unwrap
+from typing import Any
+from weakref import ref
+
+import torch
+from torch import nn
+
+from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.module_structure import list_entries
+from fedlocal.methods.packing import is_dense
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.objective.widening import widen
+from fedlocal.utils.torch_private import count_writes
+
+
+class ResetWatch:
+    """Observes the calls of `train` in one process."""
+
+    def __init__(self, sim: MethodSimulation) -> None:
+        self._sim = sim
+        # For one client in each of two rounds: the attributes before two steps and after `train`.
+        self._samples: dict[int, list[dict[str, Any]]] = {}
+        # By client: a parameter that it has frozen or unfrozen.
+        self._switched: dict[int | None, str] = {}
+        # A parameter whose gradient is reused for several batches; "" once it has been probed.
+        self._accumulated: str | None = None
+        self._gradient: Callable[[], Any] = lambda: None
+        self._writes, self._has_leftover = 0, False
+
+    @contextmanager
+    def observe(
+        self, model: nn.Module, call: HookCall, stored: Container[str]
+    ) -> Iterator[Callable[[], None]]:
+        """Surround `train`, and yield a function to call before each batch.
+
+        `stored` names the attributes and tensors that last between rounds.
+        """
+        is_working, samples = not self._sim.keeps_models, list[dict[str, Any]]()
+        is_sampled = is_working and len(self._samples) < 2 and call.round not in self._samples
+        trained = {name: one.requires_grad for name, one in model.named_parameters()}
+
+        last = [(n, one) for n, one in model.named_parameters() if trained[n]][-1:]
+
+        def sample() -> None:
+            self._find_accumulation(last)
+            if is_sampled and len(samples) < 2:
+                samples.append(_read_attributes(model, stored))
+
+        with (
+            self._probe_gradient(model) if call.round > 1 and self._has_leftover else nullcontext()
+        ):
+            yield sample
+        if is_sampled:
+            self._samples[call.round] = [*samples, _read_attributes(model, stored)]
+            if len(self._samples) == 2:
+                self._compare_samples()
+        if is_working:
+            self._compare_trained(model, call, trained)
+        self._find_accumulation(last)
+        self._has_leftover = any(
+            self._accumulated == name and one.grad is not None and bool(one.grad.any())
+            for name, one in last
+        )
+
+    def _find_accumulation(self, parameters: list[tuple[str, Any]]) -> None:
+        for name, one in parameters if self._accumulated is None else ():
+            if is_dense(one.grad):
+                is_same = one.grad is self._gradient() and count_writes(one.grad) > self._writes
+                self._gradient, self._writes = ref(one.grad), count_writes(one.grad)
+                self._accumulated = name if is_same else None
+
+    def _compare_samples(self) -> None:
+        for name, last in [*self._samples.values()][1][-1].items():
+            first, second = ([one.get(name, 0) for one in own] for own in self._samples.values())
+            if isinstance(last, tuple):
+                # A cache has the same values whenever it has the same shape.
+                is_state = first[-1] != last and first[0] == second[0]
+                is_state = is_state and isinstance(first[-1], tuple) and first[-1][0] == last[0]
+            else:
+                is_state = first[:2] == second[:2] and (
+                    len({*first}) == 3 or first == [last - 1, last]
+                )
+            if is_state:
+                self._warn_of_reset(name)
+
+    def _compare_trained(self, model: nn.Module, call: HookCall, before: dict[str, bool]) -> None:
+        named = model.named_parameters()
+        if name := next((n for n, p in named if before.get(n) is (not p.requires_grad)), ""):
+            self._switched[call.client] = name
+        elif call.client in self._switched:
+            self._warn_of_reset(f"{self._switched[call.client]}.requires_grad")
+
+    def _warn_of_reset(self, name: str) -> None:
+        self._sim.hooks.warn_once(
+            "reset",
+            f"client.model.{name} changes in train, and the working copy resets it before each"
+            " round; if it should last, set keeps_models = True or keep it in client.state",
+        )
+
+    @contextmanager
+    def _probe_gradient(self, model: nn.Module) -> Iterator[None]:
+        """Warn if `backward` adds to a gradient that nothing has cleared."""
+        parameter = dict(model.named_parameters()).get(self._accumulated or "")
+        self._accumulated = ""
+        if parameter is None or not parameter.requires_grad or parameter.is_complex():
+            yield
+            return
+        # Negative zeros change no sum, and lose their sign in `zero_grad`.
+        parameter.grad = marker = torch.full_like(parameter, -0.0)
+
+        def check(_: Any) -> None:
+            if parameter.grad is marker and marker.signbit().all() and not marker.any():
+                self._sim.hooks.warn_once(
+                    "gradients",
+                    "train leaves gradients in client.model and begins without zero_grad(), but"
+                    " gradients are cleared between rounds; keep them in client.state, or call"
+                    " zero_grad() first",
+                )
+
+        # Unlike a hook of the tensor, this one does not run in `torch.autograd.grad`.
+        node = torch.autograd.graph.get_gradient_edge(parameter).node
+        with node.register_prehook(check):
+            yield
+
+
+def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]:
+    """Return the numbers of a model, and the shape and norm of each tensor that may be a state."""
+    sent, buffers, found = model.state_dict(), dict(model.named_buffers()), dict[str, Any]()
+    layers = dict(model.named_modules())
+    for name, table, key in list_entries(model):
+        if name in stored or name in sent:
+            continue
+        value, layer = table[key], layers.get(name.rpartition(".")[0])
+        # An LSTM's hidden state is a pair.
+        value = value[0] if type(value) is tuple and value else value
+        if type(value) in (int, float):
+            found[name] = value
+        elif is_dense(value) and (name in buffers or _updates_attribute(layer, key)):
+            found[name] = value.shape, repr((widen(value.detach()) * 1.0).norm().item())
+    return found
+
+
+def _updates_attribute(layer: nn.Module | None, key: str) -> bool:
+    """Return whether a layer's `forward` first reads an attribute, and then assigns it."""
+    forward = layer is not None and unwrap(type(layer).forward)
+    steps = dis.get_instructions(forward) if isfunction(forward) else ()
+    uses = [step.opname for step in steps if step.argval == key and step.opname.endswith("_ATTR")]
+    return uses[:1] == ["LOAD_ATTR"] and "STORE_ATTR" in uses

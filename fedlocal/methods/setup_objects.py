@@ -1,0 +1,142 @@
+"""Find the objects that a setup hook has built, and name each by the path that leads to it.
+
+A resumed run calls the hook again and finds the same paths, so a stored state can refer to these
+objects without describing their classes.
+"""
+
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from enum import Enum
+from functools import partial
+from types import CellType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.containers import MUTABLE
+from fedlocal.methods.module_structure import is_hook_table, list_hooks
+from fedlocal.methods.participants import Client, Server
+
+PLAIN = (type(None), bool, int, float, str)
+Named = Iterable[tuple[str, Any]]
+
+
+class SetupObjects:
+    """The objects that last between rounds.
+
+    Attributes:
+        by_path: The objects.
+        paths: Their paths, by id.
+        fixed: Ids of the objects whose contents are stored elsewhere, or belong to others.
+        memory: The memory that each other tensor had after setup, by path.
+        names: The names of the attributes that each other object had after setup, by path.
+    """
+
+    def __init__(self, roots: Named, fixed: Iterable[int] = ()) -> None:
+        self.by_path, self.paths, self.fixed = dict[str, Any](), dict[int, str](), {*fixed}
+        self.memory, self.names = dict[str, Tensor](), dict[str, set[str]]()
+        queue = deque(roots)
+        while queue:
+            path, one = queue.popleft()
+            if type(one) in PLAIN or id(one) in self.paths:
+                continue
+            while path in self.by_path:
+                path += "'"
+            self.by_path[path], self.paths[id(one)] = one, path
+            if id(one) not in self.fixed:
+                queue.extend(_list_children(one, path))
+                if isinstance(one, Tensor):
+                    self.memory[path] = one.data
+                elif attributes := read_attributes(one):
+                    self.names[path] = {*attributes}
+        self.fixed = self.fixed & self.paths.keys()
+
+
+def find_shared(method: Any, *others: Any) -> SetupObjects:
+    """Return the settings, closures and globals of a method, which belong to no participant."""
+    classes = type(method).__mro__
+    members = [one for kind in classes for one in vars(kind).values()]
+    functions = (one for one in members if isinstance(one, FunctionType))
+    variables = [value for one in functions for value in one.__globals__.values()]
+    roots = (method, *others, *members, *variables)
+    # Globals may be whole datasets, so their contents are not visited.
+    closed = {*map(id, variables)} - {id(method)}
+    return SetupObjects(((str(at), one) for at, one in enumerate(roots)), closed)
+
+
+def has_state_dict(value: Any) -> bool:
+    """Return whether an object saves and loads its values as an optimizer does."""
+    # A configuration that forwards its attributes to a dict raises KeyError.
+    with suppress(AttributeError, KeyError):
+        return bool(value.state_dict and value.load_state_dict) and not isinstance(value, type)
+    return False
+
+
+def read_attributes(value: Any) -> dict[str, Any] | None:
+    """Return an object's attributes except its hooks; None if its contents are not stored."""
+    kind = type(value)
+    if kind is CellType:
+        with suppress(ValueError):
+            return {"cell_contents": value.cell_contents}
+    is_open = kind is SimpleNamespace or not _is_of_library(kind) or has_state_dict(value)
+    if not is_open or isinstance(value, type | Enum | Tensor | torch.utils.data.Dataset):
+        return None
+    found = dict(getattr(value, "__dict__", {}))
+    for base in (base for base in kind.__mro__ if vars(base).get("__slots__")):
+        slots = (key for key, one in vars(base).items() if isinstance(one, MemberDescriptorType))
+        found |= {key: getattr(value, key) for key in slots if hasattr(value, key)}
+    if isinstance(value, nn.Module | torch.optim.Optimizer):
+        return {key: one for key, one in found.items() if not is_hook_table(key, one)}
+    return found if found or hasattr(value, "__dict__") else None
+
+
+def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yield the values of a container with their paths."""
+    keys = container if isinstance(container, dict) else range(len(container))
+    values = container.values() if isinstance(container, dict) else container
+    for at, (key, value) in enumerate(zip(keys, values, strict=True)):
+        yield f"{path}[{key if type(key) in PLAIN else at!r}]", value
+
+
+def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
+    """Return the hooks of any object with their paths."""
+    has_hooks = isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor)
+    return [*list_named_items(list_hooks(owner), f"{path}.hooks")] if has_hooks else []
+
+
+def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yield the objects that a function holds."""
+    if isinstance(value, MethodType):
+        yield from ((f"{path}.__self__", value.__self__), (f"{path}.__func__", value.__func__))
+    elif isinstance(value, partial):
+        yield from list_named_items((value.func, *value.args, *value.keywords.values()), path)
+    elif isinstance(value, FunctionType) and not _is_of_library(value):
+        cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+        yield from ((f"{path}.{name}", cell) for name, cell in cells)
+        yield from list_named_items(value.__defaults__ or (), path)
+
+
+def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, MUTABLE | tuple):
+        yield from list_named_items(value, path)
+    elif isinstance(value, Client | Server):
+        yield f"{path}.state", value.state
+    elif isinstance(value, Enum):
+        yield from ((f"{path}.{member.name}", member) for member in type(value))
+    else:
+        yield from ((f"{path}.{key}", one) for key, one in (read_attributes(value) or {}).items())
+        yield from (*list_captured(value, path), *list_named_hooks(value, path))
+
+
+def _is_of_library(definition: Any) -> bool:
+    """Return whether a class or function is installed, as loggers and tokenizers are."""
+    module = definition.__module__
+    if isinstance(definition, FunctionType):
+        module = definition.__globals__.get("__name__")
+    package = str(module).partition(".")[0]
+    file = str(getattr(sys.modules.get(str(module)), "__file__", ""))
+    is_installed = package != "__main__" and ("site-packages" in file or "dist-packages" in file)
+    return is_installed or package in sys.stdlib_module_names or package in ("fedlocal", "torch")

@@ -1,0 +1,47 @@
+"""Tell the objects among the entries of a state from its plain values."""
+
+from collections.abc import Iterator
+from types import FunctionType
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from fedlocal.methods.containers import MUTABLE, describe_container
+from fedlocal.methods.setup_objects import has_state_dict, list_named_items, read_attributes
+from fedlocal.methods.state_writer import read_generator
+
+
+def needs_setup(value: Any) -> bool:
+    """Return whether only the setup hook can create an entry, whose contents can be stored."""
+    if isinstance(value, MUTABLE):
+        return describe_container(value) is None
+    is_helper = (
+        isinstance(value, FunctionType | RemovableHandle) or read_generator(value) is not None
+    )
+    return is_helper or (not isinstance(value, tuple) and read_attributes(value) is not None)
+
+
+def select_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return the modules, optimizers, schedulers and trained tensors of a state, each once."""
+    optimizers = (one for _, one in entries if isinstance(one, torch.optim.Optimizer))
+    optimized = {id(p) for one in optimizers for group in one.param_groups for p in group["params"]}
+
+    def is_object(value: Any) -> bool:
+        if isinstance(value, Tensor):
+            return id(value) in optimized or (value.requires_grad and value.is_leaf)
+        return not isinstance(value, MUTABLE | tuple) and has_state_dict(value)
+
+    return {path: one for path, one in entries if is_object(one)}
+
+
+def list_values(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
+    """Yield a value and everything in its containers, each once and with its path."""
+    if id(value) not in seen:
+        seen.add(id(value))
+        yield path, value
+        for place, part in (
+            list_named_items(value, path) if isinstance(value, MUTABLE | tuple) else ()
+        ):
+            yield from list_values(part, place, seen)

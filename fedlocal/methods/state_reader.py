@@ -1,0 +1,180 @@
+"""Rebuild the values of a graph from `state_writer.py`, in the objects that setup has built."""
+
+import random
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.containers import (
+    MUTABLE,
+    create_container,
+    describe_container,
+    fill_container,
+)
+from fedlocal.methods.packing import are_equal
+from fedlocal.methods.setup_objects import SetupObjects, read_attributes
+from fedlocal.methods.state_writer import Node
+
+_DTYPES = {name: one for name, one in vars(torch).items() if isinstance(one, torch.dtype)}
+
+
+class MissingObject(LookupError):
+    """A value contains an object that this process does not have."""
+
+
+@dataclass
+class StateReader:
+    """Reads the nodes of one state, each once.
+
+    Attributes:
+        nodes: The nodes.
+        known: The objects that setup has built.
+        unpack: Returns a new value for a structure from `Packer`.
+        unstored: The objects that were not stored but are still alive, by path.
+        is_copy: Whether to return new containers and tensors, and leave `known` unchanged.
+    """
+
+    nodes: list[Node]
+    known: SetupObjects
+    unpack: Callable[[Any], Tensor]
+    unstored: Mapping[str, Any]
+    is_copy: bool = False
+    _values: dict[int, Any] = field(default_factory=dict)
+
+    def read(self, reference: Any) -> Any:
+        """Return the value of a reference; raise MissingObject if a part of it is absent."""
+        if not isinstance(reference, list):
+            return reference
+        if (at := reference[0]) not in self._values:
+            try:
+                self._values[at] = self._build(at, self.nodes[at])
+            except MissingObject:
+                self._values.pop(at, None)
+                raise
+        return self._values[at]
+
+    def _build(self, at: int, node: Node) -> Any:
+        known = self.known.by_path.get(node.get("path", ""))
+        target = None if self.is_copy or id(known) in self.known.fixed else known
+        match node["kind"]:
+            case "tensor":
+                return self._build_tensor(node, target)
+            case "items":
+                return self._build_container(at, node, target)
+            case "array":
+                return self._build_array(node, target)
+            case "plain":
+                return node["value"]
+            case "dtype":
+                return _DTYPES[node["name"]]
+            case "device":
+                return torch.device(node["name"]) if known is None else known
+            case "unstored" if node["name"] in self.unstored:
+                return self.unstored[node["name"]]
+            case "unstored" if "data" in node:
+                return self.unpack(node["data"])
+        if known is None or node["kind"] == "unstored":
+            raise MissingObject
+        self._values[at] = known
+        if target is not None:
+            self._fill_object(node, target)
+        return known
+
+    def _build_tensor(self, node: Node, target: Tensor | None) -> Tensor:
+        if "view" in node and not self.is_copy:
+            reference, shape, stride, offset = node["view"]
+            base = self.read(reference).data
+            if base.stride() == tuple(self.nodes[reference[0]]["stride"]):
+                data = base.as_strided(shape, stride, base.storage_offset() + offset).data
+                return self._wrap_tensor(node, data, target)
+        data = self.unpack(node["data"])
+        if target is not None and node["is_in_place"]:
+            memory = self.known.memory[node["path"]]
+            data = memory if are_equal(data, memory) else memory.copy_(data)
+        elif data.stride() != tuple(node.get("stride", data.stride())):
+            data = data.new_empty_strided(data.shape, node["stride"]).copy_(data)
+        return self._wrap_tensor(node, data, target)
+
+    def _wrap_tensor(self, node: Node, data: Tensor, target: Tensor | None) -> Tensor:
+        if target is None or not target.is_leaf:
+            target = nn.Parameter(data, False) if "is_parameter" in node else data.detach()
+        else:
+            target.grad, target.data = None, data
+        target.requires_grad_("grad" in node).grad = self.read(node.get("grad"))
+        return target
+
+    def _build_array(self, node: Node, target: Any) -> Any:
+        array = self.unpack(node["data"]).cpu().numpy()
+        if target is None or node["is_scalar"]:
+            return array[()] if node["is_scalar"] else array
+        if target.flags.writeable:
+            target[...] = array
+        return target
+
+    def _build_container(self, at: int, node: Node, target: Any) -> Any:
+        form = node["form"] or ["dict" if "keys" in node else "list"]
+        container = create_container(form, []) if target is None else target
+        if not isinstance(container, MUTABLE):
+            return create_container(form, [*map(self.read, node["items"])])
+        self._values[at] = container
+        items = [*map(self.read, node["items"])]
+        if "keys" in node:
+            items = [*zip(map(self.read, node["keys"]), items, strict=True)]
+        fill_container(container, items)
+        if hasattr(container, "__dict__"):
+            self._fill_object(node, container)
+        return container
+
+    def _fill_object(self, node: Node, target: Any) -> None:
+        if node["kind"] == "generator":
+            _write_generator(target, self.read(node["state"]))
+        if node["kind"] == "object":
+            for key in (read_attributes(target) or {}).keys() - node["attributes"].keys():
+                # A private attribute may be one that another version of torch has added.
+                if not (key.startswith("_") and key in self.known.names.get(node["path"], ())):
+                    object.__delattr__(target, key)
+        for reference in node.get("inner", ()):
+            with suppress(MissingObject):
+                self.read(reference)
+        for key, reference in node.get("attributes", {}).items():
+            with suppress(MissingObject):
+                value = self.read(reference)
+                if self._is_opaque(reference, value, f"{node.get('path')}.{key}"):
+                    continue
+                if key in getattr(target, "__dict__", ()):
+                    vars(target)[key] = value
+                else:
+                    object.__setattr__(target, key, value)
+
+    def _is_opaque(self, reference: Any, value: Any, path: str) -> bool:
+        """Return whether only `load_state_dict` can restore an attribute, and may replace it."""
+        node = self.nodes[reference[0]] if isinstance(reference, list) else {}
+        is_data = not (callable(value) or isinstance(value, Tensor))
+        return is_data and node.get("kind") == "reference" and node["path"] == path
+
+
+def load_format_5(target: Any, content: Any) -> None:
+    """Load a `state_dict` whose containers have lost their classes."""
+
+    def convert(value: Any, live: Any) -> Any:
+        if isinstance(value, dict) and isinstance(live, dict):
+            items = [(key, convert(one, live.get(key))) for key, one in value.items()]
+            return create_container(describe_container(live) or ["dict"], items)
+        is_alike = isinstance(value, list) and isinstance(live, list) and len(value) == len(live)
+        return [*map(convert, value, live)] if is_alike else value
+
+    target.load_state_dict(convert(content, target.state_dict()))
+
+
+def _write_generator(generator: Any, state: Any) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state.cpu() if isinstance(state, Tensor) else state)

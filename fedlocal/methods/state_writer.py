@@ -1,0 +1,185 @@
+"""Describe a state as a graph in JSON and tensors, so that its parts keep their identities.
+
+None, numbers and strings stand for themselves, and [n] refers to node n. A node is a dict with a
+"kind", and with the "path" of the object if a setup hook has built it. `state_reader.py` reads it.
+"""
+
+import random
+from collections.abc import Iterator
+from io import IOBase
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.containers import MUTABLE, describe_container
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.packing import Packer, can_pack, is_dense
+from fedlocal.methods.setup_objects import (
+    PLAIN,
+    SetupObjects,
+    list_captured,
+    list_named_hooks,
+    list_named_items,
+    read_attributes,
+)
+
+Node = dict[str, Any]
+
+
+class StateWriter:
+    """Collects the nodes of one state.
+
+    Attributes:
+        nodes: The nodes.
+        unstored: The objects that cannot be stored, by path.
+    """
+
+    def __init__(self, known: SetupObjects, packer: Packer) -> None:
+        self._known, self._packer = known, packer
+        self.nodes, self.unstored = list[Node](), dict[str, Any]()
+        # The values are kept so that their ids stay unique.
+        self._seen: dict[int, tuple[int, Any]] = {}
+        self._tensors: list[tuple[Tensor, int, str, bool]] = []
+
+    def add(self, value: Any, path: str, is_entry: bool = False, key: Any = None) -> Any:
+        """Return the reference to a value.
+
+        Args:
+            value: The value.
+            path: Its name.
+            is_entry: Whether only containers lie between the state and the value. An entry never
+                shares memory with a model.
+            key: Its key in a dict, which may be the name of a constant.
+
+        Raises:
+            MethodError: An entry has an unsupported type.
+        """
+        if type(value) in PLAIN:
+            return value
+        if is_entry and isinstance(value, Tensor) and self._is_of_others(value):
+            value = value.detach()
+        if id(value) not in self._seen:
+            at, node = len(self.nodes), Node()
+            self._seen[id(value)] = at, value
+            self.nodes.append(node)
+            if id(value) in self._known.paths:
+                node["path"] = self._known.paths[id(value)]
+            if "path" in node and id(value) in self._known.fixed:
+                node["kind"] = "reference"
+            elif is_dense(value):
+                self._tensors.append((value, at, path, is_entry))
+                node |= self._describe_tensor(value, path, is_entry, key)
+            else:
+                node |= self._describe(value, path, is_entry)
+        return [self._seen[id(value)][0]]
+
+    def link_views(self, of_models: list[Tensor]) -> list[tuple[str, Tensor]]:
+        """Mark the tensors that lie in the memory of another, such as a tensor of a model.
+
+        Returns:
+            The path of each entry that becomes a copy instead, with the model's tensor.
+        """
+        found = [(one, -1, "", False) for one in of_models if self._tensors] + self._tensors
+        spans = [(*_find_span(one[0]), one) for one in found if one[0].numel()]
+        spans.sort(key=lambda span: (span[0], -span[1], id(span[2][0]) not in self._known.paths))
+        base, base_end, is_model, copied = None, 0, False, []
+        for start, end, (tensor, at, path, is_entry) in spans:
+            if base is None or end > base_end or tensor.dtype != base.dtype:
+                if end - start == tensor.nbytes:
+                    base, base_end, is_model = tensor, end, at < 0
+            elif is_model and is_entry:
+                copied.append((path, base))
+            elif at >= 0:
+                offset, reference = (start - base.data_ptr()) // base.itemsize, self.add(base, "")
+                self.nodes[at]["view"] = [reference, tensor.shape, tensor.stride(), offset]
+                self.nodes[reference[0]]["stride"] = base.stride()
+        return copied
+
+    def _is_of_others(self, tensor: Tensor) -> bool:
+        return id(tensor) in self._known.fixed and id(tensor) not in map(id, self._packer.objects)
+
+    def _describe_tensor(self, tensor: Tensor, path: str, is_entry: bool, key: Any) -> Node:
+        node = Node(kind="tensor", data=self._packer.add_tensor(tensor, key))
+        if isinstance(tensor, nn.Parameter):
+            node["is_parameter"] = True
+        if tensor.requires_grad and tensor.is_leaf:
+            node["grad"] = self.add(tensor.grad if is_dense(tensor.grad) else None, f"{path}.grad")
+        # A fused optimizer needs its state in the layout of the parameters.
+        if not (is_entry or tensor.is_contiguous()):
+            node["stride"] = torch.empty_like(tensor).stride()
+        if (memory := self._known.memory.get(self._known.paths.get(id(tensor), ""))) is not None:
+            node["is_in_place"] = _locate(memory) == _locate(tensor)
+        return node
+
+    def _describe(self, value: Any, path: str, is_entry: bool) -> Node:
+        is_known, form = id(value) in self._known.paths, describe_container(value)
+        if form or (is_known and isinstance(value, MUTABLE)):
+            return self._describe_items(value, path, is_entry) | {"form": form}
+        if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc":
+            data = self._packer.add_tensor(torch.from_numpy(np.array(value)))
+            return Node(kind="array", data=data, is_scalar=isinstance(value, np.generic))
+        if isinstance(value, torch.dtype | torch.device):
+            return Node(kind=type(value).__name__, name=str(value).removeprefix("torch."))
+        if is_known and (state := read_generator(value)) is not None:
+            return Node(kind="generator", state=self.add(state, path))
+        if is_known and (node := self._describe_object(value, path)):
+            return node
+        if is_entry and isinstance(value, PLAIN):
+            return Node(kind="plain", value=value)
+        if is_entry:
+            raise MethodError(f"{path} is {self._packer.describe_unsupported(value)}")
+        self.unstored[path] = value
+        node = Node(kind="unstored", name=path)
+        if can_pack(value):
+            # Another process gets a subclass of a container or number as its base class.
+            node["data"] = self._packer.add(value, path)
+        return node
+
+    def _describe_items(self, container: Any, path: str, is_entry: bool) -> Node:
+        named = list_named_items(container, path)
+        if not isinstance(container, dict):
+            return Node(kind="items", items=[self.add(one, at, is_entry) for at, one in named])
+        values = zip(container, named, strict=True)
+        node = Node(kind="items", items=[self.add(v, at, is_entry, k) for k, (at, v) in values])
+        # A parameter that is a key keeps its identity.
+        node["keys"] = [
+            self.add(key, f"a key of {path}", is_entry and id(key) not in self._known.paths)
+            for key in container
+        ]
+        if attributes := getattr(container, "__dict__", None):
+            node["attributes"] = self._describe_attributes(attributes, path)
+        return node
+
+    def _describe_object(self, value: Any, path: str) -> Node | None:
+        inner = (*list_captured(value, path), *list_named_hooks(value, path))
+        node = Node(kind="reference", inner=[self.add(one, at) for at, one in inner])
+        if (attributes := read_attributes(value)) is not None:
+            return node | Node(
+                kind="object", attributes=self._describe_attributes(attributes, path)
+            )
+        # The position of an iterator cannot be read.
+        return None if isinstance(value, Iterator) and not isinstance(value, IOBase) else node
+
+    def _describe_attributes(self, attributes: dict[str, Any], path: str) -> dict[str, Any]:
+        return {key: self.add(one, f"{path}.{key}") for key, one in attributes.items()}
+
+
+def read_generator(value: Any) -> Any:
+    """Return the state of a random number generator; None for another value."""
+    if isinstance(value, torch.Generator | np.random.RandomState):
+        return value.get_state()
+    if isinstance(value, np.random.Generator):
+        return value.bit_generator.state
+    return value.getstate() if type(value) is random.Random else None
+
+
+def _locate(tensor: Tensor) -> tuple[Any, ...]:
+    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _find_span(tensor: Tensor) -> tuple[int, int]:
+    """Return the address of a tensor's first element, and the address after its last."""
+    last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.itemsize

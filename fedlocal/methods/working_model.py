@@ -1,0 +1,55 @@
+"""The model that all clients train in turn, and what `setup_client` makes of it for one client."""
+
+from typing import Any
+
+from torch import Tensor, nn
+
+from fedlocal.methods.module_structure import list_entries
+from fedlocal.methods.module_values import ModuleValues
+from fedlocal.methods.packing import are_equal
+
+
+class WorkingModel:
+    """A module with the structure and the values to which it returns before each client.
+
+    Attributes:
+        module: The module.
+        access: Access to its values.
+        added: The dict and the key of each tensor and attribute that the client's setup created,
+            by name. The client's state stores their values.
+    """
+
+    def __init__(self, module: nn.Module, initial: dict[str, Tensor], base: Any = None) -> None:
+        """Record the module; it shares memory with `initial` and `base` where they are equal."""
+        self.module, self.access = module, ModuleValues(module, base and base.access)
+        self._values = self.access.read("client.model")
+        self._tensors = self._values["tensors"]
+        for name, tensor in self._tensors.items():
+            # A wrapper, such as an adapter, gives the tensors of its layer other names.
+            known = initial.get(base._names.get(tensor.data_ptr(), name) if base else name)
+            self._tensors[name] = known if are_equal(tensor, known) else tensor.clone()
+        self.added: dict[str, tuple[dict[str, Any], str]] = {}
+        if base is None:
+            self._names = {one.data_ptr(): name for name, one in module.named_parameters()}
+            self._entries = {name: table[key] for name, table, key in list_entries(module)}
+        else:
+            self.added = base._find_added()
+
+    def reset(self) -> nn.Module:
+        """Return the module as it was recorded."""
+        self.access.write(self._values, "client.model")
+        return self.module
+
+    def record_setup(self) -> "WorkingModel":
+        """Return a record of the module as it is now; this record if nothing has changed."""
+        if self.access.holds(self._values):
+            return self
+        return WorkingModel(self.module, self._tensors, self)
+
+    def _find_added(self) -> dict[str, tuple[dict[str, Any], str]]:
+        tensors = {id(one) for one in self._entries.values() if isinstance(one, Tensor)}
+        return {
+            name: (table, key)
+            for name, table, key in list_entries(self.module)
+            if table[key] is not self._entries.get(name, self) and id(table[key]) not in tensors
+        }

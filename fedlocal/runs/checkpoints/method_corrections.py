@@ -1,0 +1,49 @@
+"""Name the corrections that may change a stored run of a `fedlocal.Method` when it resumes."""
+
+from collections.abc import Iterator
+from inspect import getsource
+from typing import Any
+
+from fedlocal.methods.method import Method
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.utils.formats import parse_release
+
+_CORRECTED_IN = (0, 7)
+
+
+def describe_corrections(sim: MethodSimulation, version: str | None, done: int) -> list[str]:
+    """Return the warnings for a run of which this version has computed `done` rounds."""
+    if version is None or parse_release(version) >= _CORRECTED_IN or done >= sim.rounds:
+        return []
+    faults = "; ".join(_list_faults(sim))
+    warning = (
+        f"may change after round {done}, because versions before 0.7 had these faults: {faults}. If"
+        " one applies to your method, run it again in a new folder"
+    )
+    return [warning] if faults else []
+
+
+def _list_faults(sim: MethodSimulation) -> Iterator[str]:
+    def defines(*hooks: str) -> bool:
+        return any(getattr(type(sim.method), hook) is not getattr(Method, hook) for hook in hooks)
+
+    model = sim.create_model(0) if sim.model is None else sim.model
+    classes = {kind for layer in model.modules() for kind in type(layer).__mro__}
+    if defines("train") or any(map(_mentions_autocast, classes)):
+        yield "steps under torch.autocast used the weights of the round's start"
+    if any(one.is_floating_point() and one.itemsize < 4 for one in model.parameters()):
+        yield "means and losses of a 16-bit model were computed in 16 bits"
+    if defines("setup_client", "setup_server"):
+        yield "changes that a setup hook made to the model were undone"
+    if defines("setup_client", "setup_server", "train", "aggregate"):
+        yield "a state lost shared tensors, gradients and all that a state_dict omits"
+
+
+def _mentions_autocast(kind: Any) -> bool:
+    """Return whether a class of layers may use autocast; True if its source is unavailable."""
+    if "forward" not in vars(kind) or kind.__module__.startswith("torch.nn."):
+        return False
+    try:
+        return "autocast" in getsource(kind)
+    except (OSError, TypeError):
+        return True
