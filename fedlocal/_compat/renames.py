@@ -374,6 +374,7 @@ NAMES = {
     "fedlocal.runtime.flower_nodes.Remote": "fedlocal.flower.server.round_requests.RemoteClients",
     "fedlocal.runtime.runtime.Ahead": "fedlocal.rounds.runtime_interface.RunSize",
     "fedlocal.runtime.runtime.Plan": "fedlocal.rounds.runtime_interface.CohortWork",
+    "fedlocal.runtime.tracing.trace.Traced": "fedlocal.runtime.tracing.traced_function.Traced",
     "fedlocal.slots.Legs": "fedlocal.slots.MessageCounts",
     "fedlocal.slots.Optional": "fedlocal.slots.OptionalField",
     "fedlocal.slots.Piece": "fedlocal.slots.Component",

@@ -1,13 +1,14 @@
 """Tell the server that a node has stopped tracing, and the nodes that the run has.
 
-The server stores this in its checkpoint and summary. Only a flag travels, since the text of an
-error may quote a site's data. In a private or masked run even the flag stays at the node.
+The server stores this in its checkpoint and summary. Only a flag with the first affected round
+travels, since the text of an error may quote a site's data. In a private or masked run even the
+flag stays at the node.
 """
 
 from flwr.app import ConfigRecord, RecordDict
 
 from fedlocal.flower.node import Node
-from fedlocal.rounds.trace_status import TraceStatus
+from fedlocal.rounds.trace_status import TraceStatus, describe_affected
 
 _EAGER = "eager"
 
@@ -15,23 +16,26 @@ _EAGER = "eager"
 def mark_eager(content: RecordDict, status: TraceStatus) -> None:
     """Add the flag to a request or a reply, if its sender has stopped tracing."""
     if status.reason:
-        content[_EAGER] = ConfigRecord({"is_late": status.is_late})
+        content[_EAGER] = ConfigRecord({"affected": status.affected[0] if status.affected else 0})
 
 
-def shares_status(node: Node) -> bool:
-    """Return whether a node may tell the server that it has stopped tracing."""
-    return not node.is_masked and node.sim.account is None and node.sim.objective.private is None
+def report_status(node: Node, request: RecordDict, reply: RecordDict) -> None:
+    """Add the flag to a node's reply, unless the server has sent it or must not learn of it."""
+    is_private = node.sim.account is not None or node.sim.objective.private is not None
+    if not (_EAGER in request or node.is_masked or is_private):
+        mark_eager(reply, node.sim.tracing)
 
 
 def follow_server(node: Node, request: RecordDict, number: int) -> None:
     """Begin the round with this number on a node."""
-    status = node.sim.tracing
     of_server = "a node has stopped tracing" if _EAGER in request else ""
-    status.begin_round(number, of_server if shares_status(node) else status.reason)
+    node.sim.tracing.begin_round(number, number == node.sim.rounds, of_server)
 
 
 def follow_node(status: TraceStatus, reply: RecordDict, site: str) -> None:
     """Stop tracing in the server's run, if the reply of this site has the flag."""
     if (record := reply.config_records.get(_EAGER)) is not None:
-        rounds = status.describe_unchecked(True) if record.get("is_late") else ""
-        status.stop(f"tracing failed in round {status.number} at site {site} (see its log){rounds}")
+        first, number = record.get("affected"), status.number
+        affected = range(first, number + 1) if isinstance(first, int) and first > 0 else range(0)
+        reason = f"tracing failed in round {number} at site {site} (see its log)"
+        status.stop(reason + describe_affected(affected), affected)

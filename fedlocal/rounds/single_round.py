@@ -47,7 +47,8 @@ def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecor
     began = perf_counter()
     # Making the runner calls `init` of the components, which may set their attributes.
     _ = sim.cohort
-    sim.tracing.begin_round(state.round_index + 1, get_eager_reason(state))
+    number = state.round_index + 1
+    sim.tracing.begin_round(number, number == sim.rounds, get_eager_reason(state))
     with sim.watch.observe():
         after, row, record = ROUNDS[sim.strategy.timing](sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began

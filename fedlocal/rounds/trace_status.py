@@ -12,7 +12,6 @@ log = logging.getLogger(__name__)
 _KEY = "eager steps"
 # Traces are checked in rounds 1, 2, 4, ..., then at this interval, and in the last round.
 _INTERVAL = 32
-_AFFECTED = "may be affected, so repeat the run with the runtime's program=direct"
 
 
 class TraceStatus:
@@ -22,42 +21,27 @@ class TraceStatus:
         layout: Names of the tensors in the run's flat vectors.
         has_foreign_code: Whether a layer or the loss is from neither torch nor fedlocal.
         number: Number of the round, counted from 1.
+        due: The latest round with checks; a graph is checked at its first use since then.
+        is_last: Whether this is the run's last round.
         reason: Why the steps run eagerly for the rest of the run; "" while they may be traced.
+        affected: The rounds that may have used a wrong trace, if this process has found one.
     """
 
     def __init__(self, objective: Objective | None = None) -> None:
         self.layout = objective and objective.layout
         self.has_foreign_code = objective is None or _has_foreign_code(objective)
-        self.begin_round(1, "")
+        self.reason, self.affected = "", range(0)
+        self.begin_round(1, is_last=False)
 
-    def begin_round(self, number: int, reason: str) -> None:
-        """Start a round, with the reason that the rounds before it have left."""
-        self.number, self.reason, self._checked = number, reason, set[int]()
+    def begin_round(self, number: int, is_last: bool, reason: str = "") -> None:
+        """Start a round, with the reason that the rounds before it have stored."""
+        self.number, self.is_last, self.reason = number, is_last, self.reason or reason
+        self.due = number if is_last else find_checked_round(number)
 
-    @property
-    def is_late(self) -> bool:
-        """True if tracing has stopped at a difference that earlier rounds may have had too."""
-        return self.reason.endswith(_AFFECTED)
-
-    def claim_check(self, runner: object, is_last: bool) -> bool:
-        """Return whether a runner must check its traces now, which is at most once a round."""
-        is_due = (is_last or _is_checked(self.number)) and id(runner) not in self._checked
-        self._checked.add(id(runner))
-        return is_due
-
-    def describe_unchecked(self, includes_present: bool) -> str:
-        """Return a clause that names the rounds since the last check; "" in the first round."""
-        if self.number <= 1:
-            return ""
-        first = next(filter(_is_checked, range(self.number - 1, 0, -1)))
-        last = self.number if includes_present else self.number - 1
-        rounds = f"rounds {first} to {last}" if first < last else f"round {last}"
-        return f"; {rounds} {_AFFECTED}"
-
-    def stop(self, reason: str) -> None:
-        """Stop tracing and warn, unless the reason is empty or the run has stopped before."""
-        if reason and not self.reason:
-            self.reason = reason
+    def stop(self, reason: str, affected: range = range(0)) -> None:
+        """Stop tracing and warn. A further reason counts only if it reaches further back."""
+        if reason and (not self.reason or len(affected) > len(self.affected)):
+            self.reason, self.affected = reason, affected
             log.warning("local steps run without tracing, which is slower, because %s", reason)
 
     def store(self, state: RunState) -> RunState:
@@ -92,5 +76,18 @@ def _has_foreign_code(objective: Objective) -> bool:
     return not packages <= {"torch", "torchvision", "fedlocal"}
 
 
-def _is_checked(number: int) -> bool:
-    return number.bit_count() == 1 or number % _INTERVAL == 0
+def find_checked_round(number: int) -> int:
+    """Return the latest round with scheduled checks, up to this one.
+
+    >>> [find_checked_round(number) for number in (1, 3, 16, 31, 100)]
+    [1, 2, 16, 16, 96]
+    """
+    return number - number % _INTERVAL or 1 << (max(number, 1).bit_length() - 1)
+
+
+def describe_affected(rounds: range) -> str:
+    """Return the end of a reason, which names these rounds; "" if there are none."""
+    if not rounds:
+        return ""
+    named = f"rounds {rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else f"round {rounds[0]}"
+    return f"; {named} may be affected, so repeat the run with the runtime's program=direct"

@@ -56,7 +56,8 @@ class RankTrainer(SlotTrainer):
         # All ranks stop tracing together, since only the state of rank 0 is stored.
         has_stopped = sim.tracing.reason != get_eager_reason(progress.state)
         if any(self.ranks.find_largest([has_stopped])):
-            sim.tracing.stop(next(filter(None, gather_values(sim.tracing.reason))))
+            for failure in gather_values((sim.tracing.reason, sim.tracing.affected)):
+                sim.tracing.stop(*failure)
         if self.sim.keep_best is not None or self.sim.goal.is_set:
             # Metrics may differ between ranks, and all must choose the same best and last round.
             row = from_first(row)

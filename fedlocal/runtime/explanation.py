@@ -1,10 +1,17 @@
-"""Explain on the console how a run's clients were executed.
+"""Explain how a run's clients were executed, and why their steps are not traced.
 
 `Result.executor` and the summary keep the short form, whose words are the values of
 `runtime.executor` and `runtime.program`.
 """
 
 import re
+
+from fedlocal.rounds.trace_status import describe_affected
+from fedlocal.runtime.tracing.trace import NotTraceable, in_a_line
+from fedlocal.runtime.tracing.traced_function import TraceMismatch
+
+# The reason to stop tracing, and the rounds that may be affected.
+Failure = tuple[str, range]
 
 # Parts of the short form and their wording on the console, in the order of their replacement.
 _WORDINGS = (
@@ -32,3 +39,15 @@ def explain_execution(about: str) -> str:
     for short, wording in _WORDINGS:
         about = re.sub(short, wording, about)
     return f"execution: {about}"
+
+
+def explain_failure(error: Exception, number: int, trained: int) -> Failure:
+    """Describe an error in the round with this number; a group last finished in round `trained`."""
+    if isinstance(error, NotTraceable):
+        return f"they cannot be recorded: {error}", range(0)
+    if not isinstance(error, TraceMismatch):
+        return f"a trace failed in round {number}: {in_a_line(error)}", range(0)
+    # In the first round, each finished group has just had its own graphs checked.
+    affected = range(error.first_affected, number + (1 < number == trained))
+    reason = f"the traced and the eager result for {error} differ in round {number}"
+    return reason + describe_affected(affected), affected

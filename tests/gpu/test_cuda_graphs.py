@@ -26,7 +26,7 @@ from fedlocal.runtime.fixed_widths import cover
 from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_near
-from fedlocal.runtime.tracing.trace import Traced
+from fedlocal.runtime.tracing.traced_function import Traced
 from fedlocal.slots.period import Epochs
 from fedlocal.vectors.trees import leaves, scan, tree_map
 from tests import fake_cuda, ragged

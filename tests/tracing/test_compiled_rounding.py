@@ -11,7 +11,7 @@ from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
 from fedlocal.runtime.tracing.rounding import EagerCall
-from fedlocal.runtime.tracing.trace import Traced, TraceMismatch
+from fedlocal.runtime.tracing.traced_function import Traced, TraceMismatch
 from strategies import diloco
 from tests.usercode import plain
 

@@ -142,6 +142,24 @@ def test_a_late_difference_names_its_rounds_and_resumes_exactly(tmp_path, caplog
     assert_equal(resumed, whole)
 
 
+@pytest.mark.parametrize(("rounds", "end"), [(1, "in round 1"), (3, "round 1 may be affected")])
+def test_a_step_that_ignores_its_momentum_is_found(monkeypatch, rounds, end):
+    def forget(graph):
+        return lambda x, momentum, *rest: graph(x, 0 * momentum, *rest)
+
+    monkeypatch.setattr(backends, "_optimized_for_cpu", forget)
+    assert end in train(RECORDED, rounds).executor
+
+
+def test_later_checks_cover_the_graphs_of_all_groups():
+    def applies(tensors):
+        return is_after_round_5(tensors) and len(tensors[0]) == 1
+
+    with spoil_steps(applies=applies):
+        result = train(Vmapped(2, program="recorded"), 9)
+    assert "differ in round 8; rounds 4 to 8 may be affected" in result.executor
+
+
 def test_a_late_error_in_generated_code_affects_no_round(caplog):
     with spoil_steps(99, is_after_round_5):
         result = train(RECORDED, 7)

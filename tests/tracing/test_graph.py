@@ -12,7 +12,8 @@ from fedlocal.runtime.tracing.backends import eager_backend
 from fedlocal.runtime.tracing.concatenations import in_parts
 from fedlocal.runtime.tracing.constant_folding import LARGEST, fold
 from fedlocal.runtime.tracing.graph_passes import lay_out, writes
-from fedlocal.runtime.tracing.trace import Traced, record
+from fedlocal.runtime.tracing.trace import record
+from fedlocal.runtime.tracing.traced_function import Traced
 from fedlocal.utils.torch_private import is_without_values
 from fedlocal.vectors.trees import leaves, scan
 from strategies import local_sgd

@@ -8,9 +8,10 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.tracing import large_updates, trace
+from fedlocal.runtime.tracing import large_updates, traced_function
 from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.trace import OverwritingStep, Traced
+from fedlocal.runtime.tracing.trace import OverwritingStep
+from fedlocal.runtime.tracing.traced_function import Traced
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs
 from fedlocal.utils.threads import Stopped
@@ -156,7 +157,8 @@ def test_a_scan_overwrites_only_values_that_are_not_read_again(overwritten, step
     before = tree_map(torch.clone, given)
     assert equal(traced(step).scan(*given), scan(step, *before))
     assert equal(given, before)
-    assert overwritten and sum(overwritten) == reused * (STEPS - 1)
+    # All steps but the first overwrite, and so does the graph's check, on a copy.
+    assert overwritten and sum(overwritten) == reused * STEPS
 
 
 def test_results_of_a_scan_are_not_changed_by_the_next():
@@ -177,20 +179,20 @@ def test_a_single_call_changes_no_argument(overwritten):
     first = step(state, each[0], rest)
     before = tree_map(torch.clone, first)
     step(first, each[1], rest)
-    assert equal(first, before) and overwritten == [0, 0]
+    assert equal(first, before) and overwritten == [2, 0, 0]
 
 
 def test_an_interrupted_scan_changes_no_argument(monkeypatch, overwritten):
     def raise_if_cancelled():
-        if len(overwritten) == 3:
+        if len(overwritten) == 4:
             raise Stopped
 
     given, steps = arguments(), traced(momentum)
     before = tree_map(torch.clone, given)
     with monkeypatch.context() as patch, pytest.raises(Stopped):
-        patch.setattr(trace, "raise_if_cancelled", raise_if_cancelled)
+        patch.setattr(traced_function, "raise_if_cancelled", raise_if_cancelled)
         steps.scan(*given)
-    assert overwritten == [0, 2, 2] and equal(given, before)
+    assert overwritten == [2, 0, 2, 2] and equal(given, before)
     assert equal(steps.scan(*given), scan(momentum, *before))
 
 
@@ -198,7 +200,8 @@ def test_a_state_of_another_layout_gets_new_memory_in_its_first_step(overwritten
     (x, v), each, rest = arguments()
     state = x[:1].expand(P), v
     assert equal(traced(momentum).scan(state, each, rest), scan(momentum, state, each, rest))
-    assert overwritten == [0, 0, 2, 2, 2]
+    # The first and the third call are the checks of the two graphs.
+    assert overwritten == [1, 0, 2, 0, 2, 2, 2]
 
 
 def test_a_masked_scan_keeps_the_state_of_finished_steps(overwritten):
@@ -210,7 +213,7 @@ def test_a_masked_scan_keeps_the_state_of_finished_steps(overwritten):
     before = tree_map(torch.clone, state)
     ours = traced(masked).scan(state, (rates, torch.arange(STEPS) < 3), rest)
     assert equal(ours, scan(momentum, before, rates[:3], rest)) and equal(state, before)
-    assert sum(overwritten) == 2 * (STEPS - 1)
+    assert sum(overwritten) == 2 * STEPS
 
 
 @pytest.mark.parametrize("name", sample(one_of_each("inner", "correction", "companion"), 4))

@@ -10,7 +10,7 @@ import strategies
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import large_updates
 from fedlocal.runtime.tracing.backends import eager_backend
-from fedlocal.runtime.tracing.trace import Traced
+from fedlocal.runtime.tracing.traced_function import Traced
 from tests.large_cohorts import PeakBytes
 
 

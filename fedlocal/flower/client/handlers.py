@@ -20,7 +20,7 @@ from fedlocal.flower.client.private_site import (
     check_private_request,
     get_site_gradients,
 )
-from fedlocal.flower.eager_steps import follow_server, mark_eager, shares_status
+from fedlocal.flower.eager_steps import follow_server, report_status
 from fedlocal.flower.handshake import read_token, write_greeting
 from fedlocal.flower.limits.least_rows import check_trained_rows
 from fedlocal.flower.limits.required_settings import check_requested
@@ -163,8 +163,7 @@ def _reply(
         number = request.delivery.plan.round_index + _is_training(node, node_request, request)
         follow_server(node, content, number)
         reply, after = _run_slots(node, node_request, request, before, masker, site, limits)
-        if shares_status(node):
-            mark_eager(reply, node.sim.tracing)
+        report_status(node, content, reply)
     elif request.delivery.plan.scores:
         reply, after = node.score(request, before), None
     else:

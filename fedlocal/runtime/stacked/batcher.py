@@ -14,11 +14,12 @@ from fedlocal.objective.gradients import Batch, Gradients, LocalParts
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.run_state import Broadcast, ClientState, LocalState, PaddedWork, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner
-from fedlocal.rounds.trace_status import attach_status
+from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.runtime.stacked.batched_runtime import BatchedRunner, CohortTraining
 from fedlocal.runtime.stacked.varying_numbers import Path, with_values
 from fedlocal.runtime.tracing.trace import shapes
 from fedlocal.runtime.vmap_trial import NotBatchable
+from fedlocal.runtime.vmapped import VmappedRunner
 from fedlocal.vectors.trees import Tree, concatenate, take
 
 log = logging.getLogger(__name__)
@@ -88,7 +89,7 @@ class SweepBatcher:
         unstacked: Names of the runs found in this turn to train by themselves, by reason.
     """
 
-    runners: dict[Hashable, Runner | None] = field(default_factory=dict)
+    runners: dict[Hashable, VmappedRunner | None] = field(default_factory=dict)
     data: list[Objective] = field(default_factory=list)
     data_of: dict[BatchedRunner, int] = field(default_factory=dict)
     said: set[Hashable] = field(default_factory=set)
@@ -131,8 +132,8 @@ class SweepBatcher:
         if runner is None:
             return nothing
         values = [[varying[path] for path in paths] for varying in each]
-        # The runs of a batch have the same reason, and the first one warns for all.
-        attach_status(runner, status := members[0].status)
+        status, first = runner.status, members[0].status
+        status.begin_round(first.number, any(one.status.is_last for one in members), first.reason)
         try:
             outcomes = _stacked(runner, trainings, values)
         except NotBatchable as error:
@@ -142,6 +143,9 @@ class SweepBatcher:
         except Exception as error:
             # Every run of this group ends with the error; runs of other groups continue.
             return [error] * len(trainings)
+        if status.reason != first.reason:
+            # Its runs move to the key of their reason, which later runs must not inherit.
+            del self.runners[kind]
         for member in members:
             member.stacked, member.status.reason = True, status.reason
         return outcomes
@@ -182,11 +186,13 @@ class SweepBatcher:
                 self.unstacked.setdefault(reason, []).append(member.runtime.name)
 
 
-def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> Runner:
+def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> VmappedRunner:
     """Return the runner of a batch of these runs, whose numbers at `paths` differ."""
     longest = max((member.ahead for member in members), key=lambda ahead: ahead.steps)
     ahead = longest._replace(clients=sum(member.ahead.clients for member in members))
-    return members[0].runtime.alone.runner(StackedClient(members[0].client, paths), ahead)
+    runner = members[0].runtime.alone.runner(StackedClient(members[0].client, paths), ahead)
+    runner.follow(TraceStatus(members[0].runtime.objective))
+    return runner
 
 
 def group_key(training: CohortTraining) -> GroupKey:

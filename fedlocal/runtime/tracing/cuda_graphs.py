@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.runtime.tracing.device_step import DeviceStep
-from fedlocal.runtime.tracing.trace import Traced, in_a_line
+from fedlocal.runtime.tracing.trace import in_a_line
+from fedlocal.runtime.tracing.traced_function import Traced
 from fedlocal.vectors.trees import Tree, leaves, like, rows, take
 
 log = logging.getLogger(__name__)
@@ -67,11 +68,16 @@ class CapturedScan:
     def __call__(self, state: Tree, each: Tree, shared: Tree) -> Tree:
         """See `Traced.scan`. All tensors are contiguous, and the result is in new tensors."""
         trees = state, take(each, 0), shared
-        step = self._step.program(trees)
+        step, is_due = self._step.program(trees)
         # Work on another GPU than the current one would not be captured.
         with self._lock, torch.accelerator.device_index(self._device.index):
             if isinstance(step, DeviceStep) and (graph := self._graph(step, [*leaves(trees)])):
-                return like(state, _replayed(graph, step.reads, state, each, shared))
+                # `Traced.scan` takes the step that it checks.
+                replayed = take(each, slice(-1)) if is_due else each
+                state = like(state, _replayed(graph, step.reads, state, replayed, shared))
+                if not is_due:
+                    return state
+                each = take(each, slice(-1, None))
         return self._step.scan(state, each, shared)
 
     def _graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph | None:

@@ -1,0 +1,197 @@
+"""Run a function by its traces, each of which must first give the result of the function."""
+
+import logging
+from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager, nullcontext
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.precision import comparable
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.rounds.trace_status import TraceStatus, find_checked_round
+from fedlocal.runtime.tracing.rounding import EagerCall
+from fedlocal.runtime.tracing.trace import (
+    USER_CODE,
+    Finishing,
+    Flat,
+    InPlaceStep,
+    NotTraceable,
+    OverwritingStep,
+    Recordings,
+    flatten_tree,
+    record,
+    shapes,
+)
+from fedlocal.utils.threads import raise_if_cancelled
+from fedlocal.vectors.trees import Tree, leaves, like, rows, tree_map
+
+log = logging.getLogger(__name__)
+
+
+class TraceMismatch(Exception):
+    """A graph gives another result than its function; the message names the tensor."""
+
+    def __init__(self, name: str, first_affected: int) -> None:
+        super().__init__(name)
+        self.first_affected = first_affected
+
+
+class _Program(NamedTuple):
+    """A finished graph, the form of its result, and the epsilon of its coarsest dtype.
+
+    checked: `TraceStatus.due` at its last check; None for the function itself, which needs none.
+    """
+
+    call: Flat
+    result: Tree
+    epsilon: float = 0.0
+    checked: int | None = None
+
+
+class Traced:
+    """Function of trees of tensors, traced once for each shape of its arguments.
+
+    Each graph is checked when it is new, and again in some rounds, since it keeps the Python values
+    that it saw. Those checks take the last step of a scan: in the first, momentum may be zero.
+
+    The function must be pure. Any call may raise `TraceMismatch`. An untraceable step raises
+    `NotTraceable`. Any other such function, as a compressor that sorts in NumPy, is called itself.
+
+    Attributes:
+        failed: Reason why the function could not be traced; "" if it could.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Tree],
+        finish: Finishing,
+        known: Recordings | None = None,
+        status: TraceStatus | None = None,
+    ) -> None:
+        """Wrap a function; `known` are recordings of it, which are used in place of new ones."""
+        self._function, self._finish, self._status = function, finish, status or TraceStatus()
+        self._known = dict(known or {})
+        self.failed = ""
+        # None is ever dropped: a captured CUDA graph may read a recorded one's constants.
+        self._programs: dict[Hashable, _Program] = {}
+
+    def __call__(self, *trees: Tree) -> Tree:
+        """Return the function's result for these trees."""
+        tensors: list[Tensor] = []
+        with torch.set_grad_enabled(False):
+            program = self._find_program(trees, tensors, is_step=False, rechecks=True)
+            return like(program.result, program.call(*tensors))
+
+    def program(self, trees: Tree) -> tuple[Flat, bool]:
+        """Return the step on the flat tensors of such trees, and whether a later check is due."""
+        program = self._find_program(trees, [], is_step=True, rechecks=False)
+        return program.call, self._is_due(program)
+
+    def scan(self, state: Tree, each: Tree, rest: Tree) -> Tree:
+        """See `trees.scan`; the graph is looked up until a step keeps the state's layout.
+
+        No argument is changed, but a step may overwrite what the step before it has allocated.
+
+        Raises:
+            Stopped: Nobody waits for this thread any more.
+        """
+        now, shared = list(leaves(state)), list(leaves(rest))
+        before, settled, following, is_due = None, False, None, False
+        steps = [*rows(each)]
+        with torch.set_grad_enabled(False):
+            for row in steps:
+                raise_if_cancelled()
+                if not settled:
+                    layout = shapes(now)
+                    settled, before = layout == before, layout
+                step = following
+                if step is None or not settled:
+                    step, is_due = self.program((like(state, now), like(each, row), rest))
+                    following = step.in_place if isinstance(step, OverwritingStep) else step
+                if is_due and row is steps[-1]:
+                    trees = like(state, now), like(each, row), rest
+                    self._find_program(trees, [], is_step=True, rechecks=True)
+                now = step(*now, *row, *shared)
+        return like(state, now)
+
+    def _find_program(
+        self, trees: Tree, tensors: list[Tensor], is_step: bool, rechecks: bool
+    ) -> _Program:
+        """Return the checked program for such trees, and append their tensors."""
+        program = self._programs.get(form := flatten_tree(trees, tensors))
+        if program is None or (rechecks and self._is_due(program)):
+            with USER_CODE:
+                # Another thread may have checked it meanwhile.
+                if self._programs.get(form) is program:
+                    eager = EagerCall(self._try_function, trees, is_step, self._status.layout)
+                    self._programs[form] = self._check(program, eager)
+                return self._programs[form]
+        return program
+
+    def _is_due(self, program: _Program) -> bool:
+        return program.checked not in (None, self._status.due)
+
+    def _check(self, program: _Program | None, eager: EagerCall) -> _Program:
+        """Return the program, or a new one, after comparing its result with the function's."""
+        status = self._status
+        # After a resume, a new graph has been in use since the last scheduled check.
+        first = (program and program.checked) or find_checked_round(status.number - 1)
+        # A step that is new in the last round has no later round for its second check.
+        checked = 0 if program is None and eager.is_step and status.is_last else status.due
+        # A GPU uses TF32 in only some algorithms, and compiled kernels keep the flags of the run.
+        # So either setting may prove a program. Threads on a CPU share the flags.
+        is_cpu, name = next(leaves(eager.trees)).is_cpu, ""
+        for precision in (nullcontext, comparable) if is_cpu else (comparable, nullcontext):
+            # This comes before tracing, which would fill a cache with tensors that have no values.
+            with precision():
+                expected = eager.function(*eager.trees)
+            try:
+                program = program or self._build(eager.trees)
+            except NotTraceable as error:
+                if eager.is_step:
+                    raise
+                log.info("%s is not recorded: %s", self._function, error)
+                self.failed = str(error)
+                return self._wrap_function(eager.trees, expected)
+            with precision():
+                found = _try_program(program, eager.trees)
+                if not (name := eager.find_difference(expected, found, program.epsilon)):
+                    return program._replace(checked=checked)
+        raise TraceMismatch(name, first)
+
+    def _build(self, trees: Tree) -> _Program:
+        graph, result = self._known.pop(shapes(trees), None) or record(self._function, trees)
+        dtypes = {getattr(node.meta.get("val"), "dtype", None) for node in graph.graph.nodes}
+        coarse = dtypes & {torch.bfloat16, torch.float16, torch.float32}
+        epsilon = max((torch.finfo(dtype).eps for dtype in coarse if dtype), default=0.0)
+        return _Program(self._finish(graph, [t.detach() for t in leaves(trees)]), result, epsilon)
+
+    def _try_function(self, *trees: Tree) -> Tree:
+        with _fix_draws(trees):
+            return self._function(*trees)
+
+    def _wrap_function(self, trees: Tree, result: Tree) -> _Program:
+        """Return a program that calls the function itself."""
+        arguments, result = tree_map(lambda _: None, (trees, result))
+
+        def call(*tensors: Tensor) -> list[Tensor]:
+            with USER_CODE:
+                return list(leaves(self._function(*like(arguments, tensors))))
+
+        return _Program(call, result)
+
+
+def _try_program(program: _Program, trees: Tree) -> Tree:
+    """Return a program's result, from its form in place if it has one, which has more rewrites."""
+    call = program.call
+    if isinstance(call, InPlaceStep):
+        call, trees = call.in_place, (tree_map(Tensor.clone, trees[0]), trees[1:])
+    with _fix_draws(trees):
+        return like(program.result, call(*leaves(trees)))
+
+
+def _fix_draws(trees: Tree) -> AbstractContextManager[None]:
+    """Return a context in which a custom component always draws the same random numbers."""
+    return seed_generators(next(leaves(trees)).new_zeros((), dtype=torch.int64))
