@@ -38,7 +38,6 @@ from fedlocal.objective.checks.trial_examples import (
     trim_examples,
 )
 from fedlocal.objective.checks.trimming_check import trimming_of
-from fedlocal.objective.checks.write_trial import warn_of_attributes
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
 from fedlocal.objective.criteria import place_loss
@@ -66,7 +65,7 @@ from fedlocal.objective.network.model import (
     split_parameters,
 )
 from fedlocal.objective.network.upcasting import list_stored
-from fedlocal.objective.network.writes import set_writes
+from fedlocal.objective.network.writes import set_writes, warn_of_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
@@ -215,7 +214,8 @@ def objective_of(
     start = BuiltObjective(objective, initial, own)
     with restore_attributes(model) if writes.attributes else nullcontext():
         check_gradient(*start, rows)
-    warn_of_attributes(writes)
+    if writes.attributes:
+        warn_of_attribute(writes.attributes[0])
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
         check_accumulation(

@@ -1,4 +1,4 @@
-"""Checkpoints after two rounds of models that version 0.6 computed wrongly.
+"""Checkpoints of models that version 0.6 computed wrongly.
 
 python -m tests.released.stored_model_writes tests/released/78d0e80/model_writes TREE
 """
@@ -21,6 +21,7 @@ def _normalize(call):
 MODELS = {
     "more_buffers": writers.make_zero_branch,
     "more_buffers_personal": writers.make_zero_branch,
+    "more_buffers_late": writers.make_zero_branch,
     "first_buffer": writers.make_tracker,
     "first_buffer_ditto": writers.make_tracker,
     "parameter": lambda: writers.Constrained(writers.assign_max_norm),
@@ -34,6 +35,10 @@ MODELS = {
 }
 
 
+def count_stored_rounds(name: str) -> int:
+    return 1 if name.endswith("late") else 2
+
+
 def train(name: str, folder: Path, rounds: int):
     """Run or resume one of the models."""
     import fedlocal
@@ -41,6 +46,11 @@ def train(name: str, folder: Path, rounds: int):
     from strategies import ditto, local_sgd
 
     is_eager = name.endswith(("loop", "parameter")) or "buffer" in name
+    # The updates of round 1 arrive in round 2.
+    late = {
+        "clock": fedlocal.Clock("constant", 1.0),
+        "deadline": fedlocal.Deadline(2.0, "next_round"),
+    }
     return fedlocal.simulate(
         seeded(MODELS[name]),
         writers.make_clients(),
@@ -52,10 +62,11 @@ def train(name: str, folder: Path, rounds: int):
         checkpoint=fedlocal.Checkpointing(every=1, keep=True, best="train_loss"),
         resume=folder / name,
         device="cpu",
+        **(late if name.endswith("late") else {}),
     )
 
 
 if __name__ == "__main__":
     sys.path.insert(0, sys.argv[2])
     for model in MODELS:
-        train(model, Path(sys.argv[1]), 2)
+        train(model, Path(sys.argv[1]), count_stored_rounds(model))

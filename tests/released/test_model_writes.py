@@ -8,13 +8,14 @@ import torch
 from torch.nn import functional as F
 
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from tests.released.stored_model_writes import MODELS, train
+from tests.released.stored_model_writes import MODELS, count_stored_rounds, train
 from tests.usercode import plain
 from tests.usercode.writers import make_clients
 
 FAULTS = {
     "more_buffers": "the buffer 1.running_mean was treated as constant",
     "more_buffers_personal": "the buffer 1.running_mean was treated as constant",
+    "more_buffers_late": "the buffer 1.running_mean was treated as constant",
     "first_buffer": "the buffer shift was treated as constant",
     "first_buffer_ditto": "the buffer shift was treated as constant",
     "parameter": "writes to the parameter weight could be lost",
@@ -38,7 +39,9 @@ def test_only_the_first_resume_of_an_affected_run_warns(name, folder, caplog):
         assert len(train(name, folder, rounds).history) == rounds
     warned = [line for line in caplog.messages if "before 0.7" in line]
     assert len(warned) == (name in FAULTS)
-    assert all(f"from round 3 on: {FAULTS[name]}" in line for line in warned)
+    assert all(
+        f"from round {count_stored_rounds(name) + 1} on: {FAULTS[name]}" in line for line in warned
+    )
 
 
 @pytest.mark.parametrize("name", ["more_buffers", "first_buffer"])

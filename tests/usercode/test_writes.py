@@ -225,3 +225,24 @@ def test_weight_decay_of_an_unused_parameter_is_named():
     assert_plain(train(model), model)
     with pytest.warns(UserWarning, match="the parameter spare got no gradient"):
         train(model, method=lambda *given: local_sgd(*given, weight_decay=0.5))
+
+
+def test_a_late_write_to_an_attribute_is_named():
+    model = plain.seeded(lambda: write_every(5, lambda m, h: setattr(m, "gate", h[0])))
+    with pytest.warns(UserWarning, match="forward changes the attribute gate") as caught:
+        train(model)
+    assert len(caught) == 1
+
+
+def test_a_branch_next_to_a_recurrent_layer_gets_no_warning():
+    def branch(layer, h):
+        layer.total = h.sum().item()
+        return layer.lstm(h[None])[0][0] if layer.total > -99 else h
+
+    model = plain.seeded(lambda: Writer(branch, lstm=nn.LSTM(4, 4)))
+    assert_plain(train(model), model)
+
+
+def test_a_constraint_in_place_stays_batched_and_traced():
+    result = train(plain.seeded(STORED["parameter in place"]))
+    assert result.executor.endswith("2 clients at once; local steps recorded")

@@ -3,7 +3,6 @@
 A write counts even if it changes no value in the trial, unless it only repeats a constant.
 """
 
-import warnings
 from collections.abc import Collection
 from dataclasses import replace
 from itertools import chain
@@ -15,9 +14,9 @@ from torch import Tensor
 from fedlocal.objective.checks.access_log import AccessLog, ConversionLog, find_storage
 from fedlocal.objective.checks.dry_run import KEY, DryRun, deep_copy
 from fedlocal.objective.layout import is_resized
-from fedlocal.objective.network.attributes import read_attributes
+from fedlocal.objective.network.attributes import list_assigned, read_attributes
 from fedlocal.objective.network.evaluation_state import has_only_known_code
-from fedlocal.objective.network.writes import Writes, are_identical
+from fedlocal.objective.network.writes import Writes, are_identical, strip_items
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.widening import call_widened
 
@@ -34,40 +33,35 @@ def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
     try:
         return _log_writes(dry_run, changed, len(names))
     except (RuntimeError, ValueError):
-        # Some operations, such as `torch.cond`, cannot be logged. The run looks for writes instead.
-        return Writes(buffers=tuple(changed), is_conditional=True)
+        # Some kinds of tensors have no storage to log. The run looks for writes instead.
+        return Writes(buffers=tuple(changed), is_conditional=True, exempt={*changed})
 
 
 def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> Writes:
     trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed)
+    initial = read_attributes(trial.model)
     attributes = trial.find_state()
+    judged = list_assigned(initial, read_attributes(trial.model))
     is_conditional = bool(attributes) or trial.conversions.found
     size = sum(one.numel() for one in trial.model.parameters())
     for call in range(min(_LATER_CALLS, _LATER_WORK // max(size, 1)) if is_conditional else 0):
         if len(trial.list_buffers()) < num_buffers:
             trial.call(KEY + call)
     buffers = trial.list_buffers()
+    written = {n: one for n, one in dry_run.model.named_parameters() if n in trial.written}
     return Writes(
         buffers=buffers,
         late_buffers=tuple(name for name in buffers if name not in changed),
         backward_buffers=tuple(name for name in buffers if name in trial.in_backward),
-        parameters=tuple(n for n, _ in dry_run.model.named_parameters() if n in trial.written),
+        parameters=tuple(written),
+        untraceable=tuple(
+            n for n in written if n in trial.assigned or not written[n].requires_grad
+        ),
         attributes=attributes,
         unused=tuple(sorted(trial.unused)),
         is_conditional=is_conditional,
+        exempt={*buffers, *attributes, *map(strip_items, judged)},
     )
-
-
-def warn_of_attributes(writes: Writes) -> None:
-    """Warn if the model keeps state in a Python attribute."""
-    if writes.attributes:
-        warnings.warn(
-            f"forward changes the attribute {writes.attributes[0]}, so clients train eagerly and"
-            " one at a time. All clients of a process share this value, and evaluations,"
-            " checkpoints and the returned model do not get it; if results depend on it, keep it"
-            " in a tensor that __init__ passes to register_buffer",
-            stacklevel=2,
-        )
 
 
 class _WriteTrial:
@@ -75,6 +69,7 @@ class _WriteTrial:
 
     Attributes:
         written: Names of the parameters and buffers that were assigned or changed in place.
+        assigned: Those of them that got other memory.
         in_backward: Those of them that a backward pass wrote to.
         unused: Names of the trained parameters that got no gradient in some call.
     """
@@ -86,7 +81,7 @@ class _WriteTrial:
         trained = (one for one in self.model.parameters() if one.requires_grad)
         buffers = map(self.model.get_buffer, changed)
         self._log = AccessLog([dry_run.inputs, dry_run.targets, *trained, *buffers])
-        self.conversions, self.unused = ConversionLog(), set[str]()
+        self.conversions, self.assigned, self.unused = ConversionLog(), set[str](), set[str]()
 
     def call(self, key: int = KEY, rows: slice = slice(None)) -> None:
         """Run a forward and a backward pass."""
@@ -177,7 +172,9 @@ class _WriteTrial:
         """Record the writes since `_begin_pass`, and return the names of their tensors."""
         now, log = self._list_tensors(), self._log
         after = {name: find_storage(one) for name, one in now.items()}
-        written = {n for n, one in after.items() if one is not before.get(n) or one in log.written}
+        assigned = {name for name, one in after.items() if one is not before.get(name)}
+        written = assigned | {name for name, one in after.items() if one in log.written}
+        self.assigned |= assigned
         for name in written & self._initial.keys() - self._changed:
             varies = after[name] in log.varying or self.conversions.found
             if is_resized(self._initial[name], now[name]):
@@ -190,5 +187,4 @@ class _WriteTrial:
 
 def _list_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     """Return the paths of the values, other than tensors, that are new or differ."""
-    plain = (path for path, one in after.items() if not isinstance(one, Tensor))
-    return [path for path in plain if repr(before.get(path)) != repr(after[path])]
+    return [path for path in list_assigned(before, after) if not torch.is_tensor(after[path])]

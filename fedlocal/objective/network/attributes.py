@@ -15,7 +15,7 @@ from fedlocal.utils.torch_private import tensor_dicts
 
 _LIBRARIES = {"fedlocal", "peft", "timm", "torch", "torchvision", "transformers"}
 _CONTAINERS = dict | list | deque | set
-# Items of a container, and levels of nested values, that are read.
+# Values inside one attribute, and levels of nesting, that are read.
 _ITEMS = 1024
 _LEVELS = 6
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
@@ -36,6 +36,17 @@ def read_attributes(model: nn.Module) -> dict[str, Any]:
     {'0.seen': 1, '0.seen[0]': 7}
     """
     return {path: _summarize(value) for path, value in _walk_model(model)}
+
+
+def list_assigned(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+    """Return the paths of `read_attributes` that hold another tensor or an unequal value."""
+    pairs = ((path, before.get(path), one) for path, one in after.items())
+    return [
+        path
+        for path, old, new in pairs
+        if old is not new
+        and (isinstance(old, Tensor) or isinstance(new, Tensor) or repr(old) != repr(new))
+    ]
 
 
 @contextmanager
@@ -72,7 +83,8 @@ def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
         for owner in (*reversed(classes), module):
             for name, value in vars(owner).items():
                 if name not in _OF_EVERY_MODULE and not name.startswith("__"):
-                    yield from _walk(f"{place}.{name}".removeprefix("."), value, seen, _LEVELS)
+                    path = f"{place}.{name}".removeprefix(".")
+                    yield from islice(_walk(path, value, seen, _LEVELS), _ITEMS)
 
 
 def _walk(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[str, Any]]:
@@ -91,7 +103,7 @@ def _walk(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[
         parts = ((f"{path}.{name}", item) for name, item in vars(value).items())
     else:
         return
-    for inner, item in islice(parts, _ITEMS):
+    for inner, item in parts:
         yield from _walk(inner, item, seen, levels - 1)
 
 

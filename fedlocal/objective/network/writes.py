@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import NOT_IN_PLACE
 from fedlocal.objective.layout import ModelTensors, is_resized
+from fedlocal.objective.network.attributes import list_assigned, read_attributes
 from fedlocal.objective.network.frozen import (
     count_frozen_bytes,
     find_frozen,
@@ -32,31 +33,33 @@ class Writes:
         late_buffers: Those of them that keep their values in the first call.
         backward_buffers: Those of them that the backward pass writes to.
         parameters: Parameters that are written to.
+        untraceable: Those of them that are frozen, or whose `.data` is assigned.
         attributes: Python attributes that carry state from one call to another.
         unused: Trained parameters for which a backward pass writes no gradient.
         is_conditional: Whether the model may branch on state or values, and so write elsewhere.
-        reported: Buffers that `watch_constants` has warned of.
+        exempt: Buffers and attributes that may change, or that a warning has named.
     """
 
     buffers: tuple[str, ...] = ()
     late_buffers: tuple[str, ...] = ()
     backward_buffers: tuple[str, ...] = ()
     parameters: tuple[str, ...] = ()
+    untraceable: tuple[str, ...] = ()
     attributes: tuple[str, ...] = ()
     unused: tuple[str, ...] = ()
     is_conditional: bool = False
-    reported: set[str] = field(default_factory=set[str])
+    exempt: set[str] = field(default_factory=set[str])
 
     @property
     def reason(self) -> str:
         """Why clients must train eagerly and one at a time; "" if they need not."""
-        names = self.attributes + self.parameters + self.backward_buffers
+        names = self.attributes + self.untraceable + self.backward_buffers
         return f"the model writes to {names[0]}" if names else ""
 
     @property
     def needs_watch(self) -> bool:
         """Whether each eager gradient must look for writes."""
-        return self.is_conditional or bool(self.reason)
+        return self.is_conditional or bool(self.parameters or self.reason)
 
 
 _NO_WRITES = Writes()
@@ -82,8 +85,9 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
     writes, is_small = get_writes(model), count_frozen_bytes(model) <= _WATCHED_BYTES
     frozen = find_frozen(model).items()
     sums = {n: sum_bits(one.detach()) for n, one in frozen if is_small or n in writes.parameters}
-    known = {*writes.buffers, *writes.attributes, *writes.reported}
-    buffers = {name: one.clone() for name, one in model.named_buffers() if name not in known}
+    buffers = {
+        name: one.clone() for name, one in model.named_buffers() if name not in writes.exempt
+    }
     yield
     now = tensors.now()
     for name in (name for name in sums if sum_bits(now[name].detach()) != sums[name]):
@@ -91,7 +95,7 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
     for name, before in buffers.items():
         after = now.get(name, before)
         if not is_resized(before, after) and not are_identical(after, before):
-            writes.reported.add(name)
+            writes.exempt.add(name)
             warnings.warn(
                 f"forward has changed the buffer {name}, which it did not write to in the trial"
                 " before the first round. This buffer is not averaged, kept for each client or"
@@ -99,6 +103,43 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
                 " buffer.copy_(torch.where(condition, new, buffer))",
                 stacklevel=2,
             )
+
+
+@contextmanager
+def watch_attributes(model: nn.Module) -> Iterator[None]:
+    """Warn if the block assigns to an attribute that the trial left unchanged."""
+    writes = get_writes(model)
+    if writes.attributes or not writes.is_conditional:
+        yield
+        return
+    before = read_attributes(model) | dict(model.named_buffers())
+    yield
+    after = read_attributes(model)
+    pairs = ((before.get(path), one) for path, one in (*after.items(), *model.named_buffers()))
+    if any(torch.is_tensor(a) and torch.is_tensor(b) and is_resized(a, b) for a, b in pairs):
+        # A cache has grown.
+        return
+    for path in list_assigned(before, after):
+        # A recurrent layer keeps the parameters of each call in a list.
+        if strip_items(path) not in writes.exempt and "_flat_weight" not in path:
+            writes.exempt.add(strip_items(path))
+            warn_of_attribute(path)
+
+
+def strip_items(path: str) -> str:
+    """Return the attribute that holds an item, such as `cache` for `cache[2]`."""
+    return path.partition("[")[0]
+
+
+def warn_of_attribute(path: str) -> None:
+    """Warn that the model keeps state in a Python attribute."""
+    warnings.warn(
+        f"forward changes the attribute {strip_items(path)}, so clients train eagerly and one at a"
+        " time. All clients of a process share this value, and evaluations, checkpoints and the"
+        " returned model do not get it; if results depend on it, keep it in a tensor that"
+        " __init__ passes to register_buffer",
+        stacklevel=2,
+    )
 
 
 def store_assigned(views: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> None:

@@ -18,7 +18,12 @@ from fedlocal.objective.loss_context import (
     layers_of,
 )
 from fedlocal.objective.network.attributes import restore_attributes
-from fedlocal.objective.network.writes import get_writes, store_assigned, watch_constants
+from fedlocal.objective.network.writes import (
+    get_writes,
+    store_assigned,
+    watch_attributes,
+    watch_constants,
+)
 from fedlocal.objective.precision import Precision
 from fedlocal.objective.randomness.random_source import select_random_source
 from fedlocal.objective.steps.differentiation import (
@@ -93,7 +98,7 @@ class BatchLoss:
             return gradient(self._value, point, rest)
 
     def _differentiate_watched(self, point: Point, rest: Tree) -> StepGradient:
-        with watch_constants(self.model, self._tensors):
+        with watch_constants(self.model, self._tensors), watch_attributes(self.model):
             grad = self._differentiate(point, rest)
         now, penalized = self._tensors.now(), tree_map(torch.clone, point) if self.l2 else ()
         store_assigned(self.layout.trained(*point), now)
