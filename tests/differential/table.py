@@ -36,31 +36,45 @@ IDIOMS = dict(
     ]
 )
 
-# Idiom, modes, and a pattern of the warning or refusal. All other runs must equal the plain loop.
-REPORTS = [
+# Rows of an idiom, its modes and a pattern of the message. All other runs must equal the plain
+# loop and give no warning.
+REFUSALS = [
     ("CarriedHiddenState", BUILT_IN, "the model or the loss keeps state"),
     ("ClampedTemperature", BUILT_IN, "forward writes to .* parameter"),
-    ("ComplexWeights", BUILT_IN, "layer.response is complex64"),
-    ("GradientWindow", METHOD, r"state\['window'\] is of type deque"),
-    ("MergedAdapter", BUILT_IN, "changes the frozen parameter layer.weight"),
-    ("NestedScheduler", METHOD, r"\['successor'\] is of type CosineAnnealingLR"),
-    ("PlainHelperObject", METHOD, r"state\['shadow'\] is of type _Shadow"),
-    ("PowerIteration", BUILT_IN, "writes to the parameter layer.direction"),
-    ("ResizedScales", METHOD, "layer.scales. in another shape"),
-    ("RunningCenter", BUILT_IN, "a loss must keep none"),
     ("CollectedFeatures", BUILT_IN, "the model cannot be copied"),
+    ("ComplexWeights", BUILT_IN, "layer.response is complex64"),
     ("DataDependentInitialization", BUILT_IN, "writes to the parameter layer.bias"),
     ("DerivedRecurrentWeight", BUILT_IN, "copied with the attribute layer.cell.weight_hh"),
-    ("LabelCounter", METHOD, r"state\['labels'\] is of type Counter"),
     ("MaskedWeights", BUILT_IN, "writes to the parameter layer.weight"),
-    ("GradientWarmup", BUILT_IN, "forward changes the attribute layer.steps"),
-    ("ResizedScales", BUILT_IN, "changes the size of .* layer.scales"),
-    ("UnusedParameter", BUILT_IN, "layer.bias got no gradient"),
+    ("MergedAdapter", BUILT_IN, "changes the frozen parameter layer.weight"),
     ("MomentumEncoder", BUILT_IN, "parameter layer.target.weight"),
     ("NumpyReply", METHOD, "is of type ndarray; convert it"),
+    ("PowerIteration", BUILT_IN, "writes to the parameter layer.direction"),
     ("PreviousModel", METHOD, r"state\['previous'\] .* change it in place"),
     ("PrunedLayer", BUILT_IN + METHOD, "copied with the attribute layer.weight"),
+    ("ResizedScales", BUILT_IN, "changes the size of .* layer.scales"),
+    ("ResizedScales", METHOD, "layer.scales. in another shape"),
+    ("RunningCenter", BUILT_IN, "a loss must keep none"),
     ("StatisticsAsParameters", BUILT_IN, "writes to the parameter layer.running_mean"),
+]
+# Warnings of runs that differ from the plain loop.
+DIFFERENCES = [
+    ("BufferRegisteredInTrain", ["method"], "head.previous .* the working copy resets it"),
+    ("CarriedHiddenState", ["method"], "layer.hidden .* the working copy resets it"),
+    ("FrozenInOneRound", ["method"], "requires_grad .* the working copy resets it"),
+    ("GradientWarmup", BUILT_IN, "forward changes the attribute layer.steps"),
+    ("GradientWarmup", ["method"], "layer.steps .* the working copy resets it"),
+    ("LiveStateDict", METHOD, "'weights'.* shares memory with server.model"),
+    ("RunningCenter", METHOD, "the buffer center of the loss changes"),
+    ("ScaledAccumulation", METHOD, "gradients are cleared between rounds"),
+    ("UnusedParameter", BUILT_IN, "layer.bias got no gradient"),
+]
+# Warnings about a likely mistake, in runs that equal the plain loop.
+NOTICES = [
+    ("MomentumEncoder", ["method"], "frozen parameter layer.target.weight .* has changed"),
+    ("ParametersOnly", ["method"], "evaluated with its initial running statistics"),
+    ("PowerIteration", ["method"], "frozen parameter layer.direction .* has changed"),
+    ("StatisticsAsParameters", ["method"], "frozen parameter layer.running_.* has changed"),
 ]
 # Idioms whose traced steps may give way to eager steps. Their results are compared all the same.
 FALLBACKS = {"FeatureQueue", "RoutedExperts", "SparseAdjacency"}
@@ -71,5 +85,5 @@ def list_modes(name):
     return (() if case.hooks else BUILT_IN) + (() if case.sgd else METHOD)
 
 
-def find_report(name, mode):
-    return next((text for idiom, modes, text in REPORTS if idiom == name and mode in modes), None)
+def find_pattern(rows, name, mode):
+    return next((text for idiom, modes, text in rows if idiom == name and mode in modes), None)

@@ -8,34 +8,47 @@ import torch
 
 from tests.differential.comparison import find_differences, run_fedlocal
 from tests.differential.plain_loop import run_plain_loop
-from tests.differential.table import FALLBACKS, IDIOMS, find_report, list_modes
+from tests.differential.table import (
+    DIFFERENCES,
+    FALLBACKS,
+    IDIOMS,
+    NOTICES,
+    REFUSALS,
+    find_pattern,
+    list_modes,
+)
 
 
 def list_runs():
-    """Yield each idiom in each mode. CI runs one mode of each idiom."""
+    """Yield each idiom in each mode. CI runs every hook and a third of the others, in one mode."""
     for name, case in IDIOMS.items():
-        modes = list_modes(name)
-        sampled = "method" if case.hooks else ("traced", "traced_alone")[crc32(name.encode()) % 2]
-        for mode in modes:
+        turn = crc32(name.encode()) % 6
+        sampled = "method" if case.hooks else {0: "traced", 1: "traced_alone"}.get(turn)
+        for mode in list_modes(name):
             yield pytest.param(name, mode, marks=() if mode == sampled else pytest.mark.slow)
 
 
-def check_run(name, mode, resumes):
-    """Return the run's tensors if they equal the plain loop's, and None if it says what differs."""
-    case, report = IDIOMS[name], find_report(name, mode)
-    expected = run_plain_loop(case, mode == "kept")
-    outcome = run_fedlocal(case, mode, resumes)
-    if report and any(re.search(report, text) for text in [outcome.refusal, *outcome.warnings]):
-        return None
-    assert not outcome.refusal
-    assert not find_differences(case, outcome.tensors, expected), outcome.warnings
-    assert not outcome.warnings
-    assert name in FALLBACKS or not outcome.fallbacks
-    return outcome.tensors
+def check_warnings(outcome, pattern):
+    """Require the warning with this pattern, if there is one, and allow no other."""
+    assert bool(outcome.warnings) == bool(pattern), outcome.warnings
+    assert all(re.search(pattern, text) for text in outcome.warnings), outcome.warnings
 
 
 @pytest.mark.parametrize(("name", "mode"), [*list_runs()])
 def test_idiom_equals_the_plain_loop_or_is_reported(name, mode):
-    whole, resumed = check_run(name, mode, resumes=False), check_run(name, mode, resumes=True)
-    if whole and resumed:
-        torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+    case = IDIOMS[name]
+    expected, whole = run_plain_loop(case, mode == "kept"), run_fedlocal(case, mode)
+    if refusal := find_pattern(REFUSALS, name, mode):
+        assert re.search(refusal, whole.refusal)
+        return
+    assert not whole.refusal
+    difference = find_pattern(DIFFERENCES, name, mode)
+    errors = find_differences(case, whole.tensors, expected)
+    assert bool(errors) == bool(difference), errors
+    resumed = run_fedlocal(case, mode, resumes=True)
+    for outcome in (whole, resumed):
+        check_warnings(outcome, difference or find_pattern(NOTICES, name, mode))
+        assert name in FALLBACKS or not outcome.fallbacks, outcome.fallbacks
+    if not difference:
+        assert not resumed.refusal
+        torch.testing.assert_close(resumed.tensors, whole.tensors, rtol=0, atol=0)

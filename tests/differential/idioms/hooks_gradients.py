@@ -98,10 +98,9 @@ class MutualDistillation:
         return client.model.state_dict()
 
 
-class ScaledAccumulation:
-    """A `GradScaler` steps after every third batch, so gradients outlast a round."""
-
+class LossScaling:
     settings = FLOAT32
+    batches_per_step = 1
 
     def setup_client(self, client):
         client.state.update(scaler=torch.amp.GradScaler("cpu", growth_interval=1), batches=0)
@@ -111,11 +110,18 @@ class ScaledAccumulation:
         for x, y in client.batches():
             scaler.scale(client.loss(client.model(x), y)).backward()
             client.state["batches"] += 1
-            if client.state["batches"] % 3 == 0:
+            if client.state["batches"] % self.batches_per_step == 0:
                 scaler.step(optimizer)
                 scaler.update()
                 optimizer.zero_grad()
+        client.state["scale"] = scaler.get_scale()
         return client.model.state_dict()
+
+
+class ScaledAccumulation(LossScaling):
+    """Accumulated gradients outlast a round."""
+
+    batches_per_step = 3
 
 
 class PerExampleGradients(KeptOptimizer):
