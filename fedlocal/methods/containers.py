@@ -7,8 +7,9 @@ from weakref import WeakValueDictionary
 
 import torch
 
+PLAIN = (type(None), bool, int, float, str)
 MUTABLE = dict | list | deque | set
-_CLASSES = {
+_CLASSES: dict[str, Any] = {
     kind.__name__: kind
     for kind in (dict, OrderedDict, Counter, defaultdict, list, deque, set, tuple, torch.Size)
 }
@@ -41,8 +42,8 @@ def create_container(description: list[Any], items: list[Any]) -> Any:
             return defaultdict(_FACTORIES[factory[0]] if factory else None, items)
         case ["deque", length]:
             return deque(items, length)
-    kind = _CLASSES[description[0]]
-    return kind(dict(items) if issubclass(kind, dict) else items)
+    kind: Any = _CLASSES[description[0]]
+    return kind(dict(items) if dict in kind.__mro__ else items)
 
 
 def list_items(container: Any) -> list[Any]:

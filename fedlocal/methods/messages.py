@@ -70,9 +70,18 @@ class Outbox:
     def _keep_tensor(self, entry: tuple[int, Tensor]) -> Tensor:
         position, tensor = entry
         key = position, tensor.shape
-        if not are_equal(tensor, self._latest.get(key)):
+        if not _is_repeated(tensor, self._latest.get(key)):
             self._latest[key] = copy_tensor(tensor)
         return self._latest[key]
+
+
+def _is_repeated(tensor: Tensor, kept: Tensor | None) -> bool:
+    if kept is not None and all(
+        one.is_cpu and one.dtype == torch.float32 for one in (tensor, kept)
+    ):
+        # Unlike `torch.equal`, NumPy compares with vector instructions.
+        return bool((tensor.numpy(force=True) == kept.numpy(force=True)).all())
+    return are_equal(tensor, kept)
 
 
 def _count_tensor_bytes(tensor: Tensor, dtype: torch.dtype) -> int:

@@ -5,7 +5,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE, fill_container, list_items
+from fedlocal.methods.containers import MUTABLE, PLAIN, fill_container, list_items
 from fedlocal.utils.torch_private import get_gradient_hooks, tensor_dicts
 
 # The private attributes of every module: its parameters, buffers, layers and hooks.
@@ -28,8 +28,9 @@ class Structure:
             self.owner.__class__ = self._class  # type: ignore[assignment]
         vars(self.owner).clear()
         vars(self.owner).update(self.attributes)
-        for container in filter(self._has_other_items, self._list_containers()):
-            fill_container(container, self._items.get(id(container), []))
+        for container in self._list_containers():
+            if (container or id(container) in self._items) and self._has_other_items(container):
+                fill_container(container, self._items.get(id(container), []))
 
     def has_changed(self) -> bool:
         """Return whether `restore` has anything to undo."""
@@ -64,8 +65,12 @@ class Structure:
             return len(before) != len(container)
         pairs = zip(before, list_items(container), strict=True)
         if isinstance(container, dict):
-            return any(a[0] is not b[0] or a[1] is not b[1] for a, b in pairs)
-        return any(a is not b for a, b in pairs)
+            return any(_differ(a[0], b[0]) or _differ(a[1], b[1]) for a, b in pairs)
+        return any(_differ(a, b) for a, b in pairs)
+
+
+def _differ(a: Any, b: Any) -> bool:
+    return a is not b and not (type(a) is type(b) and type(a) in PLAIN and a == b)
 
 
 def is_hook_table(key: str, value: Any) -> bool:

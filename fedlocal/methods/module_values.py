@@ -96,6 +96,8 @@ class ModuleValues:
             for key, value in part.find_changes().items():
                 # New attributes and containers of other types are mostly caches of `forward`.
                 is_setting = part.attributes.get(key) is not None or key == "forward"
+                # A state stores the contents of a container that setup has built.
+                is_setting = is_setting and value is not part.attributes.get(key)
                 if is_setting and not (isinstance(value, Tensor | list) or _is_value(value)):
                     return "the attribute " + f"{name}.{key}".lstrip(".")
         now, before = outline_module(self._module), self._outline

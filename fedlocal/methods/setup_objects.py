@@ -5,7 +5,7 @@ objects without describing their classes.
 """
 
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
@@ -16,11 +16,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE
+from fedlocal.methods.containers import MUTABLE, PLAIN
 from fedlocal.methods.module_structure import is_hook_table, list_hooks
 from fedlocal.methods.participants import Client, Server
 
-PLAIN = (type(None), bool, int, float, str)
 Named = Iterable[tuple[str, Any]]
 
 
@@ -122,6 +121,8 @@ def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, MUTABLE | tuple):
         yield from list_named_items(value, path)
+        if isinstance(value, defaultdict):
+            yield f"{path}.default_factory", value.default_factory
     elif isinstance(value, Client | Server):
         yield f"{path}.state", value.state
     elif isinstance(value, Enum):

@@ -1,6 +1,7 @@
 """Rebuild the values of a graph from `state_writer.py`, in the objects that setup has built."""
 
 import random
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -37,6 +38,7 @@ class StateReader:
         unpack: Returns a new value for a structure from `Packer`.
         unstored: The objects that were not stored but are still alive, by path.
         is_copy: Whether to return new containers and tensors, and leave `known` unchanged.
+        accepts_base: Whether a container of an unknown class may become one of its base class.
     """
 
     nodes: list[Node]
@@ -44,6 +46,7 @@ class StateReader:
     unpack: Callable[[Any], Tensor]
     unstored: Mapping[str, Any]
     is_copy: bool = False
+    accepts_base: bool = False
     _values: dict[int, Any] = field(default_factory=dict)
 
     def read(self, reference: Any) -> Any:
@@ -68,6 +71,8 @@ class StateReader:
                 return self._build_container(at, node, target)
             case "array":
                 return self._build_array(node, target)
+            case "id" if known is not None:
+                return id(known)
             case "plain":
                 return node["value"]
             case "dtype":
@@ -76,7 +81,7 @@ class StateReader:
                 return torch.device(node["name"]) if known is None else known
             case "unstored" if node["name"] in self.unstored:
                 return self.unstored[node["name"]]
-            case "unstored" if "data" in node:
+            case "unstored" if "data" in node and self.accepts_base:
                 return self.unpack(node["data"])
         if known is None or node["kind"] == "unstored":
             raise MissingObject
@@ -126,6 +131,8 @@ class StateReader:
         if "keys" in node:
             items = [*zip(map(self.read, node["keys"]), items, strict=True)]
         fill_container(container, items)
+        if "factory" in node and isinstance(container, defaultdict):
+            container.default_factory = self.read(node["factory"])
         if hasattr(container, "__dict__"):
             self._fill_object(node, container)
         return container

@@ -13,6 +13,7 @@ from uuid import uuid4
 import torch
 from torch import Tensor, nn
 
+from fedlocal.methods.containers import PLAIN
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.module_structure import list_entries
 from fedlocal.methods.module_values import ModuleValues, list_tensors
@@ -26,7 +27,6 @@ from fedlocal.methods.packing import (
     rebuild,
 )
 from fedlocal.methods.setup_objects import (
-    PLAIN,
     SetupObjects,
     list_named_hooks,
 )
@@ -60,7 +60,12 @@ class StateStore:
         self._modules, self._added = dict(self._kept), {}
         if isinstance(model, WorkingModel):
             self._modules["client.model"], self._added = model.module, model.added
-        self._known, self._roots = self._find_known(entries)
+        roots = [*self._objects.items(), *(pair for pair in entries if needs_setup(pair[1]))]
+        if isinstance(model, WorkingModel) and not roots:
+            model.known = model.known or self._find_known(roots)
+            self._known, self._roots = model.known
+        else:
+            self._known, self._roots = self._find_known(roots)
         # Objects that cannot be stored stay alive. `_is_lost` says whether a resume needs them.
         self._unstored, self._is_lost = dict[str, Any](), dict[str, bool]()
         self._latest: Packed | None = None
@@ -127,6 +132,7 @@ class StateStore:
         for name, (table, key) in self._added.items():
             with suppress(MissingObject, KeyError):
                 table[key] = reader.read(graph["added"][name])
+        reader.accepts_base = True
         for access, references in zip(self._access.values(), graph["extras"], strict=True):
             access.write_extras(*map(reader.read, references))
         return reader.read(graph["state"])
@@ -179,7 +185,9 @@ class StateStore:
     def _load_state_dicts(self, stored: Packed) -> None:
         """Restore what an object keeps outside its attributes."""
         graph = json.loads(stored.structure)
-        reader = StateReader(graph["nodes"], self._known, self._create_unpacker(stored), {}, True)
+        reader = StateReader(
+            graph["nodes"], self._known, self._create_unpacker(stored), {}, True, True
+        )
         for one, content in zip(self._objects.values(), graph["objects"], strict=True):
             if not isinstance(one, nn.Module | Tensor):
                 with suppress(MissingObject):
@@ -193,17 +201,17 @@ class StateStore:
             # Some optimizers keep the closure or the loss function of their last step.
             is_closure = callable(one) and not (isinstance(one, nn.Module) and one.state_dict())
             is_closure = is_closure and ".hooks[" not in path and path not in self._known.by_path
-            self._is_lost[path] = not (is_closure or can_pack(one)) and (
-                id(one) in after or ".state_dict()" in path
-            )
+            if ".state_dict()" in path or path.startswith(tuple(f"{at}[" for at in self._kept)):
+                self._is_lost[path] = not (is_closure or can_pack(one))
+            else:
+                self._is_lost[path] = not is_closure and id(one) in after
 
     def _create_unpacker(self, stored: Packed) -> Any:
         sim, objects = self._sim, [*self._objects.values()]
         return partial(rebuild, leaves=create_readers(stored, sim.constants, sim.device, objects))
 
-    def _find_known(self, entries: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
+    def _find_known(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
         """Return all objects that setup has built, and those from which the others are reached."""
-        roots = [*self._objects.items(), *(pair for pair in entries if needs_setup(pair[1]))]
         shared = self._sim.shared.paths.keys() - {id(one) for _, one in roots}
         added = [(f"client.model.{name}", table[key]) for name, (table, key) in self._added.items()]
         parts = []
@@ -215,9 +223,6 @@ class StateStore:
             values = ((f"{path}.{name}", table[key]) for name, table, key in list_entries(module))
             roots += (pair for pair in values if not isinstance(pair[1], (*PLAIN, Tensor)))
         fixed = {id(one) for _, one in parts} - {id(one) for _, one in added if is_dense(one)}
-        if not (roots or added):
-            # Plain values never refer to the model, and a run may have very many clients.
-            parts = []
         return SetupObjects([*parts, *roots, *added], fixed | shared), roots
 
 

@@ -5,6 +5,7 @@ None, numbers and strings stand for themselves, and [n] refers to node n. A node
 """
 
 import random
+from collections import defaultdict
 from collections.abc import Iterator
 from io import IOBase
 from typing import Any
@@ -13,11 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE, describe_container
+from fedlocal.methods.containers import MUTABLE, PLAIN, describe_container
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import Packer, can_pack, is_dense
 from fedlocal.methods.setup_objects import (
-    PLAIN,
     SetupObjects,
     list_captured,
     list_named_hooks,
@@ -56,6 +56,10 @@ class StateWriter:
         Raises:
             MethodError: An entry has an unsupported type.
         """
+        if type(value) is int and value in self._known.paths:
+            # Optimizers index by `id(parameter)`, which differs in another process.
+            self.nodes.append(Node(kind="id", path=self._known.paths[value]))
+            return [len(self.nodes) - 1]
         if type(value) in PLAIN:
             return value
         if is_entry and isinstance(value, Tensor) and self._is_of_others(value):
@@ -115,6 +119,15 @@ class StateWriter:
 
     def _describe(self, value: Any, path: str, is_entry: bool) -> Node:
         is_known, form = id(value) in self._known.paths, describe_container(value)
+        if (
+            not form
+            and type(value) is defaultdict
+            and id(value.default_factory) in self._known.paths
+        ):
+            factory = self.add(value.default_factory, path)
+            return self._describe_items(value, path, is_entry) | Node(
+                form=["defaultdict"], factory=factory
+            )
         if form or (is_known and isinstance(value, MUTABLE)):
             return self._describe_items(value, path, is_entry) | {"form": form}
         if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc":
@@ -133,7 +146,7 @@ class StateWriter:
         self.unstored[path] = value
         node = Node(kind="unstored", name=path)
         if can_pack(value):
-            # Another process gets a subclass of a container or number as its base class.
+            # See `StateReader.accepts_base`.
             node["data"] = self._packer.add(value, path)
         return node
 

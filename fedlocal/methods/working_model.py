@@ -17,6 +17,7 @@ class WorkingModel:
         access: Access to its values.
         added: The dict and the key of each tensor and attribute that the client's setup created,
             by name. The client's state stores their values.
+        known: What `StateStore` finds in the module, for all clients whose states have no objects.
     """
 
     def __init__(self, module: nn.Module, initial: dict[str, Tensor], base: Any = None) -> None:
@@ -29,6 +30,7 @@ class WorkingModel:
             known = initial.get(base._names.get(tensor.data_ptr(), name) if base else name)
             self._tensors[name] = known if are_equal(tensor, known) else tensor.clone()
         self.added: dict[str, tuple[dict[str, Any], str]] = {}
+        self.known: Any = None
         if base is None:
             self._names = {one.data_ptr(): name for name, one in module.named_parameters()}
             self._entries = {name: table[key] for name, table, key in list_entries(module)}

@@ -7,6 +7,7 @@ import torch
 from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.packing import Packed
 from fedlocal.methods.round import evaluate_state, run_round
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
@@ -53,7 +54,7 @@ class MethodTrainer(Trainer):
             return super().begin(stored, version)
         clients = state.clients if type(state.clients) is tuple else ()
         for one in (state.server, *clients) if state.round_index < self.sim.rounds else ():
-            if one is not None:
+            if isinstance(one, Packed):
                 check_complete(one)
         return ActiveRun(self, stored, describe_corrections(self.sim, version, state.round_index))
 

@@ -42,6 +42,20 @@ class Wrapper(torch.optim.Optimizer):
             self.slow[p] = fast.add_(rate * (self.slow[p] - fast)).clone()
 
 
+class ById(SGD):
+    """Has momentum by the ids of parameters, and replaces a defaultdict as GradScaler does."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters)
+        self.sums = defaultdict(lambda: 0)
+
+    def step(self):
+        self.sums = self.sums.copy()
+        for p in self.param_groups[0]["params"]:
+            self.sums[id(p)] += p.grad
+            p.data -= 0.1 * self.sums[id(p)] + self.sums[len(self.sums)]
+
+
 class Lazy(SGD):
     inner = None
 
@@ -124,6 +138,8 @@ SETUPS = {
     "shared state": read_state_in_hook,
     "view": share_memory,
     "wrapper": schedule_wrapper,
+    "ids": keep_optimizer(ById),
+    "configuration": lambda c: setattr(c.model, "options", {"some name": object()}),
     "rebuilt": keep_optimizer(Rebuilt),
 }
 UNSTORED = {"lazy": keep_optimizer(Lazy), "iterator": keep_optimizer(Cycling)}
@@ -248,3 +264,14 @@ def test_a_pruned_layer_stays_pruned_for_its_client():
             return message
 
     assert [state["zeros"] for state in run(Pruning()).client_states] == [0, 1, 2, 3]
+
+
+def test_values_may_be_indexed_by_parameters(tmp_path):
+    class Indexing(Method):
+        def train(self, client, message):
+            keys = client.model[0].bias, id(client.model[0].weight)
+            client.state.update({key: client.state.get(key, 0) + 1 for key in keys})
+            return message
+
+    run(Indexing(), rounds=1, resume=tmp_path)
+    assert [*run(Indexing(), resume=tmp_path).client_states[1].values()] == [3, 3]
