@@ -44,7 +44,8 @@ class _Setup:
 class ClientRunner:
     """Runs the client hooks. It keeps objects between rounds, and its caller keeps their values."""
 
-    def __init__(self, sim: MethodSimulation) -> None:
+    def __init__(self, sim: MethodSimulation, is_local: bool = False) -> None:
+        self._is_local = is_local
         self._sim, self._resets = sim, ResetWatch(sim)
         self._setups: dict[int, _Setup] = {}
 
@@ -56,6 +57,7 @@ class ClientRunner:
             setup, watch = self._setups[client_id], ClientWatch(sim, model)
             if stored is not None:
                 setup.store.check(stored)
+                self._resets.recall(client_id, stored)
             enter_train_mode(model, setup.eval_layers)
             drawer = BatchDrawer(sim.data, client_id, number - 1, sim.seed)
             added = setup.working.added if setup.working else ()
@@ -65,7 +67,9 @@ class ClientRunner:
             reply = pack(reply, "the reply", sim.constants)
             logs = get_logs(client).compute_means() | watch.report()
             model.zero_grad()
-            after = setup.store.save(state)
+            # Notes alone must not oblige a node to keep a state.
+            notes = self._resets.get_notes(client_id) if self._is_local else {}
+            after = setup.store.save(state, **notes)
         # A node that loses such a state loses nothing.
         is_initial = not after.tensors and after == setup.initial
         return Update(client_id, reply, drawer.steps, logs, None if is_initial else after)
@@ -145,7 +149,7 @@ class LocalClients(MethodPopulation):
 
     def get_runner(self, sim: MethodSimulation) -> ClientRunner:
         """Return the runner of the run's clients."""
-        self._runner = self._runner or ClientRunner(sim)
+        self._runner = self._runner or ClientRunner(sim, is_local=True)
         return self._runner
 
     def create_state(self, sim: MethodSimulation) -> StoredClients:

@@ -6,6 +6,7 @@ from torch import Tensor, nn
 from fedlocal.methods.module_structure import outline_module
 from fedlocal.methods.packing import Packed, are_equal
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.utils.torch_private import tensor_dicts
 
 # Entries of `Update.logs` with which a client reports what it did to its model; never columns.
 UPDATED, UNFROZE = "_updated_statistics", "_unfroze_parameters"
@@ -24,7 +25,8 @@ class ClientWatch:
     def report(self) -> dict[str, float]:
         """Return the entries for `Update.logs`."""
         facts = {
-            UPDATED: not are_equal(_read_statistics(self._model), self._statistics),
+            UPDATED: len(self._statistics)
+            and not are_equal(_read_statistics(self._model), self._statistics),
             UNFROZE: any(one.requires_grad or one.grad is not None for one in self._frozen),
         }
         return {name: 1.0 for name, holds in facts.items() if holds}
@@ -124,7 +126,7 @@ def _list_buffers(loss: object) -> list[tuple[str, Tensor]]:
 
 
 def _read_statistics(model: nn.Module) -> Tensor:
-    means = (getattr(layer, "running_mean", None) for layer in model.modules())
+    means = (tensor_dicts(layer)[1].get("running_mean") for layer in model.modules())
     found = [one.detach().flatten() for one in means if isinstance(one, Tensor)]
     return torch.cat(found) if found else torch.empty(0)
 

@@ -1,6 +1,7 @@
 """Warn if a client relies on something in its model that is reset between rounds."""
 
 import dis
+import json
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, nullcontext
 from inspect import isfunction, unwrap
@@ -12,7 +13,7 @@ from torch import nn
 
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.module_structure import list_entries
-from fedlocal.methods.packing import is_dense
+from fedlocal.methods.packing import Packed, is_dense
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.widening import widen
 from fedlocal.utils.torch_private import count_writes
@@ -42,9 +43,9 @@ class ResetWatch:
         """
         is_working, samples = not self._sim.keeps_models, list[dict[str, Any]]()
         is_sampled = is_working and len(self._samples) < 2 and call.round not in self._samples
-        trained = {name: one.requires_grad for name, one in model.named_parameters()}
-
-        last = [(n, one) for n, one in model.named_parameters() if trained[n]][-1:]
+        named = [*model.named_parameters()]
+        trained = {name: one.requires_grad for name, one in named}
+        last = [(name, one) for name, one in named if trained[name]][-1:]
 
         def sample() -> None:
             self._find_accumulation(last)
@@ -66,6 +67,15 @@ class ResetWatch:
             self._accumulated == name and one.grad is not None and bool(one.grad.any())
             for name, one in last
         )
+
+    def recall(self, client: int, stored: Packed) -> None:
+        """Read the notes that a state has from before the run resumed."""
+        if client not in self._switched and '"switched": ' in stored.structure:
+            self._switched[client] = json.loads(stored.structure).get("switched", "")
+
+    def get_notes(self, client: int) -> dict[str, str]:
+        """Return the parameter that a client has frozen or unfrozen, to store with its state."""
+        return {"switched": name} if (name := self._switched.get(client)) else {}
 
     def _find_accumulation(self, parameters: list[tuple[str, Any]]) -> None:
         for name, one in parameters if self._accumulated is None else ():
@@ -92,7 +102,7 @@ class ResetWatch:
         named = model.named_parameters()
         if name := next((n for n, p in named if before.get(n) is (not p.requires_grad)), ""):
             self._switched[call.client] = name
-        elif call.client in self._switched:
+        elif self._switched.get(call.client):
             self._warn_of_reset(f"{self._switched[call.client]}.requires_grad")
 
     def _warn_of_reset(self, name: str) -> None:

@@ -71,13 +71,14 @@ class StateStore:
         self._latest: Packed | None = None
         self._id = uuid4().hex
 
-    def save(self, state: dict[Any, Any]) -> Packed:
-        """Return a copy of a state, of the values of its objects, and of the model.
+    def save(self, state: dict[Any, Any], **notes: str) -> Packed:
+        """Return a copy of a state, of the values of its objects, and of the model, with notes.
 
         Raises:
             MethodError: An entry cannot be stored; the message names its key.
         """
         graph, tensors, self._unstored = self._describe(state)
+        graph |= notes
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
             self._find_lost(state, stored)
@@ -162,7 +163,7 @@ class StateStore:
                 content = writer.add(one.state_dict(), f"{path}.state_dict()")
             graph["objects"].append(content)
         fixed = (one for one in self._known.by_path.values() if id(one) in self._known.fixed)
-        self._warn_of_differences(writer.link_views([*filter(is_dense, fixed)]))
+        self._warn_of_differences(writer.link_views(filter(is_dense, fixed)))
         return graph, packer.finish(None).tensors, writer.unstored
 
     def _warn_of_differences(self, copied: list[tuple[str, Tensor]]) -> None:

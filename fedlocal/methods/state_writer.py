@@ -6,7 +6,7 @@ None, numbers and strings stand for themselves, and [n] refers to node n. A node
 
 import random
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from io import IOBase
 from typing import Any
 
@@ -79,13 +79,15 @@ class StateWriter:
                 node |= self._describe(value, path, is_entry)
         return [self._seen[id(value)][0]]
 
-    def link_views(self, of_models: list[Tensor]) -> list[tuple[str, Tensor]]:
+    def link_views(self, of_models: Iterable[Tensor]) -> list[tuple[str, Tensor]]:
         """Mark the tensors that lie in the memory of another, such as a tensor of a model.
 
         Returns:
             The path of each entry that becomes a copy instead, with the model's tensor.
         """
-        found = [(one, -1, "", False) for one in of_models if self._tensors] + self._tensors
+        if not self._tensors:
+            return []
+        found = [(one, -1, "", False) for one in of_models] + self._tensors
         spans = [(*_find_span(one[0]), one) for one in found if one[0].numel()]
         spans.sort(key=lambda span: (span[0], -span[1], id(span[2][0]) not in self._known.paths))
         base, base_end, is_model, copied = None, 0, False, []

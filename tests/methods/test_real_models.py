@@ -227,3 +227,15 @@ def test_the_losses_of_a_bfloat16_model_have_32_bits():
     row = run(Method(0.0, 1), model, [TEST], 1, batch_size=None, loss=loss).history[0]
     expected = loss(model(TEST[0].bfloat16()).float(), TEST[1]).item()
     assert [row["local_loss"], row["test_loss"]] == pytest.approx([expected] * 2, rel=1e-6)
+
+
+def test_a_layer_that_only_one_round_freezes_gets_a_warning_after_a_resume(tmp_path):
+    class Freezing(Method):
+        def train(self, client, message):
+            if client.round == 1:
+                client.model[0].requires_grad_(False)
+            return message
+
+    run(Freezing(), rounds=1, resume=tmp_path)
+    with pytest.warns(UserWarning, match="weight.requires_grad changes in train"):
+        run(Freezing(), rounds=2, resume=tmp_path)
