@@ -9,11 +9,11 @@ import json
 import os
 import subprocess
 import sys
-import tarfile
 import tempfile
 import tomllib
 from io import BytesIO
 from pathlib import Path
+from zipfile import ZipFile
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -25,8 +25,8 @@ def main(commit: str) -> None:
     name = subprocess.check_output([*git, "rev-parse", "--short=7", commit], text=True).strip()
     target = HERE / name
     with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.check_output([*git, "archive", commit])
-        tarfile.open(fileobj=BytesIO(archive)).extractall(folder, filter="data")
+        archive = subprocess.check_output([*git, "archive", "--format=zip", commit])
+        ZipFile(BytesIO(archive)).extractall(folder)
         write_metadata(Path(folder))
         target.mkdir(exist_ok=True)
         # A commit from before the API was declared keeps the surface that is stored for it.

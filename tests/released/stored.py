@@ -97,6 +97,52 @@ INTERRUPTED_RUNS_SINCE_0_5 = {
     ),
     "class_lists": "dataset=huggingface dataset.path=text/shards model=logistic K=2 partition=iid",
 }
+_IMAGES = "dataset=imagefolder dataset.path=text/images partition=iid K=2 model=logistic"
+INTERRUPTED_RUNS_SINCE_0_6 = {
+    "method": f"{_SYNTHETIC} strategy=fedlocal.Method participation=0.5",
+    "method_states": f"{_SYNTHETIC} strategy=text.methods.Stateful participation=0.5",
+    "method_own_models": f"{_SYNTHETIC} strategy=text.methods.Personal",
+    "streamed": f"{_IMAGES} dataset.stream=true strategy=vrl_sgd",
+    "scaffold_niid_bench": f"{_SYNTHETIC} strategy=scaffold strategy.form=niid_bench",
+    "traced": f"{_SYNTHETIC} strategy=vrl_sgd runtime.program=recorded",
+}
+METHODS = """import torch
+
+import fedlocal
+
+
+class Stateful(fedlocal.Method):
+    def setup_server(self, server):
+        server.state["sgd"] = torch.optim.SGD(server.model.parameters(), 1.0, 0.5)
+
+    def setup_client(self, client):
+        adam = torch.optim.Adam(client.model.parameters(), self.lr)
+        schedule = torch.optim.lr_scheduler.MultiStepLR(adam, [1, 6], 0.5)
+        client.state.update(adam=adam, schedule=schedule, rounds=[])
+
+    def train(self, client, message):
+        client.model.load_state_dict(message)
+        for x, y in client.batches():
+            client.state["adam"].zero_grad()
+            client.loss(client.model(x), y).backward()
+            client.state["adam"].step()
+        client.state["schedule"].step()
+        client.state["rounds"].append(client.round)
+        return client.model.state_dict()
+
+    def aggregate(self, server, replies):
+        models = [reply for _, reply in replies]
+        for name, tensor in server.model.named_parameters():
+            tensor.grad = tensor.detach() - sum(model[name] for model in models) / len(models)
+        server.state["sgd"].step()
+
+
+class Personal(fedlocal.Method):
+    keeps_models = True
+
+    def broadcast(self, server, client_id):
+        return None
+"""
 # A sweep whose baselines 0.5 trains with SGD at the learning rate of Adam.
 BASELINES = (
     "dataset=synthetic model=logistic K=4 H=3 steps=60 dtype=float64 device=cpu evaluate.every=60"
@@ -256,6 +302,9 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
     if (tree / "conf/inner").exists():
         write_files_since_0_5(here / "text")
         runs = runs | INTERRUPTED_RUNS_SINCE_0_5
+    if (tree / "fedlocal/methods").exists():
+        write_files_since_0_6(here / "text")
+        runs = runs | INTERRUPTED_RUNS_SINCE_0_6
     for name, settings in runs.items():
         run, folder = f"{settings} {INTERRUPTED_LENGTH}".split(), f"unfinished/{name}"
         _finish(_start(tree, here, *run, "hydra.run.dir=whole"))
@@ -364,6 +413,16 @@ def write_files_since_0_5(folder: Path) -> None:
         columns = {"x": (rng.random((18, 2)) + labels[:, None]).tolist(), "label": labels}
         shard = Dataset.from_dict(columns).cast_column("label", ClassLabel(names=names))
         shard.to_parquet(folder / f"shards/data/train-0000{number}-of-00002.parquet")
+
+
+def write_files_since_0_6(folder: Path) -> None:
+    """Write the methods and the images of `INTERRUPTED_RUNS_SINCE_0_6`."""
+    (folder / "methods.py").write_text(METHODS)
+    pixels = np.random.default_rng(6).integers(0, 256, (20, 4, 4, 3), np.uint8)
+    for number, image in enumerate(pixels):
+        place = folder / "images" / ("bright", "dark")[number % 2]
+        place.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(image >> number % 2).save(place / f"{number}.png")
 
 
 def write_chats_and_model(folder: Path) -> None:
