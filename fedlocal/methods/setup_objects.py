@@ -19,8 +19,11 @@ from torch import Tensor, nn
 from fedlocal.methods.containers import MUTABLE, PLAIN
 from fedlocal.methods.module_structure import is_hook_table, list_hooks
 from fedlocal.methods.participants import Client, Server
+from fedlocal.utils.snapshot import Snapshot
 
 Named = Iterable[tuple[str, Any]]
+# Elements of an array that are compared to find a change.
+_COMPARED = 1 << 12
 
 
 class SetupObjects:
@@ -37,6 +40,7 @@ class SetupObjects:
     def __init__(self, roots: Named, fixed: Iterable[int] = ()) -> None:
         self.by_path, self.paths, self.fixed = dict[str, Any](), dict[int, str](), {*fixed}
         self.memory, self.names = dict[str, Tensor](), dict[str, set[str]]()
+        self._watched: dict[int, tuple[SimpleNamespace, Snapshot]] = {}
         queue = deque(roots)
         while queue:
             path, one = queue.popleft()
@@ -51,7 +55,18 @@ class SetupObjects:
                     self.memory[path] = one.data
                 elif attributes := read_attributes(one):
                     self.names[path] = {*attributes}
+                elif attributes is None and _is_third_party(one):
+                    public = SimpleNamespace(**_read_public(one))
+                    self._watched[id(one)] = public, Snapshot(public, _COMPARED, is_deep=False)
         self.fixed = self.fixed & self.paths.keys()
+
+    def read_stored(self, value: Any) -> dict[str, Any] | None:
+        """See `read_attributes`; a library's object is stored once a public attribute changes."""
+        if id(value) not in self._watched:
+            return read_attributes(value)
+        public, snapshot = self._watched[id(value)]
+        vars(public).update(_read_public(value))
+        return dict(vars(value)) if snapshot.find_change() else None
 
 
 def find_shared(method: Any, *others: Any) -> SetupObjects:
@@ -130,6 +145,19 @@ def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     else:
         yield from ((f"{path}.{key}", one) for key, one in (read_attributes(value) or {}).items())
         yield from (*list_captured(value, path), *list_named_hooks(value, path))
+
+
+def _read_public(value: Any) -> dict[str, Any]:
+    # Reading a data frame or a tokenizer fills its private caches.
+    return {key: one for key, one in vars(value).items() if not str(key).startswith("_")}
+
+
+def _is_third_party(value: Any) -> bool:
+    """Return whether a value has attributes, and is from neither Python, torch nor fedlocal."""
+    package = str(type(value).__module__).partition(".")[0]
+    is_core = package in sys.stdlib_module_names or package in ("fedlocal", "torch")
+    is_data = isinstance(value, type | Enum | torch.utils.data.Dataset)
+    return not (is_core or is_data) and hasattr(value, "__dict__")
 
 
 def _is_of_library(definition: Any) -> bool:

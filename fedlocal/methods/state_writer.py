@@ -22,7 +22,6 @@ from fedlocal.methods.setup_objects import (
     list_captured,
     list_named_hooks,
     list_named_items,
-    read_attributes,
 )
 
 Node = dict[str, Any]
@@ -170,7 +169,7 @@ class StateWriter:
     def _describe_object(self, value: Any, path: str) -> Node | None:
         inner = (*list_captured(value, path), *list_named_hooks(value, path))
         node = Node(kind="reference", inner=[self.add(one, at) for at, one in inner])
-        if (attributes := read_attributes(value)) is not None:
+        if (attributes := self._known.read_stored(value)) is not None:
             return node | Node(
                 kind="object", attributes=self._describe_attributes(attributes, path)
             )
