@@ -1,5 +1,6 @@
 """Convert the sets of examples of a `fedlocal.Method`'s run to tensors or to lazy sources."""
 
+import logging
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +21,8 @@ from fedlocal.data.memory_check import DataTooLarge, explain_full_device
 from fedlocal.data.pixels import Pixels
 from fedlocal.methods.sources import ExampleSet, LazySource, Source, TensorSource
 from fedlocal.vectors.global_rng import seed_globals
+
+log = logging.getLogger(__name__)
 
 
 class SetReader(NamedTuple):
@@ -78,6 +81,12 @@ class SetReader(NamedTuple):
 
     def place(self, x: Tensor, y: Tensor, name: str) -> TensorSource:
         """Return inputs and targets on the run's device."""
+        if y.is_floating_point() and self.like.itemsize < 4 and not y.to(self.like.dtype).equal(y):
+            log.warning(
+                "%s: the targets are rounded to the model's %s, also for losses and scores; keep"
+                " the model in float32, and use torch.autocast",
+                *(name, self.like.dtype),
+            )
         with explain_full_device(x.nbytes + y.nbytes):
             x, y = place_like(x, self.like, f"{name}: x"), place_like(y, self.like, f"{name}: y")
         y = y[:, None] if self.has_columns and y.dim() == 1 and y.is_floating_point() else y

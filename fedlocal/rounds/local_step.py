@@ -70,7 +70,7 @@ class LocalStep:
         """Return the shared parameters, the optimizer's state, `LocalState.sent` and the loss."""
         x, buffers, sent, loss = local.x, local.inner, local.sent, grad.loss
         if self._sends_gradients:
-            targets = self.gradients.targets(batch).to(x.dtype)
+            targets = self.gradients.targets(batch).to(sent.targets.dtype)
             # The mean over no targets is NaN in torch's losses.
             sent, loss = _with_batch(sent, direction, targets), torch.where(targets > 0, loss, 0.0)
         else:

@@ -246,10 +246,17 @@ def _step(
             mixing=mixing,
             outer=outer,
             downlink=downlink,
-            buffers=weighted_mean(updates.buffers, info.weights),
+            buffers=_average_buffers(updates.buffers, info.weights),
         ),
         message,
     )
+
+
+def _average_buffers(rows: Tree, weights: Tensor) -> Tree:
+    """Return the mean of the buffers [S, B]; weights of 16 bits do not sum to 1 exactly."""
+    if weights.dtype != torch.float16 or not isinstance(rows, Tensor):
+        return weighted_mean(rows, weights)
+    return weighted_mean(rows.float(), weights.float() / weights.float().sum()).half()
 
 
 def _check_mixed(mixed: Any, strategy: Strategy, info: Round) -> tuple[Tensor | None, Tree]:
