@@ -40,3 +40,9 @@ def test_micro_batches_of_a_float16_model_are_summed_in_float32():
         for n in (1, 200)
     )
     assert torch.equal(single.params, summed.params)
+
+
+def test_the_mean_of_equal_float16_buffers_is_exact():
+    model = nn.BatchNorm1d(4).half()
+    result = fedlocal.simulate(model, [(X, Y)] * 500, local_sgd(0.1, 3), 1, None, device="cpu")
+    assert result.server_state.buffers[-1] == 3

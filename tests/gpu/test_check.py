@@ -76,7 +76,7 @@ def compile_wrongly(graph, inputs):
     [
         (lambda graph, inputs: graph, 0, "1 passed, 0 failed, 0 skipped"),
         (refuse_to_compile, 0, "skipped | the local step could not be compiled, and runs"),
-        (compile_wrongly, 1, "failed | the compiled local step gives different results"),
+        (compile_wrongly, 1, "failed | the traced and the eager result for "),
     ],
 )
 def test_a_step_that_runs_uncompiled_does_not_pass(check, gpu, monkeypatch, compiler, code, line):

@@ -131,8 +131,8 @@ def test_a_changed_python_value_is_noticed(gpu):
     sim = ragged.simulation(strategy, RECORDED, model=line, device="gpu")
     state = advance(sim, initial_state(sim))[0]
     factors[0] = 2.0
-    with pytest.raises(RuntimeError, match="reads a Python value that has changed"):
-        advance(sim, state)
+    advance(sim, state)
+    assert "differ in round 2; round 1 may be affected" in sim.cohort.about
 
 
 def test_a_number_on_the_host_is_read_in_every_step(gpu):

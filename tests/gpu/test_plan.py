@@ -17,7 +17,7 @@ from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime.tracing import backends, cuda_graphs
-from fedlocal.runtime.vmapped import VmappedRunner
+from fedlocal.runtime.tracing.traced_function import Traced
 from tests import fake_cuda
 from tests.choices import sample
 
@@ -31,7 +31,7 @@ def only_counted(monkeypatch):
     gpu = fake_cuda.gpu
     monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: gpu.count.update(graph.work))
     monkeypatch.setattr(cuda_graphs, "_is_near", lambda *_: True)
-    monkeypatch.setattr(VmappedRunner, "_compares", lambda *_: False)
+    monkeypatch.setattr(Traced, "_check", lambda self, _, eager: self._build(eager.trees))
     monkeypatch.setattr(construction, "is_rowwise", lambda *_: True)
     monkeypatch.setattr(construction, "check_gradient", lambda *_: None)
     for module in (batch_checks, trial_examples):

@@ -1,17 +1,19 @@
 """Comparisons of two ways to compute the same, of which only one rounds to TF32."""
 
+from functools import partial
 from unittest import mock
 
+import pytest
 import torch
 from torch import nn
 from torch.backends import cudnn
-from torch.fx import symbolic_trace
 
 import fedlocal
 from fedlocal import Evaluate
 from fedlocal.rounds.evaluations import batched_metrics
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.backends import compile_graph
+from fedlocal.runtime.tracing.traced_function import Traced, TraceMismatch
 from fedlocal.runtime.vmapped import VmappedRunner
 from strategies import local_sgd
 from tests.fake_cuda import to_tf32
@@ -33,24 +35,25 @@ class TestCompiledStep:
     inputs = (a, a * 1.01)
 
     def compiled(self, compiler):
-        graph = symbolic_trace(lambda a, b: [(a - b)[1:]])
-        return compile_graph(graph, [*self.inputs], compiler)
+        finish = partial(compile_graph, compiler=compiler)
+        return Traced(lambda a, b: (a - b)[None, 1:], finish)(*self.inputs)
 
     def test_it_may_use_tf32_and_is_compiled_with_the_flags_of_the_run(self):
         flags = []
 
         def compiler(graph, inputs):
             flags.append(uses_tf32())
-            return lambda a, b: [(rounded(a) - rounded(b))[1:]]
+            return lambda a, b: [(rounded(a) - rounded(b))[None, 1:]]
 
         assert self.compiled(compiler) is not None
         assert flags == [True] and uses_tf32()
 
     def test_a_wrong_one_is_rejected(self):
         def wrong(a, b):
-            return [(rounded(a) - rounded(b))[1:] * 1.0001]
+            return [(rounded(a) - rounded(b))[None, 1:] * 1.0001]
 
-        assert self.compiled(lambda *_: wrong) is None
+        with pytest.raises(TraceMismatch):
+            self.compiled(lambda *_: wrong)
 
 
 class RoundsLargeBatches(nn.Module):
@@ -63,7 +66,8 @@ class RoundsLargeBatches(nn.Module):
         self.layer, self.wide = layer, wide
 
     def forward(self, x):
-        self.sizes.append(len(x))
+        if not self.training:
+            self.sizes.append(len(x))
         scores = self.layer(x) + 100
         return (rounded(scores) if len(x) >= self.wide and not self.training else scores) - 100
 

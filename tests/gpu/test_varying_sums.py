@@ -23,7 +23,7 @@ def atomic_gpu():
 class Pooled(nn.Module):
     """Adds 64 features into 4 groups, and passes the output through a function of its calls."""
 
-    def __init__(self, change=lambda output, sizes: output):
+    def __init__(self, change=None):
         super().__init__()
         self.first, self.last = nn.Linear(8, 64), nn.Linear(4, 3)
         self.register_buffer("groups", torch.arange(64) % 4)
@@ -31,6 +31,8 @@ class Pooled(nn.Module):
 
     def forward(self, x):
         pooled = x.new_zeros(len(x), 4).index_add(1, self.groups, self.first(x))
+        if self.change is None:
+            return self.last(pooled)
         self.sizes.append(len(x))
         return self.change(self.last(pooled), self.sizes)
 

@@ -208,7 +208,6 @@ def test_a_step_is_traced_once_for_each_length(monkeypatch, heavy):
         return result
 
     monkeypatch.setattr(trace, "record", counting)
-    monkeypatch.setattr("fedlocal.runtime.tracing.traced_function.record", counting)
     final(sim)
     assert sorted(traced) == [17, 37, 67]
 

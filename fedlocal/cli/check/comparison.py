@@ -87,6 +87,10 @@ def compare(case: Case, device: torch.device) -> Outcome:
     allowed = _MIXED_TOLERANCES.get(case.name, tolerance(dtype))
     if difference > allowed:
         return Outcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
+    reason = found.executor.partition("run eagerly, as ")[2]
+    if reason and not reason.startswith("they cannot be recorded"):
+        # Eager steps have replaced a trace that is wrong on this device.
+        return Outcome(case, "failed", reason)
     if case.name == "runtime.program=compiled" and "steps compiled" not in found.executor:
         # The run has continued without the compiler, and so has not tested it.
         reason = refusals[0].getMessage() if refusals else found.executor

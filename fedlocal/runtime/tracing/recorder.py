@@ -100,6 +100,8 @@ class Recorder(OperationMode):
         """Return a tensor without values in place of a constant."""
         if not is_tensor(argument) or is_without_values(argument):
             return argument
+        if argument.layout != torch.strided:
+            raise NotImplementedError("a sparse tensor")
         if id(argument) not in self._in_place_of:
             name = f"_tensor_{len(self.constants)}"
             self.constants[name] = argument

@@ -9,7 +9,6 @@ larger difference is held against the effect of the parameters' last bits on the
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import product
-from math import sqrt
 
 import torch
 from torch import Tensor
@@ -73,10 +72,12 @@ class EagerCall:
             ours, theirs = (torch.where(theirs.isfinite(), one, 0) for one in (ours, theirs))
             errors, sizes = self._measure(path, theirs, ours), self._measure(path, theirs)
         changes = self._measure(path, theirs, before).nan_to_num(posinf=0.0)
+        # A result without an earlier value is compared with its own size, which is far larger.
+        share = eps ** (0.75 if before is None else 0.5)
         # A gradient that should be zero holds rounding errors of the size of the others'.
         floor = _MARGIN * eps * (sizes + changes.amax(0))
         # Where the norm of the eager result overflows, the client has diverged either way.
-        errors = errors.masked_fill((errors <= sqrt(eps) * changes + floor) | ~sizes.isfinite(), 0)
+        errors = errors.masked_fill((errors <= share * changes + floor) | ~sizes.isfinite(), 0)
         rows = zip(self._split(path, theirs), errors, strict=True)
         return {(path, name): error for name, error in rows if error.any()}
 

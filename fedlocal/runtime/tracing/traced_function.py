@@ -11,6 +11,7 @@ from torch import Tensor
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.rounds.trace_status import TraceStatus, find_checked_round
+from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.rounding import EagerCall
 from fedlocal.runtime.tracing.trace import (
     USER_CODE,
@@ -21,7 +22,6 @@ from fedlocal.runtime.tracing.trace import (
     OverwritingStep,
     Recordings,
     flatten_tree,
-    record,
     shapes,
 )
 from fedlocal.utils.threads import raise_if_cancelled
@@ -162,7 +162,7 @@ class Traced:
         raise TraceMismatch(name, first)
 
     def _build(self, trees: Tree) -> _Program:
-        graph, result = self._known.pop(shapes(trees), None) or record(self._function, trees)
+        graph, result = self._known.pop(shapes(trees), None) or trace.record(self._function, trees)
         dtypes = {getattr(node.meta.get("val"), "dtype", None) for node in graph.graph.nodes}
         coarse = dtypes & {torch.bfloat16, torch.float16, torch.float32}
         epsilon = max((torch.finfo(dtype).eps for dtype in coarse if dtype), default=0.0)
