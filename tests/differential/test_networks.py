@@ -10,7 +10,11 @@ from tests.differential.comparison import find_differences, measure_distance, ru
 from tests.differential.networks import generate_run
 from tests.differential.plain_loop import run_plain_loop
 
-SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed > 20 else ()) for seed in range(1000)]
+# Network 209 needs a view that copies, in a graph that writes; 574 pools a single channel.
+IN_CI = {*range(21), 209, 574}
+SEEDS = [
+    pytest.param(seed, marks=() if seed in IN_CI else pytest.mark.slow) for seed in range(1000)
+]
 
 
 def perturb_model(case, seed):

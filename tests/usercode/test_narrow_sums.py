@@ -1,11 +1,14 @@
 """Long sums of a model in 16 bits, and targets that such a model rounds."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 from torch import nn
 
 import fedlocal
 from fedlocal.rounds.client import Client
+from fedlocal.slots.period import ConstantPeriod
 from strategies import adamw
 
 
@@ -18,8 +21,9 @@ def test_a_mean_gradient_in_float16_counts_all_of_its_targets(monkeypatch):
 
     monkeypatch.setattr(Client, "end", record)
     clients = [(torch.ones(1001, 2), torch.arange(1001) % 2)]
+    strategy = replace(adamw(), period=ConstantPeriod(9))
     options = {"dtype": torch.float16, "runtime": "loop", "device": "cpu"}
-    fedlocal.simulate(nn.Linear(2, 2), clients, adamw(1e-3, 9), 1, None, **options)
+    fedlocal.simulate(nn.Linear(2, 2), clients, strategy, 1, None, **options)
     assert max(counts) == 9009
 
 

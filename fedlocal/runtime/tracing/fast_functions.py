@@ -6,14 +6,14 @@ from typing import Any, cast
 import torch
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import writes
+from fedlocal.runtime.tracing.graph_passes import find_written
 from fedlocal.utils.torch_private import LOG_SOFTMAX, UNSAFE_VIEW
 
 aten = torch.ops.aten
 
 # Functions that take an operation's arguments as they stand. Not any of the operation's name: some
 # have other defaults, and what is left out would silently be something else.
-FUNCTIONS = {
+FUNCTIONS: dict[Any, Any] = {
     aten.add.Tensor: torch.add,
     aten.addcmul.default: torch.addcmul,
     aten.bmm.default: torch.bmm,
@@ -46,11 +46,12 @@ def bind(graph: GraphModule) -> None:
     Results are equal to the bit. This must be the last pass: no other pass knows these functions.
     """
     # Some kernels lay out their results otherwise than the trace says, and a view may need a copy.
-    # Where a graph writes, the copy would miss it.
-    views = () if writes(graph) else (aten.view.default, UNSAFE_VIEW)
-    functions = FUNCTIONS | dict.fromkeys(views, torch.reshape)
+    # A copy would miss a write to its source.
+    written = find_written(graph)
     for node in graph.graph.nodes:
-        node.target = functions.get(node.target, node.target)
+        if node.target in (aten.view.default, UNSAFE_VIEW) and node not in written:
+            node.target = torch.reshape
+        node.target = FUNCTIONS.get(node.target, node.target)
         _bind_by_arguments(node)
     # A module looks for its buffers in Python, at every call.
     for node in graph.graph.find_nodes(op="get_attr"):

@@ -47,10 +47,15 @@ def _choose_restorer(node: Node, traced: Tensor | None) -> Callable[[Tensor], Te
     if any(part in name for part in _DETERMINANTS):
         return aten.contiguous.default if traced.is_contiguous() else _pack_columns
     if any(part in name for part in _CONTIGUOUS) and traced.is_contiguous():
-        return aten.contiguous.default
+        return _pack_all
     if any(part in name for part in _DENSE_ROWS) and traced.stride(-1) == 1:
         return _pack_rows
     return None
+
+
+def _pack_all(tensor: Tensor) -> Tensor:
+    # Images of one channel count as contiguous even with the strides of channels last.
+    return tensor.contiguous().view(-1).view(tensor.shape)
 
 
 def _pack_rows(tensor: Tensor) -> Tensor:
