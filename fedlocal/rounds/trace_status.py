@@ -4,6 +4,7 @@ import logging
 from abc import ABC, abstractmethod
 
 from fedlocal.objective import Objective
+from fedlocal.objective.network.variables import select_foreign
 from fedlocal.rounds.run_state import RunState
 
 log = logging.getLogger(__name__)
@@ -19,7 +20,7 @@ class TraceStatus:
 
     Attributes:
         layout: Names of the tensors in the run's flat vectors.
-        has_foreign_code: Whether a layer or the loss is from neither torch nor fedlocal.
+        foreign: The layers and losses that are from neither torch nor fedlocal.
         number: Number of the round, counted from 1.
         due: The latest round with checks; a graph is checked at its first use since then.
         is_last: Whether this is the run's last round.
@@ -29,7 +30,8 @@ class TraceStatus:
 
     def __init__(self, objective: Objective | None = None) -> None:
         self.layout = objective and objective.layout
-        self.has_foreign_code = objective is None or _has_foreign_code(objective)
+        parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
+        self.foreign = select_foreign(parts or ())
         self.reason, self.affected = "", range(0)
         self.begin_round(1, is_last=False)
 
@@ -42,7 +44,8 @@ class TraceStatus:
         """Stop tracing and warn. A further reason counts only if it reaches further back."""
         if reason and (not self.reason or len(affected) > len(self.affected)):
             self.reason, self.affected = reason, affected
-            log.warning("local steps run without tracing, which is slower, because %s", reason)
+            effect = "and earlier results may be wrong" if affected else "which is slower"
+            log.warning("local steps run without tracing, %s, because %s", effect, reason)
 
     def store(self, state: RunState) -> RunState:
         """Return the state with the reason, so that a resumed run takes eager steps too."""
@@ -70,12 +73,6 @@ def get_eager_reason(state: RunState) -> str:
     return dict(state.extensions).get(_KEY, "")
 
 
-def _has_foreign_code(objective: Objective) -> bool:
-    parts = *objective.model.modules(), objective.in_context or objective.loss
-    packages = {str(getattr(part, "__module__", "")).partition(".")[0] for part in parts}
-    return not packages <= {"torch", "torchvision", "fedlocal"}
-
-
 def find_checked_round(number: int) -> int:
     """Return the latest round with scheduled checks, up to this one.
 
@@ -90,4 +87,4 @@ def describe_affected(rounds: range) -> str:
     if not rounds:
         return ""
     named = f"rounds {rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else f"round {rounds[0]}"
-    return f"; {named} may be affected, so repeat the run with the runtime's program=direct"
+    return f"; {named} may be affected, so repeat the run with runtime.program=direct"

@@ -3,12 +3,14 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.fx import GraphModule
 
+from fedlocal.objective.network.variables import read_numbers
 from fedlocal.objective.steps.trimming import TrimmedGradient, with_length
 from fedlocal.rounds.client import batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
@@ -43,7 +45,19 @@ class StepProbe:
         """Number of examples in the step."""
         return self._round[2].batches.indices.shape[-1]
 
-    def compute_gradient(self) -> Tree:
+    def try_eagerly(self, foreign: list[Any]) -> None:
+        """Compute the step's gradient; raise NotTraceable if these layers or losses count calls."""
+        before = read_numbers(foreign)
+        self._compute_gradient()
+        for name, value in read_numbers(foreign).items():
+            if value != before.get(name, value):
+                raise trace.NotTraceable(
+                    f"the model or the loss changes the variable {name}. All clients share it,"
+                    " trials and evaluations change it too, and checkpoints do not store it; if"
+                    " results depend on it, keep it in a buffer of the model"
+                )
+
+    def _compute_gradient(self) -> Tree:
         """Return the step's gradient, which is computed eagerly."""
         state, broadcast, work = self._round
         points = broadcast.model, self.client.parts(state, broadcast), batch(work, 0)
@@ -53,7 +67,7 @@ class StepProbe:
         """Compute the step's gradient, and return its multiplications and additions."""
         # Padding the work may take trial gradients, which must not be counted.
         _ = self._round
-        return count_flops(self.compute_gradient)
+        return count_flops(self._compute_gradient)
 
     @cached_property
     def single(self) -> GraphModule | None:

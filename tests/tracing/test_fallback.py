@@ -206,6 +206,32 @@ def test_an_error_of_the_user_is_not_blamed_on_tracing(caplog):
     assert raised.value.__context__ is None and not list_warnings(caplog)
 
 
+CALLS = 0
+
+
+def warm_up_globally(output, target):
+    global CALLS
+    CALLS += 1
+    return F.cross_entropy(output, target, label_smoothing=0.3 * (CALLS > 10**6))
+
+
+@pytest.mark.parametrize("runtime", [RECORDED, Vmapped()], ids=["long", "short"])
+@pytest.mark.parametrize("name", ["CALLS", "counts['calls']"])
+def test_a_counter_outside_the_model_is_named_and_advances(caplog, runtime, name):
+    counts, before = {"calls": 0}, CALLS
+
+    def warm_up(output, target):
+        counts["calls"] += 1
+        return F.cross_entropy(output, target)
+
+    train(
+        runtime, 1, strategy=fedavg(0.1, 20), loss=warm_up_globally if name == "CALLS" else warm_up
+    )
+    (warning,) = list_warnings(caplog)
+    assert f"changes the variable {name}." in warning
+    assert CALLS - before + counts["calls"] >= 3 * 20
+
+
 def test_rounding_at_a_minimum_is_no_difference():
     torch.manual_seed(1)
     teacher = nn.Conv2d(3, 2, 3).requires_grad_(False)

@@ -1,0 +1,41 @@
+"""Read the global and closure variables that the code of a model or a loss names directly."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from inspect import getclosurevars, unwrap
+from itertools import islice
+from types import SimpleNamespace
+from typing import Any
+
+# Items of a container that are read.
+_ITEMS = 64
+
+
+def select_foreign(parts: Iterable[Any]) -> list[Any]:
+    """Return the layers and losses that are from neither torch nor fedlocal."""
+    packages = ((part, str(getattr(part, "__module__", "")).partition(".")[0]) for part in parts)
+    return [part for part, name in packages if name not in ("torch", "torchvision", "fedlocal")]
+
+
+def read_numbers(parts: Iterable[Any]) -> dict[str, float]:
+    """Return the numbers in the variables of these layers and losses, by name."""
+    numbers: dict[str, float] = {}
+    for part in parts:
+        function = part.func if isinstance(part, partial) else getattr(part, "forward", part)
+        for candidate in (function, type(function).__call__):
+            # Only Python functions have variables, and a closure's cell may be empty.
+            with suppress(TypeError, ValueError):
+                found = getclosurevars(unwrap(candidate))
+                for name, value in {**found.globals, **found.nonlocals}.items():
+                    numbers.update(_list_numbers(name, value))
+    return numbers
+
+
+def _list_numbers(name: str, value: Any) -> Iterator[tuple[str, float]]:
+    value = vars(value) if isinstance(value, SimpleNamespace) else value
+    named = [(name, value)]
+    if isinstance(value, dict | list):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        named = [(f"{name}[{key!r}]", one) for key, one in islice(items, _ITEMS)]
+    return ((path, one) for path, one in named if type(one) in (int, float) and one == one)
