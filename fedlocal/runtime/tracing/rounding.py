@@ -56,6 +56,8 @@ class EagerCall:
                 if not (ours.is_floating_point() or ours.is_complex()):
                     return path
                 excess |= self._measure_excess(path, ours, theirs[path], before.get(path))
+        # Each further step takes several copies of the model.
+        found = ours = None
         for size, sign in product(_PERTURBATIONS, (1, -1)):
             if excess:
                 excess = self._drop_explained(excess, theirs, self._perturb(size, sign, epsilon))
@@ -90,7 +92,7 @@ class EagerCall:
         for path in dict.fromkeys(path for path, _ in excess):
             result = other.pop(path)
             if path in before:
-                result = result - (moved[path] - before[path])
+                result = (before[path] - moved[path]).add_(result)
             effects = self._measure(path, theirs[path], result)
             for name, effect in zip(self._split(path, result), effects, strict=True):
                 if (error := excess.get((path, name))) is not None:

@@ -156,9 +156,11 @@ class Traced:
                 self.failed = str(error)
                 return self._wrap_function(eager.trees, expected)
             with precision():
-                found = _try_program(program, eager.trees)
-                if not (name := eager.find_difference(expected, found, program.epsilon)):
-                    return program._replace(checked=checked)
+                name = eager.find_difference(
+                    expected, _try_program(program, eager.trees), program.epsilon
+                )
+            if not name:
+                return program._replace(checked=checked)
         raise TraceMismatch(name, first)
 
     def _build(self, trees: Tree) -> _Program:
