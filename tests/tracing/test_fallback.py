@@ -189,6 +189,7 @@ def test_an_error_in_tracing_means_eager_steps(monkeypatch, caplog, owner, name,
 
 def test_without_the_compiler_steps_are_still_traced(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch._inductor", type(sys)("torch._inductor"))
+    monkeypatch.delitem(sys.modules, "torch._inductor.standalone_compile", raising=False)
     assert "steps recorded" in train(Vmapped(program="compiled")).executor
 
 

@@ -21,6 +21,8 @@ from fedlocal.vectors.trees import ParamSpec, Tree, like
 _PERTURBATIONS = (16, 64, 256)
 # Multiple of a rounding error, or of a perturbation's effect, that a difference may reach.
 _MARGIN = 4
+# Entries of a row that are subtracted at once.
+_BLOCK = 1 << 18
 
 
 @dataclass(frozen=True)
@@ -123,7 +125,7 @@ class EagerCall:
         """Return the distance from `origin`, or the norm, of each name and client, [N, G]."""
         parts = self._split(path, tensor).values()
         if origin is not None and origin.shape == tensor.shape:
-            parts = map(torch.sub, parts, self._split(path, origin).values())
+            parts = map(_measure_blocks, parts, self._split(path, origin).values())
         return torch.stack([part.norm(dim=1) for part in parts]).cpu()
 
     def _split(self, path: str, tensor: Tensor) -> dict[str, Tensor]:
@@ -138,6 +140,12 @@ class EagerCall:
         shared, personal, buffers = self.layout
         spec = buffers if "buffers" in path else personal if "own." in path else shared
         return spec if spec.names and tensor.shape[1:] == (spec.size,) else None
+
+
+def _measure_blocks(one: Tensor, other: Tensor) -> Tensor:
+    """Return the distances between the blocks of two tensors [G, n], without copying either."""
+    blocks = zip(one.split(_BLOCK, 1), other.split(_BLOCK, 1), strict=True)
+    return torch.stack([(a - b).norm(dim=1) for a, b in blocks], 1)
 
 
 def _name_leaves(tree: Tree, path: str = "") -> Iterator[tuple[str, Tensor]]:

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Hashable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import NamedTuple
 
 import torch
@@ -29,6 +29,10 @@ from fedlocal.vectors.trees import Tree, leaves, like, rows, tree_map
 
 log = logging.getLogger(__name__)
 
+# Parameters from which only the first step of a scan is checked. A check of a later step, or of a
+# round's end, would raise the peak memory by a copy of the state.
+_HUGE = 1 << 24
+
 
 class TraceMismatch(Exception):
     """A graph gives another result than its function; the message names the tensor."""
@@ -41,7 +45,7 @@ class TraceMismatch(Exception):
 class _Program(NamedTuple):
     """A finished graph, the form of its result, and the epsilon of its coarsest dtype.
 
-    checked: `TraceStatus.due` at its last check; None for the function itself, which needs none.
+    checked: `TraceStatus.due` at its last check; None if it is never checked.
     """
 
     call: Flat
@@ -74,6 +78,7 @@ class Traced:
         self._function, self._finish, self._status = function, finish, status or TraceStatus()
         self._known = dict(known or {})
         self.failed = ""
+        self._is_huge = (layout := self._status.layout) is not None and layout.shared.size >= _HUGE
         # None is ever dropped: a captured CUDA graph may read a recorded one's constants.
         self._programs: dict[Hashable, _Program] = {}
 
@@ -110,7 +115,7 @@ class Traced:
                 if step is None or not settled:
                     step, is_due = self.program((like(state, now), like(each, row), rest))
                     following = step.in_place if isinstance(step, OverwritingStep) else step
-                if is_due and row is steps[-1]:
+                if is_due and row is steps[0 if self._is_huge else -1]:
                     trees = like(state, now), like(each, row), rest
                     self._find_program(trees, [], is_step=True, rechecks=True)
                 now = step(*now, *row, *shared)
@@ -135,6 +140,9 @@ class Traced:
 
     def _check(self, program: _Program | None, eager: EagerCall) -> _Program:
         """Return the program, or a new one, after comparing its result with the function's."""
+        if self._is_huge and not eager.is_step:
+            with suppress(NotTraceable):
+                return self._build(eager.trees)
         status = self._status
         # After a resume, a new graph has been in use since the last scheduled check.
         first = (program and program.checked) or find_checked_round(status.number - 1)
