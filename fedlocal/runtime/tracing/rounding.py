@@ -145,7 +145,10 @@ class EagerCall:
 def _measure_blocks(one: Tensor, other: Tensor) -> Tensor:
     """Return the distances between the blocks of two tensors [G, n], without copying either."""
     blocks = zip(one.split(_BLOCK, 1), other.split(_BLOCK, 1), strict=True)
-    return torch.stack([(a - b).norm(dim=1) for a, b in blocks], 1)
+    # glibc would not reuse the memory of one block's difference for the next.
+    buffer = one.new_empty(len(one), min(_BLOCK, one.shape[1]))
+    norms = [buffer[:, : a.shape[1]].copy_(a).sub_(b).norm(dim=1) for a, b in blocks]
+    return torch.stack(norms, 1)
 
 
 def _name_leaves(tree: Tree, path: str = "") -> Iterator[tuple[str, Tensor]]:
