@@ -30,7 +30,7 @@ FALLBACK = "without tracing"
 
 @dataclass
 class Outcome:
-    """What a run returned and said. A run that was refused has no tensors."""
+    """The results and messages of a run. A run that was refused has no tensors."""
 
     tensors: dict = field(default_factory=dict)
     executor: str = ""

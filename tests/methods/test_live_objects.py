@@ -1,4 +1,4 @@
-"""What a hook builds behaves like the live objects of a plain loop, also after a resume."""
+"""Objects that a hook builds behave like those of a plain loop, also after a resume."""
 
 import itertools
 import random

@@ -1,4 +1,4 @@
-"""What a model writes to in training, and how a gradient keeps or reports these writes."""
+"""Record a model's writes in training, and keep or report them in a gradient."""
 
 import warnings
 from collections.abc import Iterator, Mapping
@@ -58,7 +58,7 @@ class Writes:
 
     @property
     def needs_watch(self) -> bool:
-        """Whether each eager gradient must look for writes."""
+        """True if each eager gradient must look for writes."""
         return self.is_conditional or bool(self.parameters or self.reason)
 
 

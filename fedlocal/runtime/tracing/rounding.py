@@ -80,7 +80,7 @@ class EagerCall:
         share = eps ** (0.75 if before is None else 0.5)
         # A gradient that should be zero holds rounding errors of the size of the others'.
         floor = _MARGIN * eps * (sizes + changes.amax(0))
-        # Where the norm of the eager result overflows, the client has diverged either way.
+        # An eager result whose norm overflows means that the client has diverged either way.
         errors = errors.masked_fill((errors <= share * changes + floor) | ~sizes.isfinite(), 0)
         rows = zip(self._split(path, theirs), errors, strict=True)
         return {(path, name): error for name, error in rows if error.any()}
