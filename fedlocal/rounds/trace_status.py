@@ -13,6 +13,8 @@ log = logging.getLogger(__name__)
 _KEY = "eager steps"
 # Traces are checked in rounds 1, 2, 4, ..., then at this interval, and in the last round.
 _INTERVAL = 32
+# Number of parameters from which a model `is_huge`.
+_HUGE = 1 << 24
 
 
 class TraceStatus:
@@ -20,6 +22,8 @@ class TraceStatus:
 
     Attributes:
         layout: Names of the tensors in the run's flat vectors.
+        is_huge: Whether a check must not add a copy of the model to the peak memory. Only steps are
+            traced then, and the first step of a round is checked instead of the last.
         foreign: The layers and losses that are from neither torch nor fedlocal.
         number: Number of the round, counted from 1.
         due: The latest round with checks; a graph is checked at its first use since then.
@@ -30,6 +34,7 @@ class TraceStatus:
 
     def __init__(self, objective: Objective | None = None) -> None:
         self.layout = objective and objective.layout
+        self.is_huge = objective is not None and objective.spec.size >= _HUGE
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
         self.foreign = select_foreign(parts or ())
         self.reason, self.affected = "", range(0)

@@ -122,12 +122,15 @@ def test_the_form_in_place_is_checked(monkeypatch):
     assert_equal(train(Vmapped(1, program="recorded")), train(Vmapped(1, program="direct")))
 
 
-def test_the_begin_and_the_end_of_a_round_are_checked(monkeypatch):
+@pytest.mark.parametrize("huge_from", [1, 1 << 24])
+def test_a_wrong_begin_or_end_of_a_round_is_never_used(monkeypatch, huge_from):
     def double(graph, inputs):
         return lambda *tensors: [2 * result for result in graph(*tensors)]
 
+    monkeypatch.setattr("fedlocal.rounds.trace_status._HUGE", huge_from)
+    expected = train(RECORDED if huge_from == 1 else DIRECT)
     monkeypatch.setattr(round_parts, "eager_backend", double)
-    assert_equal(train(RECORDED), train(DIRECT))
+    assert_equal(train(RECORDED), expected)
 
 
 @pytest.mark.parametrize("interrupted", [3, 9])

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Hashable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 import torch
@@ -28,10 +28,6 @@ from fedlocal.utils.threads import raise_if_cancelled
 from fedlocal.vectors.trees import Tree, leaves, like, rows, tree_map
 
 log = logging.getLogger(__name__)
-
-# Parameters from which only the first step of a scan is checked. A check of a later step, or of a
-# round's end, would raise the peak memory by a copy of the state.
-_HUGE = 1 << 24
 
 
 class TraceMismatch(Exception):
@@ -78,7 +74,6 @@ class Traced:
         self._function, self._finish, self._status = function, finish, status or TraceStatus()
         self._known = dict(known or {})
         self.failed = ""
-        self._is_huge = (layout := self._status.layout) is not None and layout.shared.size >= _HUGE
         # None is ever dropped: a captured CUDA graph may read a recorded one's constants.
         self._programs: dict[Hashable, _Program] = {}
 
@@ -115,7 +110,7 @@ class Traced:
                 if step is None or not settled:
                     step, is_due = self.program((like(state, now), like(each, row), rest))
                     following = step.in_place if isinstance(step, OverwritingStep) else step
-                if is_due and row is steps[0 if self._is_huge else -1]:
+                if is_due and row is steps[0 if self._status.is_huge else -1]:
                     trees = like(state, now), like(each, row), rest
                     self._find_program(trees, [], is_step=True, rechecks=True)
                 now = step(*now, *row, *shared)
@@ -140,9 +135,6 @@ class Traced:
 
     def _check(self, program: _Program | None, eager: EagerCall) -> _Program:
         """Return the program, or a new one, after comparing its result with the function's."""
-        if self._is_huge and not eager.is_step:
-            with suppress(NotTraceable):
-                return self._build(eager.trees)
         status = self._status
         # After a resume, a new graph has been in use since the last scheduled check.
         first = (program and program.checked) or find_checked_round(status.number - 1)
