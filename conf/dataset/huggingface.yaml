@@ -13,6 +13,8 @@ dataset:
   target: null          # column to predict; null infers it from the column types
   client: null          # column that names the client of each row; selects partition=natural
   drop: []              # columns to exclude from the inputs
+  keep: []              # columns that are inputs although they look like row counters or ids
+  channels_last: null   # true converts arrays [H, W, C] to [C, H, W]; null warns of such a shape
   size: null            # height and width to which images are resized; null keeps their size
   length: 50            # words per text
   min_count: 2          # words that occur less often map to a single unknown token
@@ -20,7 +22,7 @@ dataset:
   test_fraction: 0.2    # unused if the dataset has its own splits
   seed: 0               # seed of the train/test split
   preparation: null     # public text or word list that defines the vocabulary
-  reading: 5            # parser version; runs of earlier versions keep 2 to 4 (docs/formats.md)
+  reading: 6            # parser version; runs of earlier versions keep 2 to 5 (docs/formats.md)
   train_split: null     # name of the training split; null infers it from the split names
   test_split: null      # name of the test split; null infers it from the split names
   validation_split: null  # name of the validation split; null infers it from the split names

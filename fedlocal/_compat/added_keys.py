@@ -63,7 +63,7 @@ PASSED_IF_REQUIRED = {
     "dataset/cifar100": "normalize merge_test",
     "dataset/emnist": "normalize merge_test",
     "dataset/fashion_mnist": "normalize merge_test",
-    "dataset/huggingface": "repo subset revision download normalize",
+    "dataset/huggingface": "repo subset revision download normalize keep channels_last",
     "dataset/imagefolder": "normalize",
     "dataset/imagenet": "normalize",
     "dataset/instructions": "fields",

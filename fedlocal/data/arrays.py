@@ -91,9 +91,14 @@ def as_numbers(values: NDArray[Any], label: str) -> Tensor:
     return x if x.is_floating_point() else x.float()
 
 
+def is_channels_last(shape: tuple[int, ...]) -> bool:
+    """Return whether a shape looks like that of images [n, H, W, C]."""
+    return len(shape) == 4 and shape[3] in (1, 3, 4) and min(shape[1:3]) > 4
+
+
 def channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
     """Convert channels-last images [n, H, W, C] to [n, C, H, W]; return other inputs as is."""
-    if x.ndim != 4 or x.shape[3] not in (1, 3, 4) or min(x.shape[1:3]) <= 4:
+    if not is_channels_last(x.shape):
         return x
     log.warning("%s is %s, so it is treated as channels-last images", label, list(x.shape))
     return np.ascontiguousarray(x.transpose(0, 3, 1, 2))

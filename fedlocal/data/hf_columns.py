@@ -5,7 +5,7 @@ a caller that has such an object has already imported the package.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,7 +17,7 @@ from fedlocal.data.arrays import as_numbers
 from fedlocal.data.hf_images import images_in
 
 _TARGETS = ("label", "labels", "target", "y")
-_ID = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
+ID_NAME = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
 _LISTS = ("Sequence", "List", "LargeList", "Array2D", "Array3D", "Array4D", "Array5D", "list")
 # Columns of whole numbers that are indices of tokens.
 _TOKENS = ("input_ids", "token_ids", "tokens")
@@ -50,7 +50,13 @@ def is_hugging_face(given: Any) -> bool:
     return type(given).__module__.startswith("datasets.") and hasattr(given, "format")
 
 
-def columns_of(given: Any, name: str, target: str | None = None, how: str = IN_PYTHON) -> Columns:
+def columns_of(
+    given: Any,
+    name: str,
+    target: str | None = None,
+    how: str = IN_PYTHON,
+    ids: Collection[str] | None = None,
+) -> Columns:
     """Choose the target and the inputs of a `datasets.Dataset`.
 
     The target is the one column of type ClassLabel, or the one with a usual name. The input is a
@@ -62,18 +68,18 @@ def columns_of(given: Any, name: str, target: str | None = None, how: str = IN_P
         name: The client or set that holds it, for messages.
         target: Name of the target, where it is known.
         how: Remedy that the error message gives if the columns are ambiguous.
+        ids: The identifier columns; None recognizes them by their names alone.
 
     Raises:
         ValueError: The target or the inputs are ambiguous.
     """
-    shown = given.format["columns"]
-    kinds = {key: _kind(value) for key, value in given.features.items() if key in shown}
+    kinds = _kinds(given)
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
     target = target or _target(kinds)
     if target is None or target not in kinds:
         raise ValueError(f"{name}: which column is the target? There are {listed}; {how}")
     others = {key: kind for key, kind in kinds.items() if key != target}
-    inputs = _inputs(others)
+    inputs = _inputs(others, ids)
     if not inputs:
         raise ValueError(
             f"{name}: which columns are the input for the target {target}? There are {listed};"
@@ -81,6 +87,23 @@ def columns_of(given: Any, name: str, target: str | None = None, how: str = IN_P
         )
     left = tuple(key for key in others if key not in inputs)
     return Columns(target, inputs, others[inputs[0]], left)
+
+
+def find_target(given: Any) -> str | None:
+    """Return the name of the target column; None if it is ambiguous."""
+    return _target(_kinds(given))
+
+
+def table_columns(given: Any, target: str | None) -> list[str]:
+    """Return the columns of single values; none if the input is one image, text or array."""
+    kinds = {key: kind for key, kind in _kinds(given).items() if key != target}
+    is_table = all(kinds[key] == "number" for key in _inputs(kinds))
+    return [key for key in kinds if is_table and kinds[key] in ("number", "text")]
+
+
+def _kinds(given: Any) -> dict[str, str]:
+    shown = given.format["columns"]
+    return {key: _kind(value) for key, value in given.features.items() if key in shown}
 
 
 def _target(kinds: Mapping[str, str]) -> str | None:
@@ -92,7 +115,7 @@ def _target(kinds: Mapping[str, str]) -> str | None:
     return None
 
 
-def _inputs(kinds: Mapping[str, str]) -> tuple[str, ...]:
+def _inputs(kinds: Mapping[str, str], ids: Collection[str] | None = None) -> tuple[str, ...]:
     """Return the names of the input columns; empty if they are ambiguous."""
     images = [key for key, kind in kinds.items() if kind == "image"]
     if images:
@@ -100,7 +123,8 @@ def _inputs(kinds: Mapping[str, str]) -> tuple[str, ...]:
     tokens = [key for key in _TOKENS if kinds.get(key) == "numbers"]
     if tokens:
         return (tokens[0],)
-    others = {key: kind for key, kind in kinds.items() if not _ID.fullmatch(key)} or kinds
+    ids = {*filter(ID_NAME.fullmatch, kinds)} if ids is None else ids
+    others = {key: kind for key, kind in kinds.items() if key not in ids} or kinds
     numbers = all(kind == "number" for kind in others.values())
     one = len(others) == 1 and {*others.values()} <= {"text", "numbers"}
     return tuple(others) if numbers or one else ()

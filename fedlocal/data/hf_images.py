@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.arrays import is_channels_last
 from fedlocal.data.loaders.vision.image_cache import is_deep, stretch
 
 log = logging.getLogger(__name__)
@@ -33,6 +34,17 @@ def images_in(given: Any, column: str, label: str, size: int | None) -> Tensor:
             first = losses.index(loss)
             log.warning("%s: %d images %s; the first is in row %d", label, count, loss, first)
     return x
+
+
+def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
+    """Return arrays [n, H, W, C] as [n, C, H, W] if `channels_last`; None warns of such a shape."""
+    if channels_last is None and is_channels_last(x.shape):
+        log.warning(
+            "%s is %s, like channels-last images, but image models take [C, H, W]; set"
+            " dataset.channels_last=true to convert it, or false to keep it",
+            *(label, list(x.shape[1:])),
+        )
+    return x.permute(0, 3, 1, 2).contiguous() if channels_last else x
 
 
 def _loss(file: dict[str, Any] | None, label: str) -> str | None:

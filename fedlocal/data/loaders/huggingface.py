@@ -15,8 +15,10 @@ from torch import Tensor
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.hf_columns import Columns, column_of, columns_of, inputs_of
-from fedlocal.data.loaders.huggingface_classes import with_shared_classes
+from fedlocal.data.hf_images import order_channels
+from fedlocal.data.loaders.huggingface_classes import with_shared_classes, with_shared_types
 from fedlocal.data.loaders.huggingface_folders import folder_splits, require_datasets
+from fedlocal.data.loaders.huggingface_identifiers import choose_identifiers
 from fedlocal.data.loaders.huggingface_repos import find_snapshot, hub_splits
 from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen
 from fedlocal.data.loaders.names import numbered_names, unified_names
@@ -53,7 +55,7 @@ def huggingface(
     test_fraction: float = 0.2,
     seed: int = 0,
     preparation: str | None = None,
-    reading: int = 5,
+    reading: int = 6,
     train_split: str | None = None,
     test_split: str | None = None,
     validation_split: str | None = None,
@@ -62,6 +64,8 @@ def huggingface(
     subset: str | None = None,
     revision: str | None = None,
     download: bool = False,
+    keep: Sequence[str] = (),
+    channels_last: bool | None = None,
 ) -> Dataset:
     """Read a dataset from the Hub, or from a folder of Parquet, JSON, CSV or `save_to_disk`.
 
@@ -84,7 +88,7 @@ def huggingface(
         seed: Seed of that split.
         preparation: A public text, or a list of words, whose words are the vocabulary of texts;
             None builds the vocabulary from the texts.
-        reading: Loader version. 2 to 4 read as earlier releases did, to resume their runs; see
+        reading: Loader version. 2 to 5 read as earlier releases did, to resume their runs; see
             docs/formats.md.
         train_split: Name of the split to train on; None finds it by its name, as for the next two.
         test_split: Name of the split to test on.
@@ -96,6 +100,9 @@ def huggingface(
         subset: Name of one of its configurations; None for the default one.
         revision: One of its branches, tags or commits; None for the latest version.
         download: Whether `repo` may be downloaded. False reads the Hugging Face cache.
+        keep: Columns to keep as inputs although they look like row counters or identifiers.
+        channels_last: Whether a column of arrays holds images [H, W, C], which become [C, H, W].
+            None keeps the arrays, and warns if they have such a shape.
 
     Raises:
         FileNotFoundError: No folder at `path`, or `repo` is not cached and `download` is False.
@@ -103,7 +110,7 @@ def huggingface(
         ValueError: No such dataset, columns or splits whose purpose is ambiguous, or
             values that cannot be used.
     """
-    unify, splits_scripts = reading > 3, reading > 4
+    unify, splits_scripts, finds_ids = reading > 3, reading > 4, reading > 5
     path, splits = _load(path, reading, repo, subset, revision, download, client)
     # Later readings choose splits and words as reading 3 does.
     reading = min(max(reading, 2), 3)
@@ -112,7 +119,13 @@ def huggingface(
     first = next(
         name for name in (train_split, *candidates(splits, "train"), *splits) if name in splits
     )
-    columns = _columns(path, splits[first], target, client, drop)
+    keep = [keep] if isinstance(keep, str) else keep
+    table = _drop_columns(path, splits[first], [*drop, client], [*keep, target])
+    rest = [part for name, part in splits.items() if name != first and not name.startswith("./")]
+    ids = choose_identifiers(table, rest, target, keep, str(path)) if finds_ids else None
+    columns = columns_of(table, str(path), target, _HOW, ids)
+    if unused := [key for key in keep if key not in columns.inputs]:
+        log.warning("%s: dataset.keep has no effect on %s", path, ", ".join(unused))
     used = _used(path, splits, columns, given, reading)
     whole = _joined(path, used, {*columns.inputs, columns.target, client} - {None})
     y, classes = _targets(whole, columns.target, str(path), unify)
@@ -138,6 +151,10 @@ def huggingface(
     else:
         x = inputs_of(whole, columns, str(path), size)
         num_tokens = None if x.is_floating_point() else int(x.max()) + 1
+    if columns.kind == "numbers" and x.dim() == 4:
+        x = order_channels(x, channels_last, f"{path}: {columns.inputs[0]}")
+    elif channels_last:
+        log.warning("%s: dataset.channels_last has no effect without arrays [H, W, C]", path)
     train, test, *others = rows
     data = DatasetWithVocabulary(
         "huggingface",
@@ -188,15 +205,12 @@ def _load(
     return folder, read((find_snapshot(folder) if is_in_cache else None) or folder)
 
 
-def _columns(
-    path: Path, first: Any, target: str | None, client: str | None, drop: Sequence[str]
-) -> Columns:
-    outside = [*drop, *([] if client is None else [client])]
-    for column in (*outside, *([] if target is None else [target])):
-        if column not in first.column_names:
+def _drop_columns(path: Path, first: Any, drop: Sequence[Any], required: Sequence[Any]) -> Any:
+    for column in (*drop, *required):
+        if column is not None and column not in first.column_names:
             hint = did_you_mean(column, first.column_names)
             raise ValueError(f"{path}: there is no column {column}{hint}")
-    return columns_of(first.remove_columns(outside), str(path), target, _HOW)
+    return first.remove_columns([column for column in drop if column is not None])
 
 
 def _used(
@@ -229,7 +243,10 @@ def _joined(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
 
     with parsing(path, "splits with the same columns"):
         selected = [part.select_columns([*columns]) for part in parts]
-        return concatenate_datasets(with_shared_classes(selected, f"{path}: the splits"))
+        source = f"{path}: the splits"
+        return concatenate_datasets(
+            with_shared_types(with_shared_classes(selected, source), source)
+        )
 
 
 def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:

@@ -1,4 +1,4 @@
-"""Give the `ClassLabel` columns of several Hugging Face datasets one numbering, by class name."""
+"""Give the columns of several Hugging Face datasets one type, and their classes one numbering."""
 
 import logging
 from collections.abc import Sequence
@@ -43,14 +43,35 @@ def with_shared_classes(parts: Sequence[Any], source: str) -> list[Any]:
     return parts
 
 
+def with_shared_types(parts: Sequence[Any], source: str) -> list[Any]:
+    """Return the datasets with one type per column: its one `ClassLabel`, or the widest type."""
+    import pyarrow as pa
+    from datasets import Features
+
+    types = [part.features for part in parts]
+    for column in [key for key in types[0] if any(each[key] != types[0][key] for each in types)]:
+        if shared := next((each for each in types if _names(each, column)), None):
+            names = listed(_names(shared, column))
+            log.warning(
+                "%s without class names for %s take those of the others: %s", source, column, names
+            )
+        elif all(type(each[column]).__name__ == "Value" for each in types):
+            schemas = [pa.schema({column: each[column].pa_type}) for each in types]
+            shared = Features.from_arrow_schema(
+                pa.unify_schemas(schemas, promote_options="permissive")
+            )
+        if shared:
+            parts = [_cast_column(part, column, shared[column]) for part in parts]
+    return [*parts]
+
+
 def _names(features: Any, column: str) -> tuple[str, ...]:
     return tuple(getattr(features.get(column), "names", None) or ())
 
 
 def _renumber(part: Any, column: str, names: list[str], source: str) -> Any:
     import pyarrow as pa
-    from datasets import ClassLabel, Dataset, DatasetInfo, Features
-    from datasets.table import InMemoryTable
+    from datasets import ClassLabel
 
     if column not in part.features:
         return part
@@ -65,6 +86,16 @@ def _renumber(part: Any, column: str, names: list[str], source: str) -> Any:
     place = {name: index for index, name in enumerate(names)}
     new = np.array([*(place[name] for name in own), -1])[np.maximum(old, -1)]
     labels = pa.array(new, mask=table[column].is_null().to_numpy())
-    table = table.set_column(table.column_names.index(column), column, labels)
-    features = Features({**part.features, column: ClassLabel(names=names)})
+    return _cast_column(part, column, ClassLabel(names=names), labels)
+
+
+def _cast_column(part: Any, column: str, feature: Any, values: Any = None) -> Any:
+    """Cast a column, or its new `values`, without the cache file that `Dataset.cast` writes."""
+    from datasets import Dataset, DatasetInfo, Features
+    from datasets.table import InMemoryTable, cast_array_to_feature
+
+    table = part.with_format("arrow")[:]
+    values = cast_array_to_feature(table[column] if values is None else values, feature)
+    table = table.set_column(table.column_names.index(column), column, values)
+    features = Features({**part.features, column: feature})
     return Dataset(InMemoryTable(table), DatasetInfo(features=features))

@@ -63,6 +63,8 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
         # A run could add codes and units to a columns.json whose statistics were without them.
         "fedlocal.data.on_nodes": {"reading": 1},
     },
+    # Identifier columns were recognized by their names alone.
+    (0, 7): {"fedlocal.data.huggingface": {"reading": 5}},
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
 # `deterministic` only chooses among kernels that cuDNN was free to take before.

@@ -1,0 +1,97 @@
+"""Apply the identifier rule of `dataset=csv` to all Hugging Face tables of a run together."""
+
+import logging
+import re
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from fedlocal.data.hf_columns import (
+    ID_NAME,
+    columns_of,
+    find_target,
+    is_hugging_face,
+    table_columns,
+)
+from fedlocal.data.tables.columns import of_kind
+from fedlocal.data.tables.identifiers import MANY, record_names
+
+log = logging.getLogger(__name__)
+
+# Names that `ID_NAME` matches, but that measurements have too: body_mass_index.
+_INDEX = re.compile(r"(?i).+_(idx|index)")
+_LIKE_INDEX = "is named like a row index"
+_UNUSED = "%s %s and is not used; %s makes it an input"
+
+
+def choose_identifiers(
+    train: Any, others: Sequence[Any], target: str | None, keep: Collection[str], name: str
+) -> set[str]:
+    """Return the columns of a dataset's splits that are not inputs, and log the reasons."""
+    target = target or find_target(train)
+    found, indices = _inspect_columns([train], others, target)
+    ids = {*found, *filter(ID_NAME.fullmatch, train.column_names)} - {*keep}
+    candidates = {*train.column_names} - {target}
+    ids -= {key for key, is_measured in indices.items() if is_measured or ids >= candidates}
+    if ids >= candidates:
+        # Something must be the input.
+        return {*filter(ID_NAME.fullmatch, ids)}
+    for key, reason in (found | dict.fromkeys(indices, _LIKE_INDEX)).items():
+        if key in ids:
+            log.warning(_UNUSED, f"{name}: {key}", reason, f"'dataset.keep=[{key}]'")
+    return ids
+
+
+def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> None:
+    """Warn of identifiers that are inputs, and of measurements that are not, in sets from Python.
+
+    The columns stay as they are, because the user's model and checkpoints depend on their number.
+
+    Args:
+        clients: The training sets of a run; all but Hugging Face tables are ignored.
+        others: Its test and validation sets.
+    """
+    clients, others = ([*filter(is_hugging_face, sets)] for sets in (clients, others))
+    try:
+        columns = columns_of(clients[0], "client 0")
+    except (IndexError, ValueError):
+        # There is no table, or its ambiguous columns are reported when they are read.
+        return
+    found, indices = _inspect_columns(clients, others, columns.target)
+    for key in found if len(found) < len(columns.inputs) else ():
+        log.warning("the input %s %s; call .remove_columns(%r) on every set", key, found[key], key)
+    for key in [key for key in indices if key not in columns.inputs]:
+        fix = f".rename_column({key!r}, {key + '_value'!r}) on every set"
+        log.warning(_UNUSED, key, _LIKE_INDEX, fix)
+
+
+def _inspect_columns(
+    clients: Sequence[Any], others: Sequence[Any], target: str | None
+) -> tuple[dict[str, str], dict[str, bool]]:
+    """Return the columns on which `ID_NAME` and the rule of `dataset=csv` disagree.
+
+    Returns:
+        Further identifiers, each with the reason; and numbers that are only named like an index,
+        each with whether it is certainly a usable measurement: fractional, and never missing.
+    """
+    import pandas as pd
+
+    if not (names := table_columns(clients[0], target)):
+        return {}, {}
+    tables = (
+        each.select_columns([*{*names} & {*each.column_names}]) for each in (*clients, *others)
+    )
+    frames = [
+        each.with_format("arrow")[:].to_pandas(ignore_metadata=True).reindex(columns=names)
+        for each in tables
+    ]
+    found, whole = record_names(frames, names), pd.concat(frames)
+    # The counter of a shuffled split or of a shard is consecutive only together with the others.
+    for joined in (pd.concat(frames[: len(clients)]), whole):
+        found |= record_names([joined], names) if len(joined) >= MANY else {}
+    indices = of_kind(
+        whole, [key for key in filter(_INDEX.fullmatch, names) if key not in found], "iuf"
+    )
+    return (
+        {key: reason for key, reason in found.items() if not ID_NAME.fullmatch(key)},
+        {key: bool((whole[key] % 1).any() and whole[key].notna().all()) for key in indices},
+    )
