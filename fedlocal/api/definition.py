@@ -11,8 +11,10 @@ import torch
 from torch import nn
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.methods.method import Method as OwnMethod  # `Method` forwards to `Algorithm`
 from fedlocal.objective import Loss, StepOptions
+from fedlocal.objective.network.forward import ForwardFunction
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.clock import Clock
@@ -42,6 +44,7 @@ class Problem:
         set_aside: See `fedlocal.rounds.privacy.leakage.learnt_by_choice`.
         copies_frozen: Whether the caller may change the model later. The run then copies its frozen
             parameters, unless they are stored in a `frozen_dtype` or the copy does not fit.
+        origin: What the command has found when it opened the sets.
     """
 
     model: nn.Module | Callable[[int], nn.Module]
@@ -57,6 +60,8 @@ class Problem:
     stream: bool = False
     workers: int = 0
     copies_frozen: bool = False
+    forward: ForwardFunction | None = None
+    origin: DataOrigin = field(default_factory=DataOrigin)
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid number of workers."""

@@ -1,16 +1,23 @@
-"""Split off, check and place the examples that clients do not train on."""
+"""Put the sets of a run on its device."""
 
-from collections.abc import Sequence
+import logging
 from typing import Any, NamedTuple
 
-from fedlocal.api.definition import Observation, Problem
+from torch import Tensor
+
+from fedlocal.api.run_data import RunData
+from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
 from fedlocal.data.examples import check_single, examples, place_examples
-from fedlocal.data.held_out import HeldOut, hold_out
-from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.data.held_out import HeldOut
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.sources import Source
+from fedlocal.data.memory_check import explain_full_device
 from fedlocal.objective import BuiltObjective, check_test
-from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
+from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.server_training import split_root
+
+log = logging.getLogger(__name__)
 
 
 class EvaluationSets(NamedTuple):
@@ -25,72 +32,47 @@ class EvaluationSets(NamedTuple):
     root: Examples | None
 
 
-def place_sets(
-    problem: Problem,
-    pool: Clients,
-    held_out: HeldOut | None,
-    root: Any,
-    built: BuiltObjective,
-    seed: int,
-) -> EvaluationSets:
+def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> EvaluationSets:
     """Return the sets on the run's device, after a trial of each on the model.
 
     Args:
-        problem: Gives the test and validation sets.
-        pool: The clients with their training examples.
-        held_out: The clients' test examples, if any.
+        data: The sets of a built-in method.
         root: The server's examples, the number to take from the validation set, or None.
         built: The objective.
         seed: Seed of the run.
     """
+    pool, held_out = data.clients, data.client_test
     client_test = None if held_out is None else _place_client_test(held_out, pool, built)
-    validation = _place_set(problem.validation, pool, built, "validation")
+    validation = _place_set(data.validation, pool, built, "validation")
     if isinstance(root, int):
         root, validation = split_root(root, validation, seed)
     else:
         root = _place_set(root, pool, built, "root")
-    return EvaluationSets(
-        _place_set(problem.test, pool, built, "test"), validation, client_test, root
-    )
+    return EvaluationSets(_place_set(data.test, pool, built, "test"), validation, client_test, root)
 
 
-def check_sets_exist(problem: Problem, observation: Observation, held_out: HeldOut | None) -> None:
-    """Raise ValueError if fine-tuning or a metric lacks the examples to be evaluated on."""
-    if held_out is not None:
-        return
-    if observation.evaluate is not None and observation.evaluate.fine_tune_steps:
-        raise ValueError(
-            "evaluate.fine_tune_steps is for the evaluation of clients; give evaluate.clients=true"
-        )
-    if observation.metrics and problem.test is None and problem.validation is None:
-        raise ValueError(
-            f"metrics {', '.join(observation.metrics)} have nothing to measure: there is no test"
-            " set and no validation set; give one, or evaluate.clients=true"
-        )
+def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dict[str, Source]:
+    """Return `data.sets` on the device and in the dtype of `like`, without held-out examples.
 
-
-def compare_classes(problem: Problem) -> None:
-    """Warn if the evaluation sets number their classes differently than the first client."""
-    clients, tests = (
-        each if isinstance(each, list | tuple) else ()
-        for each in (problem.clients, problem.client_test)
-    )
-    compare_dataset_classes(
-        {"client 0": next(iter(clients), None), "test": problem.test}
-        | {"validation": problem.validation}
-        | {f"client_test[{number}]": each for number, each in enumerate(tests)}
-    )
-
-
-def split_client_tests(
-    pool: Clients, client_test: Sequence[Any] | HeldOut | None, evaluate: Evaluate, seed: int
-) -> tuple[Clients, HeldOut | None]:
-    """Return the clients with their training examples, and their held-out test examples."""
-    if isinstance(client_test, HeldOut):
-        return pool, client_test
-    if client_test is not None:
-        return pool, HeldOut.of(client_test, len(pool), pool.pixels)
-    return hold_out(pool, evaluate.client_fraction, seed) if evaluate.clients else (pool, None)
+    With `has_columns`, loaded numeric targets [n] become [n, 1].
+    """
+    scale = data.clients.pixels and data.clients.pixels.scale(like)
+    sources = dict[str, Source]()
+    for name, (x, y) in data.sets.items():
+        if name == "client_test" and x is data.clients.x:
+            continue
+        y = x.stream.targets[x.rows] if isinstance(x, CollatedInputs) else y
+        if y.is_floating_point() and like.itemsize < 4 and not y.to(like.dtype).equal(y):
+            log.warning(
+                "%s: the targets are rounded to the model's %s, also for losses and scores; keep"
+                " the model in float32, and use torch.autocast",
+                *(name, like.dtype),
+            )
+        with explain_full_device(x.nbytes + y.nbytes):
+            x, y = place_like(x, like, f"{name}: x"), place_like(y, like, f"{name}: y")
+        is_column = has_columns and name not in data.origin.lazy and y.is_floating_point()
+        sources[name] = Source(x, y[:, None] if is_column and y.dim() == 1 else y, scale)
+    return sources
 
 
 def _place_client_test(held_out: HeldOut, pool: Clients, built: BuiltObjective) -> HeldOut:

@@ -11,25 +11,26 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.api.evaluation_sets import check_sets_exist, compare_classes
+from fedlocal.api.evaluation_sets import place_sources
 from fedlocal.api.method_checks import check_method, check_settings_apply
-from fedlocal.api.method_data import SetReader
+from fedlocal.api.model_warnings import warn_of_unused_l2
 from fedlocal.api.run_checks import check_clock
+from fedlocal.api.run_data import open_data
+from fedlocal.api.task_trial import TaskTrial
+from fedlocal.data.arrays import as_tensor, place_like
 from fedlocal.data.clients import Clients, held_mask
-from fedlocal.data.held_out import HeldOut, hold_out
-from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import load_inputs
+from fedlocal.data.lazy.sources import ExampleSet, Source, split_rows
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import Method, overrides
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.sources import ExampleSet, LazySource, Source, TensorSource
-from fedlocal.objective import Loss
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
-from fedlocal.objective.class_criteria import NOTHING, CrossEntropy
+from fedlocal.objective.checks.trial_examples import NUM_TRIAL_EXAMPLES
 from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.dense_targets import dense_targets
-from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.model import as_dtype, check_model, freeze, place_model
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.client_scores import evaluated_clients
@@ -44,6 +45,9 @@ from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import pick_device
 from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.global_rng import seed_globals
+
+# Hooks that may change how the model meets its batches and targets.
+_HOOKS_OF_TASK = ("train", "evaluate", "setup_server", "setup_client")
 
 
 @torch.inference_mode(False)
@@ -66,31 +70,45 @@ def prepare_method(
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
     first = create_model(as_dtype(environment.dtype), 0)
     like = _find_like(first, pick_device(environment.device))
-    pixels = problem.clients.pixels if isinstance(problem.clients, Clients) else None
-    reader = SetReader(like, problem.stream, problem.workers, seed, pixels, problem.loss is None)
-    clients, source = reader.read_clients(problem.clients)
-    compare_classes(problem)
-    evaluate = observation.evaluate or Evaluate()
-    sample = next(source.iterate([Request(clients.examples(0)[:2])]))
-    loss = _choose_loss(problem.loss, source, sample, first, like)
-    clients, client_test, test_source = _split_client_tests(
-        problem, reader, clients, source, evaluate
-    )
-    check_sets_exist(problem, observation, client_test)
+    warn_of_unused_l2(first)
+    data = open_data(problem, algorithm, observation)
+    clients, evaluate = data.clients, data.evaluate
+    sources = place_sources(data, like, has_columns=problem.loss is None and not problem.forward)
+    source = sources["clients"]
+    sets = {
+        name: ExampleSet(sources[name], np.arange(len(sources[name].x)))
+        for name in ("test", "validation")
+        if name in sources
+    }
+    is_shared = isinstance(problem.model, nn.Module)
+    has_hooks = not is_shared or overrides(method, *_HOOKS_OF_TASK)
+    size = NUM_TRIAL_EXAMPLES if has_hooks else data.batch_size or evaluate.batch_size
+    trial = TaskTrial(first, sources, problem.forward, size, has_hooks)
+    given = None if problem.loss is None else place_loss(problem.loss, like)
+    task, loss = trial.run(given, bool(observation.metrics))
+    augment = algorithm.steps.augment
     sim = MethodSimulation(
         method=method,
-        model=first if isinstance(problem.model, nn.Module) else None,
+        model=first if is_shared else None,
         create_model=partial(create_model, as_dtype(environment.dtype)),
         like=like,
         loss=loss,
-        data=_plan_batches(method, algorithm, clients, source, sample, loss),
+        data=TrainingData(
+            clients=clients,
+            source=source,
+            batch_size=data.batch_size,
+            task=task,
+            period=period_of(method.period, method.epochs),
+            augment=augment,
+            dense=_check_augment(augment, source, loss),
+        ),
         train=_select_train_set(clients, source, evaluate, seed),
-        test=reader.read_set(problem.test, "test", source),
-        validation=reader.read_set(problem.validation, "validation", source),
-        client_test=client_test,
-        client_test_source=test_source,
-        client_ids=evaluated_clients(client_test, clients.here is None, evaluate, seed),
-        public=reader.read_public(problem.public),
+        test=sets.get("test"),
+        validation=sets.get("validation"),
+        client_test=data.client_test,
+        client_test_source=sources.get("client_test", source),
+        client_ids=evaluated_clients(data.client_test, clients.here is None, evaluate, seed),
+        public=_place_public(problem.public, like, source),
         rounds=algorithm.rounds,
         participation=algorithm.participation,
         seed=seed,
@@ -102,28 +120,19 @@ def prepare_method(
         metrics=OwnMetrics(observation.metrics, evaluate.strict),
         goal=observation.goal or Goal(),
         keep_best=None,
+        origin=data.origin,
     )
     sim.faults.share(len(clients))
     check_clock(sim.clock, len(clients))
     return _resolve_goal(sim, observation.checkpoint or Checkpointing())
 
 
-def _plan_batches(
-    method: Method, algorithm: Algorithm, clients: Clients, source: Source, sample: Any, loss: Any
-) -> TrainingData:
-    """Return the training data; a client's `DataLoader` keeps its batch size."""
-    sets = source.examples.sets if isinstance(source, LazySource) else ()
-    sizes = {client: one.batch_size for client, one in enumerate(sets) if one.batch_size}
-    has_only_loaders = len(sizes) == len(clients)
-    return TrainingData(
-        clients=clients,
-        source=source,
-        batch_size=max(sizes.values()) if has_only_loaders else algorithm.batch_size or None,
-        loader_sizes=sizes,
-        period=period_of(method.period, method.epochs),
-        augment=algorithm.steps.augment,
-        dense=_check_augment(algorithm.steps.augment, source, sample, loss),
-    )
+def _place_public(given: Any, like: Tensor, source: Source) -> Any:
+    """Return an array of public inputs as a tensor on the device; anything else as it is."""
+    if not isinstance(given, Tensor | np.ndarray):
+        return given
+    inputs = place_like(as_tensor(load_inputs(given), "public"), like, "public")
+    return inputs if source.scale is None else source.scale.numbers(inputs)
 
 
 def _create_model(
@@ -167,47 +176,11 @@ def _find_like(model: nn.Module, device: torch.device) -> Tensor:
     return torch.empty(0, dtype=trained[0].dtype if trained else None, device=device)
 
 
-def _choose_loss(
-    given: Loss | None, source: Source, sample: Any, model: nn.Module, like: Tensor
-) -> Callable[..., Tensor]:
-    """Return the loss on the device; without one, choose it by the targets."""
-    targets = sample[-1] if isinstance(sample, tuple | list) else None
-    targets = source.y if isinstance(source, TensorSource) else targets
-    if given is not None:
-        return _fit_class_weights(place_loss(given, like), source, sample, model)
-    if isinstance(targets, Tensor) and targets.is_floating_point():
-        # Cross-entropy refuses classes that are floats, with a message that names the fix.
-        are_classes = isinstance(source, TensorSource) and ((targets == 0) | (targets == 1)).all()
-        return cross_entropy if are_classes else compute_squared_error
-    is_mask = isinstance(targets, Tensor) and targets.dim() > 2
-    return CrossEntropy(ignore_index=NOTHING, class_dim=1) if is_mask else cross_entropy
-
-
-def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
-    """Return `squared_error`, for which [batch] and [batch, 1] are the same shape."""
-    return squared_error(*(one[:, None] if one.dim() == 1 else one for one in (output, target)))
-
-
-def _fit_class_weights(loss: Any, source: Source, sample: Any, model: nn.Module) -> Any:
-    """Return the loss, with balanced class weights computed from all targets."""
-    if not (isinstance(loss, CrossEntropy) and loss.class_weights == "balanced"):
-        return loss
-    if isinstance(source, TensorSource):
-        with torch.no_grad():
-            output = place_model(model, source.y.device, None).eval()(sample[0])
-        if isinstance(output, Tensor):
-            loss.fit(output, source.y)
-            return loss
-    raise ValueError(
-        "class_weights='balanced' needs all targets as a tensor, and a model that returns logits;"
-        " give the weights as a list"
-    )
-
-
-def _check_augment(augment: Augment, source: Source, sample: Any, loss: Any) -> DenseTargets | None:
+def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets | None:
     """Return how an augmentation moves the targets; raise ValueError unless batches are images."""
     if augment == NoAugment():
         return None
+    sample = source.read(split_rows(source.x, np.arange(min(2, len(source.x))), 2)[0])
     is_pair = isinstance(sample, tuple | list) and len(sample) == 2
     if not (is_pair and all(isinstance(part, Tensor) for part in sample)):
         raise ValueError(
@@ -215,22 +188,8 @@ def _check_augment(augment: Augment, source: Source, sample: Any, loss: Any) -> 
             " examples in their Dataset"
         )
     augment.check(sample[0])
-    targets = source.y if isinstance(source, TensorSource) else sample[1]
+    targets = sample[1] if isinstance(source.x, CollatedInputs) else source.y
     return dense_targets(augment, sample[0].shape[1:], targets, loss)
-
-
-def _split_client_tests(
-    problem: Problem, reader: SetReader, clients: Clients, source: Source, evaluate: Evaluate
-) -> tuple[Clients, HeldOut | None, Source]:
-    """Return the clients with their training examples, their test examples, and their source."""
-    given = problem.client_test
-    if isinstance(given, HeldOut):
-        return clients, given, reader.place(given.x, given.y, "client_test")
-    if given is not None:
-        return clients, *reader.read_client_tests(given, len(clients))
-    if evaluate.clients:
-        return *hold_out(clients, evaluate.client_fraction, reader.seed), source
-    return clients, None, source
 
 
 def _select_train_set(

@@ -2,6 +2,8 @@
 
 import warnings
 
+from torch import nn
+
 from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.correction.weight_decay import decay_of
@@ -32,5 +34,15 @@ def warn_of_unused_decay(sim: Simulation) -> None:
             f"the parameter {names[0]} got no gradient on a trial batch. Weight decay shrinks it"
             " in every step, whereas torch's optimizers skip such a parameter; freeze it if the"
             " model never uses it",
+            stacklevel=2,
+        )
+
+
+def warn_of_unused_l2(model: nn.Module) -> None:
+    """Warn that a `fedlocal.Method` ignores an attribute that built-in methods read."""
+    if isinstance(value := getattr(model, "l2", None), float) and value > 0:
+        warnings.warn(
+            f"the model's attribute l2={value} adds a penalty only under built-in methods; a"
+            " fedlocal.Method must add it in its train hook",
             stacklevel=2,
         )

@@ -5,15 +5,16 @@ target t, so the model would learn to repeat its input, at a perplexity near 1.
 """
 
 import logging
+from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedlocal.models.causal import CausalLM
 from fedlocal.models.decoder import GPT
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
-from fedlocal.rounds.simulation import Simulation
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +23,7 @@ _SAMPLE, _FEWEST_TARGETS = 256, 4
 _ADVICE = "shift them to the next token: x = ids[:, :-1], y = labels[:, 1:]"
 
 
-def check_shifted(sim: Simulation) -> None:
+def check_shifted(model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, Tensor]]) -> None:
     """Refuse targets that copy the inputs of a causal language model; warn for other models.
 
     A user's own loss is left alone, because it may shift the targets by itself.
@@ -30,13 +31,11 @@ def check_shifted(sim: Simulation) -> None:
     Raises:
         ValueError: Some sequence's targets are its inputs, and the model is a causal one.
     """
-    objective = sim.objective
-    is_causal = any(isinstance(module, CausalLM | GPT) for module in objective.model.modules())
-    sets = {"training": objective, "test": sim.test, "validation": sim.validation}
-    for name, examples in sets.items():
-        if examples is None or not is_mean_over_tokens(objective.loss, examples.y):
+    is_causal = any(isinstance(module, CausalLM | GPT) for module in model.modules())
+    for role, (x, y) in sets.items():
+        if role == "client_test" or not is_mean_over_tokens(loss, y):
             continue
-        copied = _copied_share(examples.x, examples.y)
+        name, copied = role.replace("clients", "training"), _copied_share(x, y)
         if copied and is_causal:
             raise ValueError(
                 f"the {name} targets are copies of the input tokens, which the model would learn to"

@@ -27,7 +27,8 @@ from fedlocal.data.dataset import Dataset, owners_of
 from fedlocal.data.folds import Fold, Site, tested_on
 from fedlocal.data.held_out import hold_out
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.loaders.custom import as_dataset
+from fedlocal.data.lazy.opening import warn_of_random_evaluation
+from fedlocal.data.loaders.custom import get_origin, load_dataset
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.data.windows.lazy_windows import subset_of
@@ -136,7 +137,7 @@ def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
         if stored is not None:
             group.stored = str(stored).replace("${", "\\${")
     part, limit, train_limit = part_to_test(cfg), chosen.get("limit"), chosen.get("train_limit")
-    load = partial(_load, chosen.get("stream", False), chosen.get("workers", 0))
+    load = partial(_load, cfg, chosen)
     dataset = load(group) if part is None else _tested_on(part, group, load)
     _warn_unless_streamed(cfg.dataset, dataset, chosen)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
@@ -147,7 +148,10 @@ def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
         log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
         dataset = replace(dataset, x_val=None, y_val=None)
     if fraction or isinstance(part, Fold):
-        _warn_of_overlap(dataset, "dataset.validation_fraction" if fraction else "dataset.folds")
+        key = "dataset.validation_fraction" if fraction else "dataset.folds"
+        _warn_of_overlap(dataset, key)
+        if get_origin(dataset).is_random:
+            warn_of_random_evaluation(key)
     public = _is_public(dataset)
     dataset = dataset if limit is None else limited(dataset, limit, public)
     dataset = dataset if fraction == 0 else split_validation(dataset, fraction, public)
@@ -165,8 +169,12 @@ def _warn_of_overlap(dataset: Dataset, key: str) -> None:
         )
 
 
-def _load(stream: bool, workers: int, group: DictConfig) -> Dataset:
-    return as_dataset(instantiate_group("dataset", group), group._target_, stream, workers)
+def _load(cfg: DictConfig, chosen: dict[str, Any], group: DictConfig) -> Dataset:
+    options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
+    if not str(group._target_).startswith("fedlocal."):
+        options |= {"is_single": cfg.batch_size == 1}
+    load = partial(instantiate_group, "dataset", group)
+    return load_dataset(load, group._target_, cfg.get("seed", 0), **options)
 
 
 def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:

@@ -4,7 +4,6 @@ Examples come from Python or from a dataset of the configuration. Both are valid
 error message begins with the client or set that the examples belong to.
 """
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -31,9 +30,11 @@ from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
 
-log = logging.getLogger(__name__)
-
 _SHOULD_BE = "a pair (x, y), a map-style Dataset of (x, y) or a list of (x, y)"
+
+
+class UnequalShapes(ValueError):
+    """Two examples of a set differ in shape."""
 
 
 def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tensor, Tensor]:
@@ -106,8 +107,6 @@ def one_each(clients: Any) -> list[Any]:
         )
     if not listed:
         raise ValueError("no clients were given; pass one (x, y) pair of tensors per client")
-    if is_hugging_face(listed[0]):
-        log.warning("columns of the clients: %s", columns_of(listed[0], "client 0"))
     compare_dataset_classes({f"client {number}": each for number, each in enumerate(listed)})
     return listed
 
@@ -167,7 +166,10 @@ def pair(given: Any, name: str) -> tuple[Any, Any]:
     if isinstance(given, list) and len(given) == 2 and isinstance(given[0], Tensor | np.ndarray):
         return given[0], given[1]
     if isinstance(given, DataLoader):
-        raise ValueError(f"{name} is a DataLoader, whose batches are not used; pass its .dataset")
+        raise ValueError(
+            f"{name} is a DataLoader, whose sampler and collate_fn are not used here; pass the"
+            " loaders to simulate itself"
+        )
     if is_hugging_face(given):
         columns = columns_of(given, name)
         items = transformed_items(given, columns, name)
@@ -178,7 +180,8 @@ def pair(given: Any, name: str) -> tuple[Any, Any]:
         )
     if isinstance(given, list | Dataset) and not isinstance(given, IterableDataset):
         return _stacked(given, name)
-    raise ValueError(f"{name} is a {_kind(given)}; pass {_SHOULD_BE}")
+    cause = ", whose examples cannot be read by index" * isinstance(given, IterableDataset)
+    raise ValueError(f"{name} is a {_kind(given)}{cause}; pass {_SHOULD_BE}")
 
 
 def _is_splits(given: Any) -> bool:
@@ -216,9 +219,10 @@ def _stack(values: list[Tensor], label: str) -> Tensor:
     forms = [(short(value.dtype), list(value.shape)) for value in values]
     odd = next((row for row, form in enumerate(forms) if form != forms[0]), None)
     if odd is not None:
-        raise ValueError(
+        raise (ValueError if forms[odd][1] == forms[0][1] else UnequalShapes)(
             f"{label} of example {odd} is {forms[odd][0]} {forms[odd][1]}, and of example 0"
-            f" {forms[0][0]} {forms[0][1]}; all examples must have one shape and dtype"
+            f" {forms[0][0]} {forms[0][1]}; all examples must have one shape and dtype, or come"
+            " from a DataLoader whose collate_fn joins them"
         )
     return torch.stack(values)
 

@@ -7,13 +7,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.examples import check_alike, examples
-from fedlocal.data.pixels import Pixels
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import all_rows
 from fedlocal.vectors.rng import Purpose, generator
@@ -31,23 +28,6 @@ class HeldOut(NamedTuple):
     x: Tensor
     y: Tensor
     rows: tuple[IntArray, ...]
-
-    @classmethod
-    def of(cls, given: Sequence[Any], num_clients: int, pixels: Pixels | None = None) -> "HeldOut":
-        """Return the test examples from a pair (x, y) or a Dataset for each client, or None.
-
-        Raises:
-            ValueError: A wrong number of clients, or examples that cannot be used.
-        """
-        listed = [*given]
-        own = list_tested_clients(listed, num_clients)
-        names = [f"client_test of client {k}" for k in own]
-        pairs = [examples(listed[k], name, pixels) for k, name in zip(own, names, strict=True)]
-        check_alike(pairs, names)
-        sizes = np.zeros(num_clients, dtype=np.int64)
-        sizes[own] = [len(x) for x, _ in pairs]
-        rows = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
-        return cls(torch.cat([x for x, _ in pairs]), torch.cat([y for _, y in pairs]), tuple(rows))
 
     def save(self, path: Path) -> None:
         """Write the indices of the test examples and the client of each, as npz."""

@@ -10,12 +10,13 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batches import draw_batches
+from fedlocal.data.clients.loaders import draw_client_batches
 from fedlocal.data.dataset import are_token_targets
 from fedlocal.data.lazy.examples import Request, draw_transform_seeds
+from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, Source
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.sources import ExampleSet, OrderedBatches, Source, TensorSource
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
+from fedlocal.objective.network.forward import Task
 from fedlocal.objective.steps.batch_reader import augment_batch
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.slots import Period
@@ -31,10 +32,10 @@ class TrainingData:
     """The clients' training examples, and how their batches are drawn.
 
     Attributes:
-        clients: Assignment of the examples to clients. For a lazy source it holds placeholders.
+        clients: Assignment of the examples to clients.
         source: The examples.
         batch_size: The run's batch size; None for full batches.
-        loader_sizes: The batch size of each client that has a `DataLoader`, by id.
+        task: Calls the model on a batch.
         period: Gives the number of batches in a round.
         augment: The augmentation of local steps.
         dense: How the augmentation moves the targets; None if it leaves them alone.
@@ -43,7 +44,7 @@ class TrainingData:
     clients: Clients
     source: Source
     batch_size: int | None
-    loader_sizes: dict[int, int]
+    task: Task
     period: Period
     augment: Augment
     dense: DenseTargets | None
@@ -51,21 +52,18 @@ class TrainingData:
     @cached_property
     def widths(self) -> IntArray:
         """Examples in a batch of each client, [K]."""
-        widths = self.clients.widths(self.batch_size).copy()
-        for client, size in self.loader_sizes.items():
-            widths[client] = min(size, self.clients.sizes[client])
-        return widths
+        return self.clients.widths(self.batch_size)
 
     def count_tokens(self, record: RoundRecord) -> int | None:
         """Return the tokens of a round as `TrainedTokens` counts them; None for other targets."""
         source = self.source
-        if not (isinstance(source, TensorSource) and are_token_targets(source.x, source.y)):
+        if not are_token_targets(source.x, source.y):
             return None
         return int(np.dot(record.steps, self.widths[record.clients])) * source.y.shape[1]
 
     def count_steps(self, client: int, round_index: int) -> int:
         """Return the number of batches in a client's round."""
-        epoch = self.clients.sizes[[client]] / self.widths[[client]]
+        epoch = np.array([self.clients.epoch(client, self.batch_size)])
         return int(self.period.steps((), round_index, epoch)[0])
 
 
@@ -80,6 +78,7 @@ class BatchDrawer:
     def __init__(self, data: TrainingData, client: int, round_index: int, seed: int) -> None:
         self._data, self._client, self._round_index, self._seed = data, client, round_index, seed
         self._calls = self.steps = 0
+        self.task = data.task
         self.on_batch: Callable[[], None] = lambda: None
 
     def draw(self) -> "RoundBatches":
@@ -87,9 +86,8 @@ class BatchDrawer:
         data, client, skip = self._data, self._client, self._calls * _STRIDE
         self._calls += 1
         count = data.count_steps(client, self._round_index)
-        size = data.loader_sizes.get(client, data.batch_size)
         rng = self._create_rng(Purpose.BATCHES, skip)
-        rows = draw_batches(data.clients.chunks[client], count, size, rng)
+        rows = draw_client_batches(data.clients, client, count, data.batch_size, rng)
         return RoundBatches(self, self._read(rows, skip), count)
 
     def read_all(self) -> "RoundBatches":

@@ -10,7 +10,7 @@ from torch import nn
 from fedlocal.methods.batches import BatchDrawer
 from fedlocal.methods.evaluation import score_client
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ClientWatch
 from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, list_tensors
 from fedlocal.methods.packing import Packed, pack, unpack
@@ -105,10 +105,7 @@ class ClientRunner:
 
     def _set_up(self, client_id: int) -> _Setup:
         sim, call = self._sim, HookCall("setup_client", 0, client_id)
-        if (
-            not sim.keeps_models
-            and getattr(sim.method.setup_client, "__func__", None) is Method.setup_client
-        ):
+        if not sim.keeps_models and not overrides(sim.method, "setup_client"):
             # Without a hook, there is no change to look for.
             self._working.reset()
             store, model = StateStore(sim, "client", {}, self._working), self._working.module

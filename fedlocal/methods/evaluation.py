@@ -6,12 +6,12 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import as_number, average_over_clients
 from fedlocal.methods.scoring import SCORING, Scoring
 from fedlocal.methods.simulation import MethodSimulation, SetScores
-from fedlocal.methods.sources import ExampleSet, OrderedBatches
 from fedlocal.rounds.client_columns import Columns, pool_accuracy, summarize_clients
 from fedlocal.rounds.directions import direction_by_name
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
@@ -80,18 +80,18 @@ def _score_set(
     sim: MethodSimulation, call: HookCall, model: nn.Module, name: str, examples: ExampleSet
 ) -> ClientScore:
     metrics = NO_METRICS if name == "train" else sim.metrics
-    scoring = Scoring(sim.loss, metrics, f"round {call.round}, {name} set")
-    batches = OrderedBatches(examples, sim.evaluate.batch_size)
+    scoring = Scoring(sim.data.task, sim.loss, metrics, f"round {call.round}, {name} set")
+    batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.data.task.is_rowwise)
     token = SCORING.set(scoring)
     try:
         # Train mode first: some models clear there what they cache in eval mode.
         values = check_scores(sim.hooks.run(call, model.train().eval(), batches))
     finally:
         SCORING.reset(token)
-    count = scoring.count
-    if count is None or not count.counted or values.get("accuracy") != count.right / count.counted:
+    default = scoring.score or ClientScore({}, {})
+    if "accuracy" not in default.states or values.get("accuracy") != default.values["accuracy"]:
         return ClientScore(values, {})
-    return ClientScore(values, {"accuracy": count._asdict()})
+    return ClientScore(values, {"accuracy": default.states["accuracy"]})
 
 
 def check_scores(result: Any) -> Scores:

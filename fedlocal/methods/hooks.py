@@ -11,6 +11,7 @@ from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.method import Method
 from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.torch_private import count_writes
 from fedlocal.vectors.global_rng import seed_globals
@@ -97,7 +98,7 @@ class HookRunner:
 
 
 def _add_place(error: Exception, place: str) -> None:
-    if isinstance(error, MethodError):
+    if isinstance(error, HookError):
         error.args = (f"{place}: {error}",)
     else:
         error.add_note(f"in {place}")

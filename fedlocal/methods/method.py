@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from fedlocal.methods.averaging import average_replies
-from fedlocal.methods.participants import Client, Server
-from fedlocal.methods.scoring import run_model, score_batches
+from fedlocal.methods.participants import Client, Server, get_task
+from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.widening import call_widened
 
 
@@ -98,7 +98,7 @@ class Method:
         optimizer = torch.optim.SGD(model.parameters(), lr=self.lr)
         for batch in client.batches():
             optimizer.zero_grad()
-            loss = call_widened(client.loss, *run_model(model, batch))
+            loss = call_widened(client.loss, *get_task(client).run(model, batch))
             loss.backward()
             optimizer.step()
             losses.append(loss.detach())
@@ -135,4 +135,10 @@ class Method:
                 to it do not last.
             batches: The batches of the set, on the device and not augmented.
         """
-        return score_batches(model, batches)
+        return evaluate_batches(model, batches)
+
+
+def overrides(method: Method, *hooks: str) -> bool:
+    """Return whether a method has its own version of any of these hooks."""
+    found = {hook: getattr(getattr(method, hook), "__func__", None) for hook in hooks}
+    return any(function is not getattr(Method, hook) for hook, function in found.items())

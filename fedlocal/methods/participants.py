@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from fedlocal.methods.batches import BatchDrawer, RoundBatches
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.logs import Logs
+from fedlocal.objective.network.forward import Task
 from fedlocal.utils.arrays import FloatArray
 
 
@@ -140,6 +141,11 @@ class Server:
 def get_weights(server: Server) -> FloatArray:
     """Return FedAvg's weight of each client, [K], before normalization."""
     return server._weights
+
+
+def get_task(client: Client) -> Task:
+    """Return how the run calls a model on a batch."""
+    return client._drawer.task
 
 
 def get_logs(participant: Client | Server) -> Logs:

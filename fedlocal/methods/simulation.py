@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.held_out import HeldOut
+from fedlocal.data.lazy.sources import DataOrigin, ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
@@ -19,7 +20,6 @@ from fedlocal.methods.method import Method
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.scoring import WidenedLoss
 from fedlocal.methods.setup_objects import SetupObjects, find_shared
-from fedlocal.methods.sources import ExampleSet, Source
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Evaluate
@@ -134,6 +134,7 @@ class MethodSimulation:
     metrics: OwnMetrics
     goal: Goal
     keep_best: KeepBest | None
+    origin: DataOrigin
     # fedlocal cannot give a privacy guarantee for the user's training code.
     account: ClassVar[None] = None
 

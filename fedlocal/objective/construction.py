@@ -23,7 +23,7 @@ from fedlocal.objective.checks.batch_checks import (
     inspect_context_loss,
     inspect_training,
 )
-from fedlocal.objective.checks.default_loss import default_loss, loss_of_masks
+from fedlocal.objective.checks.default_loss import choose_loss, fit_class_axis
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.gradient_check import check_gradient
 from fedlocal.objective.checks.layer_keywords import check_keywords
@@ -113,7 +113,7 @@ def objective_of(
 ) -> BuiltObjective:
     """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
 
-    If `loss` is None, it is chosen from the targets: see `default_loss`. If clients exchange class
+    If `loss` is None, it is chosen from the targets: see `choose_loss`. If clients exchange class
     prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal. See
     `Problem` for `copies_frozen`.
 
@@ -148,11 +148,11 @@ def objective_of(
 
     steps.augment.check(examples(np.arange(1))[0])
     few = np.arange(min(len(x), count))
-    if placed is None:
-        placed = default_loss(model, examples(few)[0], y)
+    if placed is None or (placed is cross_entropy and y.dim() > 2):
+        with torch.no_grad():
+            output = DryRun(deep_copy(model).eval(), cross_entropy, *examples(few)).output()
+        placed = (choose_loss if placed is None else fit_class_axis)(output, y)
         y = y[:, None] if placed is squared_error and y.dim() == 1 else y
-    if placed is cross_entropy and y.dim() > 2:
-        placed = loss_of_masks(model, *examples(few))
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
     first = DryRun(model, criterion, *examples(few))

@@ -79,7 +79,7 @@ class MethodTrainer(Trainer):
         return build_method_result(self.sim, self.server, progress)
 
     def identify(self, saved: Identity | None = None) -> Identity:
-        return identify_method_run(self.sim)
+        return identify_method_run(self.sim, saved)
 
     def evaluate(self, state: MethodState) -> Row:
         return evaluate_state(self.sim, self.server, state)[1]

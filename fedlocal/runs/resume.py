@@ -13,6 +13,7 @@ from fedlocal.rounds.privacy.restarts import can_restart
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
+from fedlocal.runs.checkpoints.data_corrections import list_changed_draws
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.private_resume import as_resumed, restart
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -120,6 +121,14 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
         and now.has_same_split(saved.identity)
     ):
         log.warning("%s is resumed with changed inputs", rules.folder)
+        now = now._replace(data=saved.identity.data)
+    sim, done = getattr(trainer, "sim", None), len(saved.progress.history)
+    for fault in list_changed_draws(sim, saved.identity, now) if sim else ():
+        log.warning(
+            "%s has other random transforms from round %d on, and its data cannot be compared,"
+            " because before 0.7 %s; run again in a new folder to correct all rounds",
+            *(rules.folder, done + 1, fault),
+        )
         now = now._replace(data=saved.identity.data)
     if difference := saved.identity.difference(now):
         raise rules.explain_difference(difference, saved.identity)

@@ -21,6 +21,19 @@ def seed_globals(seed: int) -> Iterator[None]:
         torch.set_rng_state(of_torch)
 
 
+@contextmanager
+def follow_torch_seed() -> Iterator[None]:
+    """Give Python and NumPy the seed that PyTorch has, and restore their generators afterwards."""
+    of_python, of_numpy, seed = random.getstate(), np.random.get_state(), torch.initial_seed()
+    try:
+        random.seed(seed)
+        np.random.seed(divmod(seed, 1 << 32))
+        yield
+    finally:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
+
+
 def set_global_seeds(seed: int) -> None:
     """Seed the generators on the CPU with a number below 2^32."""
     random.seed(seed)

@@ -55,8 +55,10 @@ def test_lazy_examples_give_the_run_of_tensors(has_loaders):
 
 def test_only_the_batches_are_read():
     large = Noisy(TEST[0].repeat(100, 1), TEST[1].repeat(100))
+    large.targets = large.y
     run(Collecting(period=2), clients=[large], stream=True)
-    assert 3 * 2 * BATCH <= large.reads <= 3 * 2 * BATCH + 3
+    # The checks at the start read about 150 of the 4,000 examples.
+    assert 3 * 2 * BATCH <= large.reads <= 3 * 2 * BATCH + 150
 
 
 @pytest.mark.parametrize(("stream", "count"), [(True, 3 * 2 * BATCH), (False, BATCH)])
@@ -126,11 +128,11 @@ class Endless(IterableDataset):
     [
         (Endless(), "cannot be read by index"),
         (DataLoader(Noisy(*TEST), 2, sampler=WeightedRandomSampler([1, 2], 2)), "WeightedRandom"),
-        ([(torch.ones(n), 0) for n in (1, 2)], "cannot be stacked.*collate_fn"),
+        ([(torch.ones(n), 0) for n in (1, 2)], "example 1 .*collate_fn"),
         (DataLoader([], 2), "no examples"),
         ((TEST[0], TEST[0][:3], TEST[1]), "arrays of one length"),
     ],
 )
 def test_examples_that_cannot_be_drawn_are_refused(given, message):
-    with pytest.raises(ValueError, match=f"client 1 .*{message}"):
+    with pytest.raises(ValueError, match=f"client 1.*{message}"):
         run(Method(), clients=[TEST, given])

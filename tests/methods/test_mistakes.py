@@ -144,7 +144,7 @@ def test_a_function_for_the_model_must_take_the_clients_id():
 
 def test_a_loss_that_broadcasts_is_refused():
     clients = [(x, x.sum(1)) for x, _ in draw_clients()]
-    with pytest.raises(ValueError, match=r"evaluate, round 1: .*broadcast to a square.*unsqueeze"):
+    with pytest.raises(ValueError, match=r"broadcast to a square.*unsqueeze"):
         run(
             define(), nn.Linear(5, 1), clients, test=None, loss=lambda a, b: (a - b).square().mean()
         )

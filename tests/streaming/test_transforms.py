@@ -146,5 +146,5 @@ def test_transforms_that_ignore_the_seed_are_refused():
         def __getitem__(self, index):
             return np.random.default_rng().normal(size=5), 0
 
-    with pytest.raises(ValueError, match="client 0: an example differs between two reads"):
+    with pytest.raises(ValueError, match="example 0 of client 0 differs between two reads"):
         simulate(FEDAVG, [Unseeded(*TEST)], stream=True)

@@ -1,25 +1,21 @@
 """Read batches from `Dataset`s and `DataLoader`s when they are needed, in any structure."""
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
-from torch.utils.data import (
-    DataLoader,
-    IterableDataset,
-    RandomSampler,
-    SequentialSampler,
-    Subset,
-    SubsetRandomSampler,
-    default_collate,
-)
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from fedlocal.data.lazy.own_generators import find_generators, seed_generators
+from fedlocal.data.lazy.listings import digest_files, find_file
+from fedlocal.data.lazy.loader_options import LoaderOptions, read_loader
+from fedlocal.data.lazy.own_generators import OwnGenerators, find_generators, find_used_generators
+from fedlocal.data.lazy.structures import digest_numbers, is_array, map_arrays
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
 from fedlocal.vectors.rng import Purpose, client_keys, generator
 
@@ -32,6 +28,12 @@ class Request(NamedTuple):
 
     rows: IntArray
     seeds: IntArray | None = None
+
+    def serve(self, examples: "LazyExamples") -> Any:
+        """Return the batch, which the set of the first example collates."""
+        with examples.locate(self) as places:
+            source, row, _ = places[0]
+            return source.join(lambda: [one.read_item(*place) for one, *place in places], row)
 
 
 def draw_transform_seeds(
@@ -47,7 +49,7 @@ def _as_seeds(keys: Any) -> IntArray:
     return (keys >> np.uint64(32)).astype(np.int64)
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(eq=False)
 class LazySet:
     """One set of examples that stay with their owner.
 
@@ -55,23 +57,68 @@ class LazySet:
         name: The set's name in messages.
         items: The examples, by index.
         collate: Joins a list of examples into a batch.
-        batch_size: The batch size of the set's `DataLoader`; None if it has none.
-        workers: The number of workers of that `DataLoader`.
-        generators: The random generators that the set holds.
+        options: The options of the set's `DataLoader`; None if it has none.
+        generators: The random generators that the examples hold.
     """
 
     name: str
     items: Any
     collate: Callable[[list[Any]], Any] = default_collate
-    batch_size: int | None = None
-    workers: int = 0
-    generators: Sequence[Any] = ()
+    options: LoaderOptions | None = None
+    generators: OwnGenerators = field(default_factory=lambda: OwnGenerators([]))
+    _of_collate: OwnGenerators | None = None
 
-    def read_item(self, index: int) -> Any:
-        """Return an example; the set's generators follow the seed of torch's global one."""
-        if self.generators:
-            seed_generators(self.generators, torch.initial_seed())
-        return self.items[index]
+    def name_item(self, index: int) -> str:
+        """Return the name of an example in messages."""
+        return find_file(self.items, index) or f"example {index} of {self.name}"
+
+    def read_item(self, index: int, seed: int) -> Any:
+        """Seed the global generators and those of the set, and return an example."""
+        set_global_seeds(seed)
+        self.generators.seed(seed)
+        try:
+            return self.items[index]
+        except OSError as error:
+            raise FileRefused(f"cannot read {self.name_item(index)}: {error}") from error
+        except Exception as error:
+            if not isinstance(error, FileRefused):
+                error.add_note(f"while reading {self.name_item(index)}")
+            raise
+
+    def join(self, read: Callable[[], list[Any]], first: int) -> Any:
+        """Return the batch of the examples that `read` returns, which begin with row `first`."""
+        if self.options is None or self.collate is default_collate:
+            return self._collate(read(), first)
+        if self._of_collate is None:
+            # It may create a generator in its first call.
+            with self.find_collate_generators().restore_after():
+                self._collate(read(), first)
+            self._of_collate = self.find_collate_generators()
+        items = read()
+        with self._of_collate.restore_after():
+            # The seed of the last example, with a bit that none of the set's generators gets.
+            self._of_collate.seed(torch.initial_seed() | 1 << 64)
+            return self._collate(items, first)
+
+    def find_collate_generators(self) -> OwnGenerators:
+        """Return the generators that only the `collate_fn` uses."""
+        found = find_used_generators(self.collate) if self.options else ()
+        return OwnGenerators([one for one in found if one not in self.generators.generators])
+
+    def _collate(self, items: list[Any], first: int) -> Any:
+        try:
+            return self.collate(items)
+        except FileRefused:
+            raise
+        except Exception as error:
+            batch = f"the batch that begins with {self.name_item(first)}"
+            if self.collate is not default_collate:
+                error.add_note(f"while collating {batch}")
+                raise
+            raise FileRefused(
+                f"{batch} cannot be stacked: {error!r}; pass a DataLoader whose collate_fn joins"
+                " the examples"
+            ) from None
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,35 +127,49 @@ class LazyExamples:
 
     sets: Sequence[LazySet]
 
+    @property
+    def name(self) -> str:
+        """The name of all sets in messages."""
+        return " to ".join(dict.fromkeys([self.sets[0].name, self.sets[-1].name]))
+
     @cached_property
     def starts(self) -> IntArray:
         """The number of each set's first example, followed by the total, [sets + 1]."""
         return np.cumsum([0, *(len(one.items) for one in self.sets)])
 
+    @property
+    def loaders(self) -> list[DataLoader[Any]]:
+        """The `DataLoader`s of the sets that have one."""
+        return [one.options.loader for one in self.sets if one.options]
+
     def find_sets(self, rows: IntArray) -> IntArray:
         """Return the index of each example's set."""
         return np.searchsorted(self.starts, rows, side="right") - 1
 
-    def read(self, request: Request) -> Any:
-        """Return a batch of examples from one set."""
+    def name_item(self, row: int) -> str:
+        """Return the name of an example in messages."""
+        owner = int(self.find_sets(np.array(row)))
+        return self.sets[owner].name_item(int(row - self.starts[owner]))
+
+    @contextmanager
+    def locate(self, request: Request) -> Iterator[list[tuple[LazySet, int, int]]]:
+        """Yield the set, the row and the seed of each example; then restore all generators."""
         rows, seeds = request
         if seeds is None:
             seeds = _as_seeds(client_keys(0, Purpose.EVALUATION, rows, 0))
-        index = int(self.find_sets(rows[:1])[0])
-        source, items = self.sets[index], []
-        with seed_globals(0):
-            for row, seed in zip((rows - self.starts[index]).tolist(), seeds.tolist(), strict=True):
-                set_global_seeds(seed)
-                items.append(source.read_item(row))
-            try:
-                return source.collate(items)
-            except (RuntimeError, TypeError) as error:
-                if source.collate is not default_collate:
-                    raise
-                raise ValueError(
-                    f"the examples of {source.name} cannot be stacked: {error}; pass a DataLoader"
-                    " whose collate_fn joins them"
-                ) from None
+        owners = self.find_sets(rows)
+        sets = [self.sets[owner] for owner in owners.tolist()]
+        with seed_globals(0), ExitStack() as restored:
+            for one in dict.fromkeys(sets):
+                restored.enter_context(one.generators.restore_after())
+            yield [*zip(sets, (rows - self.starts[owners]).tolist(), seeds.tolist(), strict=True)]
+
+    def digest_listings(self) -> bytes:
+        """Return a digest of the files that the sets list, and of their loaders' options."""
+        listing = (one.items for one in self.sets if find_file(one.items, 0))
+        files = (find_file(items, row) for items in listing for row in range(len(items)))
+        options = [vars(one.options) | {"loader": 0} for one in self.sets if one.options]
+        return digest_files(filter(None, files)) + digest_numbers(options).encode() * bool(options)
 
 
 def open_set(given: Any, name: str) -> LazySet:
@@ -117,45 +178,22 @@ def open_set(given: Any, name: str) -> LazySet:
     Raises:
         ValueError: The examples cannot be read by index, or there are none.
     """
+    collate, options = default_collate, None
     if isinstance(given, DataLoader):
-        found = _open_loader(given, name)
+        _check_indexed(given.dataset, name)
+        collate, (items, options) = given.collate_fn, read_loader(given, name)
     else:
-        is_arrays = isinstance(given, tuple) or (isinstance(given, list) and _is_pair(given))
-        found = LazySet(name, _Rows(given, name) if is_arrays else given)
-    _check_indexed(found.items, name)
-    if len(found.items) == 0:
+        items = _Rows(given, name) if is_arrays(given) else given
+        _check_indexed(items, name)
+    if len(items) == 0:
         raise ValueError(f"{name} has no examples; at least 1 is needed")
-    return replace(found, generators=find_generators(found.items))
+    return LazySet(name, items, collate, options, OwnGenerators(find_generators(items)))
 
 
-def is_plain_pair(value: Any) -> bool:
-    """Return whether a set or an example is (x, y), where neither holds several arrays."""
-    return (
-        isinstance(value, tuple | list) and len(value) == 2 and not any(map(_is_structure, value))
-    )
-
-
-def map_arrays(function: Callable[[Any], Any], value: Any) -> Any:
-    """Apply a function to everything that nested dicts, lists and tuples hold."""
-    if isinstance(value, dict):
-        return {key: map_arrays(function, part) for key, part in value.items()}
-    if not isinstance(value, tuple | list) or hasattr(value, "to"):
-        return function(value)
-    parts = [map_arrays(function, part) for part in value]
-    return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
-
-
-def _is_structure(value: Any) -> bool:
-    is_sequence = isinstance(value, tuple | list)
-    return isinstance(value, Mapping) or (is_sequence and any(map(_is_array, value)))
-
-
-def _is_array(value: Any) -> bool:
-    return isinstance(value, Tensor | np.ndarray)
-
-
-def _is_pair(given: list[Any]) -> bool:
-    return len(given) == 2 and all(map(_is_array, given))
+def is_arrays(given: Any) -> bool:
+    """Return whether a set is given as arrays [n, ...], and not as a sequence of examples."""
+    is_pair = isinstance(given, list) and len(given) == 2 and is_array(given[0])
+    return is_pair or isinstance(given, tuple)
 
 
 def _check_indexed(items: Any, name: str) -> None:
@@ -165,26 +203,6 @@ def _check_indexed(items: Any, name: str) -> None:
             f"{name} is a {type(items).__name__}, whose examples cannot be read by index; pass a"
             " tuple of tensors, or a Dataset with __len__ and __getitem__, or a DataLoader of one"
         )
-
-
-def _open_loader(loader: DataLoader[Any], name: str) -> LazySet:
-    """Return a loader's examples, collation and batch size; the run draws the batches itself."""
-    items: Any = loader.dataset
-    _check_indexed(items, name)
-    sampler = loader.sampler
-    if type(sampler) is SubsetRandomSampler:
-        items = Subset(items, [int(index) for index in sampler.indices])
-    is_shuffle = (
-        type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(items)
-    )
-    is_complete = type(sampler) is SequentialSampler or is_shuffle
-    if loader.batch_size is None or not (is_complete or type(sampler) is SubsetRandomSampler):
-        which = "no batch_size" if loader.batch_size is None else f"a {type(sampler).__name__}"
-        raise ValueError(
-            f"{name} is a DataLoader with {which}, but a run draws uniform batches itself; give the"
-            " loader a batch_size and no sampler, and choose its examples with a Subset"
-        )
-    return LazySet(name, items, loader.collate_fn, loader.batch_size, loader.num_workers)
 
 
 class _Rows:

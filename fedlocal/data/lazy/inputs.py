@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import count
 from math import prod
-from typing import Any
+from typing import Any, Self
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -54,11 +54,21 @@ class StreamedInputs(TensorWithoutMemory):
     @staticmethod
     def of(stream: ExampleStream) -> "StreamedInputs":
         """Return the inputs of all examples, on the CPU."""
-        return _view(stream, np.arange(len(stream.targets)), stream.first.x.dtype, "cpu")
+        return StreamedInputs.create(stream, np.arange(len(stream.targets)), stream.first.x)
+
+    @classmethod
+    def create(
+        cls, stream: Any, rows: IntArray, like: Tensor, dtype: Any = None, device: Any = None
+    ) -> Self:
+        """Return rows of a stream whose examples are like those of a tensor [m, ...]."""
+        layout = torch.empty(len(rows), *like.shape[1:], dtype=dtype or like.dtype, device="meta")
+        view = cls.laid_out_like(layout, torch.empty(0, device=device or like.device).device)
+        view.stream, view.rows = stream, rows
+        return view
 
     def select_rows(self, rows: Any) -> "StreamedInputs":
         """Return some rows without reading them."""
-        return _view(self.stream, self.rows[rows], self.dtype, self.device)
+        return self.create(self.stream, self.rows[rows], self)
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[tuple[Tensor, Tensor | None]]:
         """Yield the inputs of each request, with the targets unless the stream `has_labels`."""
@@ -174,13 +184,6 @@ def load_inputs(value: Any) -> Any:
     return value.read() if isinstance(value, StreamedInputs) else value
 
 
-def _view(stream: ExampleStream, rows: IntArray, dtype: torch.dtype, device: Any) -> StreamedInputs:
-    layout = torch.empty(len(rows), *stream.first.x.shape[1:], dtype=dtype, device="meta")
-    view = StreamedInputs.laid_out_like(layout, torch.empty(0, device=device).device)
-    view.stream, view.rows = stream, rows
-    return view
-
-
 def _without_reading(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Return the result of an operation that needs no values; NotImplemented for any other."""
     first, *others = args
@@ -188,13 +191,13 @@ def _without_reading(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
         kinds = {(id(getattr(one, "stream", None)), one.dtype, one.device) for one in first}
         if len(kinds) == 1:
             rows = np.concatenate([one.rows for one in first])
-            return _view(first[0].stream, rows, first[0].dtype, first[0].device)
+            return first[0].create(first[0].stream, rows, first[0])
     if not isinstance(first, StreamedInputs):
         return NotImplemented
     if func in (aten.detach.default, aten.alias.default, TO_COPY):
         dtype, device = kwargs.get("dtype") or first.dtype, kwargs.get("device") or first.device
         if dtype == first.dtype or (dtype.is_floating_point and first.is_floating_point()):
-            return _view(first.stream, first.rows, dtype, device)
+            return first.create(first.stream, first.rows, first, dtype, device)
     if func is aten.split.Tensor and not any(others[1:]):
         starts = range(0, len(first), others[0])
         return [first.select_rows(slice(start, start + others[0])) for start in starts]

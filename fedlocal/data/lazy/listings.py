@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
-from fedlocal.data.hf_columns import column_of, columns_of, is_hugging_face
+from fedlocal.data.hf_columns import column_of, find_target, is_hugging_face
 
 
 def join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor | None:
@@ -37,7 +37,10 @@ def _find_labels(given: Any, known: dict[int, Tensor | None]) -> Tensor | None:
         whole = join_labels([given.dataset], known)
         return None if whole is None else whole[torch.as_tensor(given.indices, dtype=torch.int64)]
     if is_hugging_face(given):
-        listed = column_of(given, columns_of(given, "dataset").target, "dataset")
+        try:
+            listed = column_of(given, find_target(given) or "", "dataset")
+        except ValueError:
+            return None
     else:
         listed = getattr(given, "targets", getattr(given, "labels", None))
     try:

@@ -1,8 +1,11 @@
-"""Seed the generators that a dataset or its transforms hold, as those of Albumentations do."""
+"""Seed the generators that a dataset, its transforms or a `collate_fn` hold."""
 
+import pickle
 import random
-from collections.abc import Sequence
-from inspect import isclass, ismodule
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from inspect import getclosurevars, isclass, isfunction, ismethod, ismodule
 from typing import Any
 
 import numpy as np
@@ -11,27 +14,82 @@ import torch
 _GENERATORS = (np.random.Generator, np.random.RandomState, random.Random, torch.Generator)
 # Levels of attributes that are searched, and the most entries of a container that is searched.
 _DEPTH, _ENTRIES = 8, 100
+# A larger seed comes from the operating system.
+_LARGEST_SEED = 1 << 64
+
+
+class OwnGenerators:
+    """Random generators. Those that start in one state always get one seed."""
+
+    def __init__(self, generators: Sequence[Any]) -> None:
+        self.generators = generators
+        states = self.read_states()
+        self._numbers = [states.index(state) + 1 for state in states]
+
+    @property
+    def has_twins(self) -> bool:
+        """Whether two generators started in the same state."""
+        return len({*self._numbers}) < len(self._numbers)
+
+    @property
+    def is_unseeded(self) -> bool:
+        """Whether a generator of NumPy was created without a seed; others do not tell."""
+        sources = (getattr(one, "_bit_generator", None) for one in self.generators)
+        seeds = (getattr(getattr(one, "seed_seq", None), "entropy", None) for one in sources)
+        return any(isinstance(seed, int) and seed > _LARGEST_SEED for seed in seeds)
+
+    def read_states(self) -> list[bytes]:
+        """Return the states in a form that can be compared."""
+        return [pickle.dumps(_get_state(one)) for one in self.generators]
+
+    def seed(self, seed: int) -> None:
+        """Give the generators seeds that follow from `seed`."""
+        for number, generator in zip(self._numbers, self.generators, strict=True):
+            own = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
+            if isinstance(generator, np.random.Generator):
+                _set_state(generator, type(generator.bit_generator)(own).state)
+            elif isinstance(generator, np.random.RandomState):
+                _set_state(generator, np.random.RandomState(own).get_state())
+            elif isinstance(generator, torch.Generator):
+                generator.manual_seed(own)
+            else:
+                generator.seed(own)
+
+    @contextmanager
+    def restore_after(self) -> Iterator[None]:
+        """Restore the states after the block, so that the next run finds the same ones."""
+        states = [*map(_get_state, self.generators)]
+        try:
+            yield
+        finally:
+            for generator, state in zip(self.generators, states, strict=True):
+                _set_state(generator, state)
 
 
 def find_generators(dataset: Any) -> list[Any]:
     """Return the random generators among an object's attributes, theirs, and so on."""
-    seen, level = {id(dataset): dataset}, [dataset]
+    return _search(dataset, _list_parts)
+
+
+def find_used_generators(function: Any) -> list[Any]:
+    """Return `find_generators` of a callable, and of the variables and arguments that it reads."""
+    of_python = getattr(random.random, "__self__", None)
+    return [one for one in _search(function, _list_used) if one is not of_python]
+
+
+def read_global_states() -> list[bytes]:
+    """Return the states of the global generators of Python, NumPy and PyTorch."""
+    states = random.getstate(), np.random.get_state(), _get_state(torch.default_generator)
+    return [*map(pickle.dumps, states)]
+
+
+def _search(root: Any, list_parts: Callable[[Any], Sequence[Any]]) -> list[Any]:
+    seen, level = {id(root): root}, [root]
     for _ in range(_DEPTH):
-        new = {id(part): part for one in level for part in _list_parts(one) if id(part) not in seen}
+        new = {id(part): part for one in level for part in list_parts(one) if id(part) not in seen}
         seen, level = seen | new, [*new.values()]
-    return [one for one in seen.values() if isinstance(one, _GENERATORS)]
-
-
-def seed_generators(generators: Sequence[Any], seed: int) -> None:
-    """Give each generator a seed of its own that follows from `seed`."""
-    for number, generator in enumerate(generators, 1):
-        own = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
-        if isinstance(generator, np.random.Generator):
-            generator.bit_generator.state = type(generator.bit_generator)(own).state
-        elif isinstance(generator, torch.Generator):
-            generator.manual_seed(own)
-        else:
-            generator.seed(own)
+    found = (one for one in seen.values() if isinstance(one, _GENERATORS))
+    return [one for one in found if not isinstance(one, random.SystemRandom)]
 
 
 def _list_parts(value: Any) -> Sequence[Any]:
@@ -39,3 +97,36 @@ def _list_parts(value: Any) -> Sequence[Any]:
         parts = value.values() if isinstance(value, dict) else value
         return [*parts] if len(parts) <= _ENTRIES else ()
     return () if ismodule(value) or isclass(value) else [*getattr(value, "__dict__", {}).values()]
+
+
+def _list_used(value: Any) -> Sequence[Any]:
+    if isinstance(value, partial):
+        return [value.func, value.args, value.keywords]
+    if ismethod(value):
+        return [value.__self__]
+    if isfunction(value) and not str(value.__module__).startswith(("torch", "fedlocal.")):
+        # A variable of a closure may have no value yet.
+        with suppress(ValueError):
+            used = getclosurevars(value)
+            named = sorted({**used.globals, **used.nonlocals}.items())
+            return [*(part for _, part in named), value.__defaults__]
+    return _list_parts(value)
+
+
+def _get_state(generator: Any) -> Any:
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy()
+    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
+
+
+def _set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, torch.Generator):
+        generator.set_state(torch.from_numpy(state))
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state)

@@ -4,6 +4,7 @@ A batch depends only on its request, so the number of workers changes no bit.
 """
 
 import gc
+import logging
 import multiprocessing
 import os
 import signal
@@ -12,15 +13,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary, finalize
 
 import torch
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.interrupt import ANNOUNCED
+
+log = logging.getLogger(__name__)
 
 # Batches that each worker reads ahead.
 _AHEAD = 2
@@ -32,6 +36,10 @@ _PREFETCHERS: "WeakSet[Prefetcher]" = WeakSet()
 _Task = tuple[int, int, Request] | None
 
 
+class _Failure(str):
+    """The error of a worker."""
+
+
 @dataclass(eq=False)
 class BatchQueue:
     """Requests that will be taken in their order.
@@ -41,7 +49,7 @@ class BatchQueue:
         is_started: Whether the first request is due.
         taken: Number of requests whose batches are no longer needed.
         submitted: Number of requests that are taken or with the workers.
-        batches: The results that have arrived, by index; None where a worker has failed.
+        batches: The results that have arrived, by index; a `_Failure` where a worker has failed.
     """
 
     requests: Sequence[Request]
@@ -62,8 +70,11 @@ class Prefetcher:
         """Raise ValueError unless `workers` is a count; at most one for each core is started."""
         check_whole("workers", workers, 0, "; 0 reads in the main process")
         self.examples, self.workers = examples, min(workers, _count_cores())
+        if self.workers and multiprocessing.current_process().daemon:
+            self.workers = 0
+            log.warning("a daemon process cannot start workers, nor call their worker_init_fn")
         self._queues: WeakValueDictionary[int, BatchQueue] = WeakValueDictionary()
-        self._numbers = count()
+        self._numbers, self._has_warned = count(), False
         # The loader's iterator, if workers run. The finalizer keeps it out of garbage cycles, in
         # which its queues would close before it has stopped the workers.
         self._running: list[Iterator[Any]] = []
@@ -87,8 +98,7 @@ class Prefetcher:
         """Return the batch of a request; the queue skips all requests before that one."""
         request = queue.requests[index]
         with _LOCK:
-            # A daemon may have no child processes.
-            if not self.workers or multiprocessing.current_process().daemon:
+            if not self.workers:
                 return self._read_here(request)
             if index < queue.taken:
                 return next(self.iterate([request]))
@@ -98,8 +108,7 @@ class Prefetcher:
                 self._receive()
             batch, queue.taken = queue.batches[index], index + 1
             queue.batches = {at: one for at, one in queue.batches.items() if at > index}
-            # A failure is repeated here, for its own message and the user's frames.
-            return self._read_here(request) if batch is None else batch
+            return self._repeat_failed(request, batch) if isinstance(batch, _Failure) else batch
 
     def stop(self) -> None:
         """End the workers; the next read starts new ones."""
@@ -108,14 +117,26 @@ class Prefetcher:
             for queue in self._queues.values():
                 queue.submitted, queue.batches = queue.taken, {}
 
+    def _repeat_failed(self, request: Request, failure: _Failure) -> Any:
+        """Read a batch here, which raises an error of the user's code with its own frames."""
+        batch = self._read_here(request)
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%s: a worker could not deliver a batch, so the main process reads it, which is"
+                " slower; if shared memory is full, raise Docker's --shm-size: %s",
+                *(self.examples.name, failure),
+            )
+        return batch
+
     def _read_here(self, request: Request) -> Any:
         """Read on one thread as a worker does, since the rounding of sums depends on that."""
         threads = torch.get_num_threads()
         if threads == 1:
-            return self.examples.read(request)
+            return request.serve(self.examples)
         torch.set_num_threads(1)
         try:
-            return self.examples.read(request)
+            return request.serve(self.examples)
         finally:
             torch.set_num_threads(threads)
 
@@ -124,7 +145,7 @@ class Prefetcher:
         if not self._running:
             self._running.append(self._start_workers())
         try:
-            result = next(self._running[0])
+            result = ForkingPickler.loads(next(self._running[0]))
         except BaseException:
             self.stop()
             raise
@@ -132,12 +153,17 @@ class Prefetcher:
             queue.batches[result[1]] = result[2]
 
     def _start_workers(self) -> Iterator[Any]:
+        users = [one for one in self.examples.loaders if one.num_workers]
+        ahead = max((one.prefetch_factor or _AHEAD for one in users), default=_AHEAD)
+        contexts = filter(None, (one.multiprocessing_context for one in users))
         loader = DataLoader(
             _Tasks(self.examples),
             batch_size=None,
-            sampler=_schedule_tasks(self._queues, _AHEAD * self.workers),
+            sampler=_schedule_tasks(self._queues, ahead * self.workers),
             num_workers=self.workers,
-            prefetch_factor=_AHEAD,
+            prefetch_factor=ahead,
+            timeout=max((one.timeout for one in users), default=0),
+            multiprocessing_context=next(contexts, None) or _choose_start_method(),
             collate_fn=_keep_result,
             worker_init_fn=_set_up_worker,
             # Otherwise the loader draws from the global generator.
@@ -181,15 +207,23 @@ class _Tasks(Dataset[Any]):
     """The work of a worker, whose indices are tasks."""
 
     def __init__(self, examples: LazyExamples) -> None:
-        self._examples = examples
+        self.examples = examples
 
-    def __getitem__(self, index: _Task) -> Any:
+    def __getitem__(self, index: _Task) -> bytes:
+        """Return the pickled result: the loader's queue would drop it if shared memory is full."""
         if index is None:
-            return None
+            return bytes(ForkingPickler.dumps(None))
         try:
-            return *index[:2], self._examples.read(index[2])
-        except Exception:
-            return *index[:2], None
+            return bytes(ForkingPickler.dumps((*index[:2], index[2].serve(self.examples))))
+        except Exception as error:
+            return bytes(ForkingPickler.dumps((*index[:2], _Failure(repr(error)))))
+
+
+def _choose_start_method() -> str:
+    """Return this process's start method, unless that is joblib's, which loaders cannot use."""
+    known = multiprocessing.get_all_start_methods()
+    chosen = multiprocessing.get_start_method(allow_none=True)
+    return chosen if chosen in known else known[0]
 
 
 def _keep_result(result: Any) -> Any:
@@ -205,6 +239,12 @@ def _set_up_worker(worker: int) -> None:
     if hasattr(signal, "sigtimedwait"):
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         threading.Thread(target=_exit_with_parent, daemon=True).start()
+    info: Any = get_worker_info()
+    for loader in info.dataset.examples.loaders:
+        if loader.num_workers and loader.worker_init_fn is not None:
+            # That function finds its dataset here; torch forbids a plain assignment.
+            object.__setattr__(info, "dataset", loader.dataset)
+            loader.worker_init_fn(worker)
 
 
 def _exit_with_parent() -> None:

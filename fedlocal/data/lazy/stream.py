@@ -1,7 +1,6 @@
 """Pairs (x, y) of one shape, whose inputs are read on demand and whose targets are in memory."""
 
 import hashlib
-import logging
 import threading
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -11,19 +10,14 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.arrays import short
-from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
+from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.inspection import announce_pass, select_sample
 from fedlocal.data.lazy.prefetch import BatchQueue, Prefetcher
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 
-log = logging.getLogger(__name__)
-
-# Number of evenly spaced examples that are checked and hashed when a stream is opened.
-_SAMPLE = 16
 # Most examples of a request that is part of a larger read.
 _BLOCK = 32
-# Number of examples from which a pass that only collects targets is reported.
-_LONG_PASS = 10_000
 
 
 class Pairs(NamedTuple):
@@ -47,37 +41,63 @@ class _LastStep(threading.local):
         self.is_repeat = False
 
 
-class ExampleStream:
-    """A set whose collation returns `Pairs`.
+class Stream:
+    """Examples that are read on demand.
 
     Attributes:
-        name: Name of the set in messages.
-        first: The first example, as a batch of one.
+        examples: The sets.
+        name: Their name in messages.
         targets: The target of each example under its fixed transforms, [n, ...].
-        has_labels: Whether the set lists these targets, which no transform may then change.
-        digest: Changes with the targets, the sampled inputs and the `identity` of the set.
+        has_labels: Whether these targets are labels, which no transform changes.
+        digest: Changes with the targets, the sampled inputs and the listed files.
+    """
+
+    targets: Tensor
+    has_labels: bool
+    digest: str
+
+    def __init__(self, prefetcher: Prefetcher) -> None:
+        self._prefetcher, self.examples = prefetcher, prefetcher.examples
+        self.name = self.examples.name
+        self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
+
+    def expect(self, clients: Sequence[Sequence[Request]]) -> None:
+        """Let the workers read the batches of each client, in place of those expected before."""
+        queues = map(self._prefetcher.open_queue, clients if self._prefetcher.workers else ())
+        self._expected = {
+            _identify(request): (queue, index)
+            for queue in queues
+            for index, request in enumerate(queue.requests)
+        }
+
+    def _find_queue(self, request: Request) -> tuple[BatchQueue, int]:
+        expected = None if request.seeds is None else self._expected.get(_identify(request))
+        return expected or (self._prefetcher.open_queue([request]), 0)
+
+
+class ExampleStream(Stream):
+    """Sets whose collation returns `Pairs`.
+
+    Attributes:
+        first: The first example, as a batch of one.
     """
 
     def __init__(
-        self, source: LazySet, workers: int, labels: Tensor | None, identity: bytes = b""
+        self, examples: LazyExamples, workers: int, labels: Tensor | None, identity: bytes = b""
     ) -> None:
-        """Open a set; read all of it once, unless a sample confirms the `labels` [n].
+        """Open sets; read all of them once, unless a sample confirms the `labels` [n].
 
         Raises:
-            ValueError: An example that is read is invalid, or its transforms ignore the seed.
+            ValueError: An example that is read is invalid.
         """
-        self.name, self._prefetcher = source.name, Prefetcher(LazyExamples([source]), workers)
-        self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
+        super().__init__(Prefetcher(examples, workers))
         self._step = _LastStep()
-        rows = np.unique(np.linspace(0, len(source.items) - 1, _SAMPLE).astype(np.int64))
-        sample = next(self._prefetcher.iterate([Request(np.tile(rows, 2))]))
-        inputs, targets = (_check_repeated(self.name, part) for part in sample[:2])
-        self.first = Pairs(sample.x[:1].clone(), sample.y[:1].clone(), sample.name)
+        rows = select_sample(count := int(examples.starts[-1]))
+        inputs, targets, name = next(self._prefetcher.iterate([Request(rows)]))
+        self.first = Pairs(inputs[:1].clone(), targets[:1].clone(), name)
         self.has_labels = labels is not None and _are_equal(labels[rows], targets)
         self.targets = (
-            self._read_targets(len(source.items))
-            if labels is None or not self.has_labels
-            else labels
+            self._read_targets(count) if labels is None or not self.has_labels else labels
         )
         digest = hashlib.sha256(identity)
         for part in (inputs, self.targets):
@@ -92,15 +112,6 @@ class ExampleStream:
         """Yield examples under their fixed transforms in blocks, each with its place in `rows`."""
         blocks = self._read_blocks(rows)
         return ((at, self._check(Request(rows[at]), batch)) for at, batch in blocks)
-
-    def expect(self, clients: Sequence[Sequence[Request]]) -> None:
-        """Let the workers read the batches of each client, in place of those expected before."""
-        queues = map(self._prefetcher.open_queue, clients if self._prefetcher.workers else ())
-        self._expected = {
-            _identify(request): (queue, index)
-            for queue in queues
-            for index, request in enumerate(queue.requests)
-        }
 
     def take_inputs(self, request: Request) -> Tensor:
         """Return the inputs of one client's step, which the caller may overwrite.
@@ -124,7 +135,7 @@ class ExampleStream:
         usable = (key for key in keys if key in kept and (len(kept[key].x) or not needs_inputs))
         self._step.batches = recent = {key: kept[key] for key in usable}
         due = {
-            key: self._expected.get(key) or (self._prefetcher.open_queue([request]), 0)
+            key: self._find_queue(request)
             for key, request in zip(keys, requests, strict=True)
             if key not in recent
         }
@@ -143,12 +154,7 @@ class ExampleStream:
 
     def _read_targets(self, count: int) -> Tensor:
         """Read all examples for their targets."""
-        if count >= _LONG_PASS:
-            log.warning(
-                "%s: reading all %d examples once for their targets; a Dataset that lists its class"
-                " labels in an attribute `targets` starts at once",
-                *(self.name, count),
-            )
+        announce_pass(self.name, count)
         targets = self.first.y.new_empty(count, *self.first.y.shape[1:])
         for at, batch in self._read_blocks(np.arange(count)):
             _check_same_form(self.first, batch)
@@ -183,21 +189,9 @@ def _check_same_form(one: Pairs, other: Pairs) -> None:
             raise FileRefused(
                 f"{part} of {other.name} is {short(b.dtype)} {list(b.shape[1:])}, and of {one.name}"
                 f" {short(a.dtype)} {list(a.shape[1:])}; all examples must have one shape and dtype"
-                + ", so let the transform resize images and convert them to RGB"
-                * (a.dim() == 4)
+                + ", so let the transform resize images and convert them to RGB" * (a.dim() == 4)
+                + ", or come from a DataLoader whose collate_fn joins them"
             )
-
-
-def _check_repeated(name: str, twice: Tensor) -> Tensor:
-    """Return the first of two reads of the same examples; raise ValueError if they differ."""
-    first, second = twice.chunk(2)
-    if not first.equal(second):
-        raise ValueError(
-            f"{name}: an example differs between two reads with the same seed, so the run could not"
-            " be repeated; let the transforms draw from the global generator of Python, NumPy or"
-            " PyTorch, or from a generator that is an attribute of the Dataset"
-        )
-    return first
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:

@@ -2,20 +2,20 @@
 
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from torch.utils.data import Subset
+from torch.utils.data import ConcatDataset, DataLoader, Subset
 
-from fedlocal.data.hf_columns import columns_of, is_hugging_face
+from fedlocal.data.hf_columns import find_target, is_hugging_face
 
 log = logging.getLogger(__name__)
 
 
 def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
     """Compare the class names of Hugging Face and torchvision datasets, given by their roles."""
-    lists = {name: _class_names(each, name) for name, each in sets.items()}
+    lists = {name: _class_names(part) for named in sets.items() for name, part in _unwrap(*named)}
     _warn_of_conflict(lists, "give all of them one list of classes")
 
 
@@ -41,14 +41,23 @@ def _warn_of_conflict(lists: Mapping[str, Sequence[str]], advice: str) -> None:
                 return
 
 
-def _class_names(given: Any, name: str) -> Sequence[str]:
+def _unwrap(name: str, given: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the datasets behind loaders, subsets and concatenations, with their names."""
+    if isinstance(given, Subset | DataLoader):
+        yield from _unwrap(name, given.dataset)
+    elif isinstance(given, ConcatDataset):
+        for number, part in enumerate(given.datasets):
+            yield from _unwrap(f"part {number} of {name}", part)
+    else:
+        yield name, given
+
+
+def _class_names(given: Any) -> Sequence[str]:
     """Return the names of a dataset's class numbers; none if a transform may renumber them."""
-    while isinstance(given, Subset):
-        given = given.dataset
     if is_hugging_face(given):
         if given.format["type"] == "custom":
             return ()
-        return getattr(given.features[columns_of(given, name).target], "names", None) or ()
+        return getattr(given.features.get(find_target(given)), "names", None) or ()
     numbers = getattr(given, "class_to_idx", None)
     if not isinstance(numbers, dict) or getattr(given, "target_transform", None) is not None:
         return ()

@@ -1,21 +1,25 @@
 """Convert the return value of a user's data function to a `Dataset`."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 from torch.utils.data import Dataset as Map
 
 from fedlocal.data.arrays import as_tensor, short
 from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets, of_fields
-from fedlocal.data.examples import pair
 from fedlocal.data.hf_columns import is_hugging_face
-from fedlocal.data.lazy.datasets import can_stream, stream_sets
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.opening import JoinedSets, SetOpener
+from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.target_check import count_classes
+from fedlocal.vectors.global_rng import seed_globals
 
 log = logging.getLogger(__name__)
 
@@ -23,19 +27,73 @@ log = logging.getLogger(__name__)
 PARTS = ("x_train", "y_train", "x_test", "y_test")
 
 
-def as_dataset(made: Any, name: str, stream: bool = False, workers: int = 0) -> Dataset:
+@dataclass(frozen=True, eq=False, repr=False)
+class _OpenedDataset(Dataset):
+    """The examples of a user's torch `Dataset`s or loaders."""
+
+    origin: DataOrigin = field(default_factory=DataOrigin)
+
+
+class _CollatedDataset(_OpenedDataset):
+    """Examples of any structure. Its targets only serve partitions, and may be zeros."""
+
+    def validate(self) -> None:
+        """Leave the checks to the trial of the model."""
+
+    @property
+    def input_shape(self) -> tuple[int, ...]:
+        assert isinstance(self.x_train, CollatedInputs)
+        return self.x_train.stream.input_shape
+
+
+class _UnseededDraw(Exception):
+    """Loading draws random numbers before the run's seed is set."""
+
+
+@dataclass
+class _Opener(SetOpener):
+    """Leaves the checks of loaded pairs to `Dataset`."""
+
+    is_seeded: bool = True
+
+    def check_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
+        return as_tensor(given[0], f"{name}: x"), as_tensor(given[1], f"{name}: y")
+
+    def note_draw(self) -> None:
+        if not self.is_seeded:
+            raise _UnseededDraw
+        super().note_draw()
+
+
+def load_dataset(load: Callable[[], Any], name: str, seed: int, **options: Any) -> Dataset:
+    """Call a loader, and return `as_dataset` of its result.
+
+    If loading draws random transforms, the loader is called again under the run's seed. A seed that
+    it sets itself therefore holds, and other loaders find the global generators untouched.
+    """
+    with suppress(_UnseededDraw):
+        return as_dataset(load(), name, is_seeded=False, **options)
+    with seed_globals(seed % (1 << 32)):
+        return as_dataset(load(), name, **options)
+
+
+def get_origin(dataset: Dataset) -> DataOrigin:
+    """Return what is known of the user's sets behind a dataset."""
+    return dataset.origin if isinstance(dataset, _OpenedDataset) else DataOrigin()
+
+
+def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
     """Convert what a loader returns to a `Dataset`.
 
     Args:
         made: A `Dataset`, an object with its fields, or (x_train, y_train) or (x_train, y_train,
-            x_test, y_test) of tensors or arrays; or a map-style Dataset of torch of items (x, y) or
-            a Dataset of Hugging Face, or one for training and one for tests. Inputs are [n, ...];
+            x_test, y_test) of tensors or arrays; or a Dataset of torch or of Hugging Face or a
+            DataLoader, or one for training and one for tests. Inputs are [n, ...];
             whole numbers [n] as targets are classes, counted from 0; floats, [n] or [n, d], are
             regression targets. Whole numbers [n, length] as both inputs and targets are tokens of
             one vocabulary, and targets [n, H, W] of images are segmentation masks.
         name: The loader's dotted path; its last part names the dataset.
-        stream: Whether the examples of a Dataset are read whenever a batch needs them.
-        workers: Number of processes that read them.
+        options: Attributes of `SetOpener`.
 
     Raises:
         ValueError: Another kind of value, or data that `Dataset` rejects.
@@ -44,10 +102,13 @@ def as_dataset(made: Any, name: str, stream: bool = False, workers: int = 0) -> 
     Dataset('make_data', 4 train, 0 test, input [3], 3 outputs)
     """
     short_name = name.rpartition(".")[2]
-    made = _flat(made, f"dataset {short_name}", stream, workers)
-    dataset = (
-        _of_parts(made, short_name) if isinstance(made, tuple | list) else of_fields(made, name)
-    )
+    opener = _Opener(**options)
+    if sets := _list_sets(made, opener.has_forward):
+        dataset = _open_sets(sets, short_name, opener)
+    elif isinstance(made, tuple | list):
+        dataset = _of_parts(made, short_name)
+    else:
+        dataset = of_fields(made, name)
     _report_unseen(dataset)
     return dataset
 
@@ -99,20 +160,51 @@ def _of_parts(made: Sequence[Any], name: str) -> Dataset:
     return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes)
 
 
-def _flat(made: Any, name: str, stream: bool, workers: int) -> Any:
-    """Return the arrays of a training set and an optional test set; other values as they are."""
-    sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
-    if len(sets) > 2 or not all(map(_is_set, sets)):
-        return made
-    form = "the {key} set of {name}" if stream else "{name}: the {key} set"
-    keys = (form.format(name=name, key=key) for key in ("train", "test"))
+def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
+    """Return a training set and an optional test set; () for other values."""
+    sets = made if isinstance(made, tuple | list) and not _is_set(made) else (made,)
+    if has_forward and len(sets) == len(PARTS):
+        sets = tuple(sets[:2]), tuple(sets[2:])
+    if len(sets) not in (1, 2) or not all(map(_is_set, sets)):
+        return ()
+    if not has_forward:
+        return () if sets[0] is made and isinstance(made, tuple) else sets
+    return [
+        TensorDataset(*map(torch.as_tensor, one)) if isinstance(one, tuple) else one for one in sets
+    ]
+
+
+def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
+    keys = (f"the {key} set of dataset {name}" for key in ("train", "test"))
     named = dict(zip(keys, sets, strict=False))
     compare_dataset_classes(named)
-    pairs = (
-        stream_sets({key: each}, workers)[:2] if stream and can_stream(each) else pair(each, key)
-        for key, each in named.items()
+    with opener.cleanup:
+        opened = [opener.open(dict([one]), bool(at)) for at, one in enumerate(named.items())]
+    roles = zip(("clients", "test"), opened, strict=False)
+    lazy = {role: one.lazy for role, one in roles if one.lazy}
+    origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
+    if not any(isinstance(one.x, CollatedInputs) for one in opened):
+        plain = _of_parts([part for one in opened for part in one[:2]], name)
+        given = {one.name: getattr(plain, one.name) for one in fields(plain)}
+        return _OpenedDataset(**given, origin=origin)
+    collate = replace(opener, has_forward=True).open
+    opened = [
+        one if isinstance(one.x, CollatedInputs) else collate({key: _list_sets(given, True)[0]})
+        for one, (key, given) in zip(opened, named.items(), strict=True)
+    ]
+    return _join_collated(opened, name, origin)
+
+
+def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) -> Dataset:
+    """Return collated sets, with classes if the training labels are indices of two or more."""
+    labels = opened[0].y
+    are_classes = not labels.is_floating_point() and 0 <= labels.min() < labels.max() < max(
+        1000, len(labels)
     )
-    return [part for both in pairs for part in both]
+    targets = [one.y.long().clamp(0) if are_classes else one.y[:, None].double() for one in opened]
+    x_test, y_test = (opened[1].x, targets[1]) if len(opened) > 1 else (None, None)
+    classes = _num_classes(name, targets) if are_classes else None
+    return _CollatedDataset(name, opened[0].x, targets[0], x_test, y_test, classes, origin=origin)
 
 
 def _is_set(given: Any) -> bool:

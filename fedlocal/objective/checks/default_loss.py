@@ -2,41 +2,48 @@
 
 import warnings
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.class_criteria import NOTHING, CrossEntropy
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.objective import Loss
 
 
-def default_loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
+def choose_loss(output: Tensor | None, targets: Tensor | None) -> Loss:
     """Return squared error for floating-point targets of the output's shape, else cross-entropy.
 
     Floating-point targets that are all 0 or 1 are probably classes. They get cross-entropy, which
-    rejects their dtype with a message that names the fix.
+    rejects their dtype with a message that names the fix. An argument is None if it is unknown.
     """
-    with torch.no_grad():
-        output = DryRun(deep_copy(model).eval(), cross_entropy, inputs, targets).output()
-    column = targets[:, None] if targets.dim() == 1 else targets
-    if not targets.is_floating_point() or column.shape[1:] != output.shape[1:]:
+    if targets is None or not targets.is_floating_point():
+        return fit_class_axis(output, targets)
+    fits = output is None or _as_columns(targets).shape[1:] == _as_columns(output).shape[1:]
+    if not fits or bool(((targets == 0) | (targets == 1)).all()):
         return cross_entropy
-    return cross_entropy if bool(((targets == 0) | (targets == 1)).all()) else squared_error
+    return squared_error if output is not None and output.dim() > 1 else compute_squared_error
 
 
-def loss_of_masks(model: nn.Module, inputs: Tensor, targets: Tensor) -> Loss:
-    """Return cross-entropy for masks [B, H, W], over axis 1 if only that class axis fits."""
-    with torch.no_grad():
-        shape = DryRun(deep_copy(model).eval(), cross_entropy, inputs, targets).output().shape
-    if targets.is_floating_point() or shape[2:] != targets.shape[1:]:
+def fit_class_axis(output: Tensor | None, targets: Tensor | None) -> Loss:
+    """Return cross-entropy, over axis 1 for masks [B, H, W] that fit only that class axis."""
+    if targets is None or targets.dim() < 3 or targets.is_floating_point():
         return cross_entropy
-    if shape[:-1] != targets.shape:
+    if output is not None and output.shape[2:] != targets.shape[1:]:
+        return cross_entropy
+    if output is None or output.shape[1:-1] != targets.shape[1:]:
         return CrossEntropy(ignore_index=NOTHING, class_dim=1)
     warnings.warn(
-        f"the classes are assumed to be the last dimension of the model's output {[*shape]}; if"
-        " they are its channels, use loss=cross_entropy loss.class_dim=1, or"
+        f"the classes are assumed to be the last dimension of the model's output {[*output.shape]};"
+        " if they are its channels, use loss=cross_entropy loss.class_dim=1, or"
         " CrossEntropy(class_dim=1)",
         stacklevel=5,
     )
     return cross_entropy
+
+
+def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
+    """Return `squared_error`, for which [batch] and [batch, 1] are the same shape."""
+    return squared_error(_as_columns(output), _as_columns(target))
+
+
+def _as_columns(values: Tensor) -> Tensor:
+    return values[:, None] if values.dim() == 1 else values

@@ -13,13 +13,16 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.arrays import short
+from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
 from fedlocal.objective.network.attributes import read_attributes
+from fedlocal.objective.network.forward import GIVE_FORWARD, Task, call_model, read_batch
 from fedlocal.objective.network.frozen import alias_parameters, find_frozen
 from fedlocal.objective.randomness.seeded_random import DrawingFunctions, seed_generators
 from fedlocal.objective.widening import call_widened
+from fedlocal.utils.hook_error import HookError
 
 # torch's error message for an image whose number of channels does not match the layer.
 CHANNELS = re.compile(r"to have (\d+) channels, but got")
@@ -52,6 +55,7 @@ class DryRun:
     loss: Callable[[Tensor, Tensor], Tensor]
     inputs: Tensor
     targets: Tensor
+    task: Task | None = None
 
     def gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
         """Compute the gradient of each trained parameter, None where the loss has none."""
@@ -62,20 +66,34 @@ class DryRun:
 
     def trial(self) -> Trial:
         """Call model and loss; random numbers are the same in every call."""
-        key = torch.tensor(KEY, device=self.inputs.device)
+        key, batch = torch.tensor(KEY, device=self.inputs.device), self.read()
         with torch.enable_grad(), seed_generators(key), DrawingFunctions(key.device) as drawing:
-            output = self.output()
-            return Trial(output, self._loss(output), drawing.found)
+            output, targets = self.call(batch)
+            return Trial(output, self.compute_loss(output, targets), drawing.found)
+
+    def read(self, rows: slice = slice(None)) -> Any:
+        """Return some examples as a batch, to which the model may write."""
+        return read_batch(self.inputs[rows].clone(), self.targets[rows].clone())
 
     def output(self) -> Tensor:
         """Compute the model's output on the batch, [B, ...]."""
+        return self.call(self.read())[0]
+
+    def call(self, batch: Any) -> tuple[Tensor, Tensor]:
+        """Return the model's output on these examples' batch, and its targets."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
+        if isinstance(self.inputs, CollatedInputs):
+            about = f"the batch that begins with {self.inputs.name_first()}"
         with explain_failure(f"the model fails on {about}", self._advice):
-            output = self.model(self.inputs.clone())
+            output, targets = call_model(self.task, self.model, batch)
+        return output if self.task else self._check_output(output), targets
+
+    def _check_output(self, output: Any) -> Tensor:
         if not isinstance(output, Tensor):
             raise ValueError(
                 f"the model returns a {type(output).__name__}, but the loss needs one tensor; wrap"
-                " the model in a module whose forward returns the tensor, logits for example"
+                " the model in a module whose forward returns the tensor, logits for example, or"
+                f" {GIVE_FORWARD}"
             )
         if output.dim() == 0 or len(output) != len(self.inputs):
             squeezed = "; squeeze() drops that dimension of a single example: use squeeze(1)"
@@ -109,19 +127,20 @@ class DryRun:
             return "; if the channels are the last dimension, pass x.permute(0, 3, 1, 2)"
         return ""
 
-    def _loss(self, output: Tensor) -> Tensor:
-        shapes = f"output {list(output.shape)} and targets {list(self.targets.shape)}"
-        about = f"the loss fails on {shapes} ({self.targets.dtype})"
-        failing = explain_failure(about, partial(_loss_advice, self.loss, output, self.targets))
+    def compute_loss(self, output: Tensor, targets: Tensor) -> Tensor:
+        """Compute the loss, []."""
+        shapes = f"output {list(output.shape)} and targets {list(targets.shape)}"
+        about = f"the loss fails on {shapes} ({targets.dtype})"
+        failing = explain_failure(about, partial(_loss_advice, self.loss, output, targets))
         try:
             with failing, warnings.catch_warnings():
                 # For shapes [n, 1] and [n], torch only warns, and computes n x n differences.
                 warnings.filterwarnings("error", message=BROADCAST)
-                value = call_widened(self.loss, output, self.targets.clone())
+                value = call_widened(self.loss, output, targets.clone())
         except ValueError as error:
             cause = error.__cause__
             if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST):
-                raise ValueError(_describe_shape_mismatch(output, self.targets)) from error
+                raise ValueError(_describe_shape_mismatch(output, targets)) from error
             ours = isinstance(self.loss, Criterion) or self.loss is squared_error
             if isinstance(cause, ValueError) and ours:
                 # The loss's own message is complete.
@@ -150,8 +169,10 @@ def check_pairing(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) 
     # With distinct outputs and targets, a loss of pairs changes when the targets are reordered.
     count = torch.arange(output.numel(), dtype=output.dtype, device=output.device)
     outputs, values = (0.1 * count).reshape(output.shape), count.square().reshape(targets.shape)
-    together, shuffled = (call_widened(loss, outputs, one) for one in (values, values.flip(0)))
-    if len(output) > 1 and torch.allclose(together, shuffled, rtol=1e-5, atol=0):
+    tried = values, values.flip(0), torch.zeros_like(values)
+    together, shuffled, zeroed = (call_widened(loss, outputs, one) for one in tried)
+    reads_targets = not torch.equal(together, zeroed)
+    if len(output) > 1 and reads_targets and torch.allclose(together, shuffled, rtol=1e-5, atol=0):
         raise ValueError(_describe_shape_mismatch(output, targets))
 
 
@@ -229,7 +250,8 @@ def explain_failure(beginning: str, advice: Callable[[str], str] = lambda _: "")
     try:
         yield
     except Exception as error:
-        reason = f"{type(error).__name__}: {_first_line(error)}"
+        kind = "" if isinstance(error, HookError) else f"{type(error).__name__}: "
+        reason = kind + _first_line(error)
         raise ValueError(f"{beginning}: {reason}{advice(reason)}") from error
 
 

@@ -4,6 +4,7 @@ If this holds, an evaluation processes a dataset in batches. Otherwise it proces
 dataset at once: an output that depends on the rest of its batch is well defined only then.
 """
 
+from collections.abc import Callable
 from math import isfinite
 
 import torch
@@ -22,12 +23,15 @@ KEY = 20_261_129
 
 @comparable()
 @torch.no_grad()
-def is_rowwise(model: nn.Module, inputs: Tensor) -> bool:
+def is_rowwise(
+    model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor] | None = None
+) -> bool:
     """Return whether outputs are independent of the batch, at randomly perturbed parameters.
 
     Args:
         model: The model in eval mode; its trained parameters are changed.
         inputs: Examples, [n, ...]; only the first 128 are used.
+        call: Runs the model on some inputs. If it is given, only a small batch and its halves run.
     """
     generator = torch.Generator().manual_seed(KEY)
     for p in model.parameters():
@@ -35,12 +39,13 @@ def is_rowwise(model: nn.Module, inputs: Tensor) -> bool:
             p += torch.randn(p.shape, generator=generator).to(p).mul_(0.1)
     few = inputs[:SMALL_BATCH]
     widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
+    call, widths = (model, widths) if call is None else (call, [SMALL_BATCH])
     try:
         halves = few.split(max(1, len(few) // 2))
-        apart = torch.cat([model(part.clone()) for part in halves])
+        apart = torch.cat([call(part.clone()) for part in halves])
         fitting = max(SMALL_BATCH, MAX_OUTPUT_BYTES // max(1, apart[:1].nbytes))
         widths = [min(width, fitting) for width in widths]
-        together = [model(inputs[:width].clone())[: len(few)] for width in widths]
+        together = [call(inputs[:width].clone())[: len(few)] for width in widths]
     except (RuntimeError, ValueError, IndexError):
         # A batch of another size fails, or its output has another number of dimensions.
         return False

@@ -15,14 +15,14 @@ def check_all_targets(loss: Loss, dry_run: DryRun, targets: Tensor) -> None:
     """Check all targets of a dataset; with trimming, in windows of the dry run's length."""
     output = dry_run.output()
     if dry_run.targets.shape[1:] == targets.shape[1:]:
-        _check_targets(loss, output, targets)
+        check_known_targets(loss, output, targets)
         return
     length, context = dry_run.targets.shape[1], targets.shape[1]
     for first in range(0, context, length):
-        _check_targets(loss, output, targets.narrow(1, min(first, context - length), length))
+        check_known_targets(loss, output, targets.narrow(1, min(first, context - length), length))
 
 
-def _check_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
+def check_known_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
     """Check targets against the model's output, if the loss is one that fedlocal knows."""
     if isinstance(loss, Criterion):
         loss.fit(output, targets)

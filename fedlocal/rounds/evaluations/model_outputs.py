@@ -7,10 +7,12 @@ from functools import partial
 from math import nan
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from fedlocal.data.lazy.sources import has_own_batches, split_rows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close
 from fedlocal.objective.gradients import LocalParts
@@ -35,14 +37,17 @@ def outputs(
 ) -> Tensor:
     """Compute the model's outputs on all inputs, [n, ...], in batches of at most `batch_size`.
 
-    If outputs depend on the other examples of a batch, the whole set is one batch. All are NaN if a
-    parameter is not finite.
+    `split_rows` states the exceptions. All outputs are NaN if a parameter is not finite.
     """
     key = evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
         few = objective.output(x, other_parts, inputs[:2], key)
         return few.new_full((len(inputs), *few.shape[1:]), nan)
     output = partial(objective.output, x, other_parts, key=key)
+    if has_own_batches(inputs):
+        batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.rowwise)
+        keys = (key if key == () else key + number for number in range(len(batches)))
+        return torch.cat([output(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
     if objective.rowwise and key == () and _convolves_on_cpu(objective, inputs):
         # Cores that share a batch wait for one another at every operation, and for long where other

@@ -267,7 +267,7 @@ def _describe_part(name: str, part: Any) -> Any:
 
 
 def describe_loss(value: Any) -> str:
-    """Describe a loss by a string that is the same in every process.
+    """Describe a loss or a setting by a string that is the same in every process.
 
     A function is its module and name with bound keywords; a module its class, settings and tensors;
     a plain value its repr; anything else its class.
@@ -286,8 +286,16 @@ def describe_loss(value: Any) -> str:
         return f"[{', '.join(map(describe_loss, value))}]"
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key}: {describe_loss(each)}" for key, each in value.items()) + "}"
-    if value is None or isinstance(value, bool | int | float | str):
+    if value is None or isinstance(
+        value, bool | int | float | str | range | torch.dtype | np.dtype
+    ):
         return repr(value)
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        return f"{value.dtype}{list(value.shape)} {_sha256([value.tobytes()])}"
+    if isinstance(value, np.generic):
+        return repr(value.item())
+    if isinstance(value, set | frozenset):
+        return f"{{{', '.join(sorted(map(describe_loss, value)))}}}"
     return _describe_object(value)
 
 

@@ -4,8 +4,9 @@ from collections.abc import Iterator
 from inspect import getsource
 from typing import Any
 
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.runs.checkpoints.data_corrections import list_changed_batches
 from fedlocal.utils.formats import parse_release
 
 _CORRECTED_IN = (0, 7)
@@ -24,18 +25,16 @@ def describe_corrections(sim: MethodSimulation, version: str | None, done: int) 
 
 
 def _list_faults(sim: MethodSimulation) -> Iterator[str]:
-    def defines(*hooks: str) -> bool:
-        return any(getattr(type(sim.method), hook) is not getattr(Method, hook) for hook in hooks)
-
+    yield from list_changed_batches(sim)
     model = sim.create_model(0) if sim.model is None else sim.model
     classes = {kind for layer in model.modules() for kind in type(layer).__mro__}
-    if defines("train") or any(map(_mentions_autocast, classes)):
+    if overrides(sim.method, "train") or any(map(_mentions_autocast, classes)):
         yield "steps under torch.autocast used the weights of the round's start"
     if any(one.is_floating_point() and one.itemsize < 4 for one in model.parameters()):
         yield "means and losses of a 16-bit model were computed in 16 bits"
-    if defines("setup_client", "setup_server"):
+    if overrides(sim.method, "setup_client", "setup_server"):
         yield "changes that a setup hook made to the model were undone"
-    if defines("setup_client", "setup_server", "train", "aggregate"):
+    if overrides(sim.method, "setup_client", "setup_server", "train", "aggregate"):
         yield "a state lost shared tensors, gradients and all that a state_dict omits"
 
 

@@ -3,14 +3,13 @@
 import hashlib
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import Request, map_arrays
+from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.methods.sources import Source, TensorSource
 from fedlocal.objective.network.upcasting import UpcastingForward
+from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is_before_corrections
 from fedlocal.runs.checkpoints.fingerprint import (
     Identity,
     describe_loss,
@@ -23,27 +22,31 @@ from fedlocal.utils.source_code import identify_code
 from fedlocal.utils.version import __version__
 
 
-def identify_method_run(sim: MethodSimulation) -> Identity:
-    """Return the identity of a run. It reads all tensors, and one example of each lazy set."""
-    sources = [one.source for one in (sim.test, sim.validation) if one is not None]
-    rows = []
-    if sim.client_test is not None and sim.clients.here is None:
-        sources, rows = [*sources, sim.client_test_source], sim.client_test.rows
-    public = examples_digest(sim.public) if isinstance(sim.public, Tensor) else None
-    data = (
-        _digest_training_data(sim),
-        [*map(_digest_source, sources)],
-        examples_digest(*rows),
-        public,
-    )
+def identify_method_run(sim: MethodSimulation, saved: Identity | None = None) -> Identity:
+    """Return the identity of a run, whose digest of the data is comparable with `saved`."""
+    data = _digest_data(sim, {})
+    if saved is not None and saved.data != data and is_before_corrections(saved):
+        former = {role: digest_first_examples(one) for role, one in sim.origin.lazy.items()}
+        data = saved.data if _digest_data(sim, former) == saved.data else data
     settings = _sha256(describe_method_settings(sim))
-    sizes = [len(one.rows) for one in (sim.test, sim.validation) if one is not None]
-    return Identity(
-        settings,
-        _sha256(data) + digest_split(sim.clients, sizes),
-        torch.get_num_threads(),
-        identify_code(),
+    return Identity(settings, data, torch.get_num_threads(), identify_code())
+
+
+def _digest_data(sim: MethodSimulation, known: dict[str, str]) -> str:
+    """Return `Identity.data`, with the `known` digests of some sets, by their roles."""
+    sets = {name: one for name in ("test", "validation") if (one := getattr(sim, name))}
+    sources, rows = {name: one.source for name, one in sets.items()}, ()
+    if sim.client_test is not None and sim.clients.here is None:
+        role = "clients" if sim.client_test_source is sim.data.source else "client_test"
+        sources[role], rows = sim.client_test_source, sim.client_test.rows
+    data = (
+        _digest_training_data(sim, known.get("clients")),
+        [known.get(role) or examples_digest(one.x, one.y) for role, one in sources.items()],
+        examples_digest(*rows),
+        examples_digest(sim.public) if isinstance(sim.public, Tensor) else None,
     )
+    sizes = [len(one.rows) for one in sets.values()]
+    return _sha256(data) + ("" if "clients" in known else digest_split(sim.clients, sizes))
 
 
 def digest_shared_run(sim: AnySimulation) -> str:
@@ -68,9 +71,7 @@ def list_method_parts(sim: MethodSimulation) -> dict[str, Any]:
         parts[f"the tensor {name}"] = one if isinstance(one, Tensor) else describe_loss(one)
     if sim.clients.here is not None:
         return parts
-    if isinstance(source, TensorSource):
-        return parts | {"the inputs": source.x, "the targets": source.y}
-    return parts | {"the examples": _digest_source(source)}
+    return parts | {"the inputs": source.x, "the targets": source.y}
 
 
 def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
@@ -83,12 +84,15 @@ def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
 
 def _describe_settings(sim: MethodSimulation, model: str) -> dict[str, str]:
     method, data = sim.method, sim.data
+    loaders = sim.clients.options if isinstance(sim.clients, LoaderClients) else ()
     settings = {
         "clients": len(sim.clients),
         "dtype": sim.like.dtype,
         "keeps_models": sim.keeps_models,
         "pixels": sim.clients.pixels,
-        **{name: getattr(data, name) for name in ("batch_size", "loader_sizes", "augment")},
+        "batch_size": data.batch_size,
+        "loader_sizes": {k: one.batch_size for k, one in enumerate(loaders) if one},
+        "augment": data.augment,
         **{name: getattr(sim, name) for name in ("participation", "seed", "clock", "faults")},
         "guard": sim.guard.mode,
     }
@@ -101,26 +105,11 @@ def _describe_settings(sim: MethodSimulation, model: str) -> dict[str, str]:
     }
 
 
-def _digest_training_data(sim: MethodSimulation) -> str:
+def _digest_training_data(sim: MethodSimulation, known: str | None = None) -> str:
     # Examples on other machines are placeholders; only their number is known here.
-    is_here = sim.clients.here is None
-    examples = _digest_source(sim.data.source) if is_here else ""
+    is_here, source = sim.clients.here is None, sim.data.source
+    examples = known or (examples_digest(source.x, source.y) if is_here else "")
     return f"{examples} {digest_with_partition([], sim.clients, by_scans=False)}"
-
-
-def _digest_source(source: Source) -> str:
-    if isinstance(source, TensorSource):
-        return examples_digest(source.x, source.y)
-    starts, parts = source.examples.starts, list[Any]()
-    for batch in source.prefetcher.iterate([Request(np.array([start])) for start in starts[:-1]]):
-        map_arrays(lambda one: parts.append(_describe_value(one)), batch)
-    return _sha256((starts.tolist(), parts))
-
-
-def _describe_value(value: Any) -> str:
-    is_dense = isinstance(value, Tensor) and value.layout == torch.strided
-    is_plain = is_dense or isinstance(value, int | float | str)
-    return describe_loss(value if is_plain else type(value))
 
 
 def _sha256(value: Any) -> str:

@@ -3,10 +3,10 @@
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.method import Method
-from fedlocal.methods.scoring import run_model
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches
+from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.sources import ExampleSet, OrderedBatches, TensorSource
 from fedlocal.objective.accuracy import rule_of
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.widening import widen
@@ -23,7 +23,11 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
     A method with its own `evaluate` gets None, because it may derive its classes in another way.
     """
     source = sim.data.source
-    if type(sim.method).evaluate is not Method.evaluate or not isinstance(source, TensorSource):
+    if (
+        overrides(sim.method, "evaluate")
+        or sim.data.task.forward
+        or isinstance(source.x, CollatedInputs)
+    ):
         return None
     is_away = sim.clients.here is not None or (sim.keeps_models and not sim.population.is_local)
     if source.y.is_floating_point() or source.y.ndim != 1 or is_away or result.divergence:
@@ -46,6 +50,6 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
 def _run_on_set(
     sim: MethodSimulation, model: nn.Module, examples: ExampleSet
 ) -> list[tuple[Tensor, Tensor]]:
-    batches = OrderedBatches(examples, sim.evaluate.batch_size)
+    batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.data.task.is_rowwise)
     with seed_globals(sim.seed % (1 << 32)):
-        return [run_model(model, batch) for batch in batches]
+        return [sim.data.task.run(model, batch) for batch in batches]

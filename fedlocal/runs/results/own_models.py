@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.data.examples import examples, place_examples
+from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.objective import BuiltObjective, Layout, check_test
 from fedlocal.objective.class_means import NAME as CLASS_MEANS
 from fedlocal.objective.gradients import LocalParts
@@ -46,7 +47,7 @@ def strip_simulation(sim: Simulation) -> Simulation:
     first = Examples(*(t[:1].clone() for t in (sim.objective.x, sim.objective.y)))
     alone = sim.alone_on(first, ConstantPeriod(1))
     sets = dict.fromkeys(("train", "test", "validation", "client_test"))
-    return replace(alone, **sets)
+    return replace(alone, origin=DataOrigin(), **sets)
 
 
 def own_models(

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import LazySet
+from fedlocal.data.lazy.examples import LazyExamples, LazySet
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import digest_files
 from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
@@ -58,7 +58,7 @@ class ImageFiles:
         """
         if not len(self):
             return torch.empty(0, 3, self.size or 0, self.size or 0)
-        source = LazySet(f"dataset {name}", self, self._collate)
+        source = LazyExamples([LazySet(f"dataset {name}", self, self._collate)])
         labels = torch.tensor(self.labels)
         return StreamedInputs.of(ExampleStream(source, workers, labels, digest_files(self.files)))
 

@@ -1,0 +1,160 @@
+"""Open the sets of a run and assign their examples to clients, for both kinds of method."""
+
+import warnings
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedlocal.api.definition import Algorithm, Observation, Problem
+from fedlocal.data.clients import Clients, PreparedClients
+from fedlocal.data.clients.loaders import follow_loaders
+from fedlocal.data.examples import check_single, one_each
+from fedlocal.data.held_out import HeldOut, hold_out, list_tested_clients
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.opening import JoinedSets, SetOpener, warn_of_random_evaluation
+from fedlocal.data.lazy.sources import DataOrigin
+from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.methods.method import Method, overrides
+from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
+from fedlocal.utils.arrays import IntArray
+
+
+class RunData(NamedTuple):
+    """The examples of a run, not yet on its device; None for a set that it lacks.
+
+    Attributes:
+        batch_size: The run's batch size, or the largest one if all clients have loaders.
+        evaluate: The settings of evaluations, which now say whether clients are evaluated.
+    """
+
+    clients: Clients
+    client_test: HeldOut | None
+    validation: Examples | None
+    test: Examples | None
+    batch_size: int | None
+    evaluate: Evaluate
+    origin: DataOrigin
+
+    @property
+    def sets(self) -> dict[str, Examples]:
+        """The inputs and targets of the sets that the run has, by their fields' names."""
+        named = zip(self._fields, self[:4], strict=False)
+        return {name: Examples(one.x, one.y) for name, one in named if one is not None}
+
+    @property
+    def is_collated(self) -> bool:
+        """Whether the examples of any set are not plain pairs."""
+        return any(isinstance(x, CollatedInputs) for x, _ in self.sets.values())
+
+
+def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) -> RunData:
+    """Return the examples of a run.
+
+    Raises:
+        ValueError: A set is invalid, or the run lacks one that it needs.
+    """
+    is_split, opened = isinstance(problem.clients, Clients), dict[str, JoinedSets]()
+    opener = _create_opener(problem, algorithm)
+    with opener.cleanup:
+        pool = _open_clients(problem.clients, opener, opened)
+        _compare_classes(problem)
+        held_out = _open_client_tests(problem.client_test, len(pool), opener, opened)
+        for name in ("validation", "test"):
+            if (given := getattr(problem, name)) is not None:
+                if not isinstance(pool.x, CollatedInputs):
+                    check_single(given, pool.x, name)
+                opened[name] = opener.open({name: given}, is_evaluated=True)
+    lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
+    if problem.workers and not (problem.stream or lazy):
+        warnings.warn("workers has no effect without stream=True", stacklevel=2)
+    evaluate = observation.evaluate or Evaluate()
+    if evaluate.clients is None:
+        is_away = pool.here is not None
+        evaluate = replace(evaluate, clients=algorithm.evaluates_clients(pool.sizes, is_away))
+    if held_out is None and evaluate.clients:
+        pool, held_out = hold_out(pool, evaluate.client_fraction, algorithm.seed)
+        if problem.origin.is_random if is_split else opened["clients"].is_random:
+            warn_of_random_evaluation("evaluate.clients")
+    if held_out is None:
+        _check_evaluations(problem, observation)
+    pool, batch_size = follow_loaders(pool, algorithm.batch_size or None, keeps_size=is_split)
+    loaded = (one for one in opened.values() if not isinstance(one.x, StreamedInputs))
+    is_redrawn = problem.origin.is_redrawn or opener.has_drawn or any(s.is_random for s in loaded)
+    origin = replace(problem.origin, lazy={**problem.origin.lazy, **lazy}, is_redrawn=is_redrawn)
+    sets = {name: Examples(one.x, one.y) for name, one in opened.items()}
+    return RunData(
+        pool, held_out, sets.get("validation"), sets.get("test"), batch_size, evaluate, origin
+    )
+
+
+def _create_opener(problem: Problem, algorithm: Algorithm) -> SetOpener:
+    method = algorithm.strategy
+    return SetOpener(
+        stream=problem.stream,
+        workers=problem.workers,
+        seed=algorithm.seed,
+        pixels=problem.clients.pixels if isinstance(problem.clients, Clients) else None,
+        has_forward=problem.forward is not None,
+        has_hooks=isinstance(method, Method) and overrides(method, "train", "evaluate"),
+        is_single=algorithm.batch_size == 1,
+        # Only built-in methods compare two steps on one batch.
+        must_repeat=not isinstance(method, Method),
+    )
+
+
+def _open_clients(given: Any, opener: SetOpener, opened: dict[str, JoinedSets]) -> Clients:
+    if isinstance(given, Clients):
+        return given
+    named = {f"client {k}": one for k, one in enumerate(one_each(given))}
+    x, y, sizes, *_ = opened["clients"] = opener.open(named)
+    chunks = tuple((rows,) for rows in _number_rows(sizes))
+    known: Any = vars(given) if isinstance(given, PreparedClients) else {}
+    counts = np.array(sizes, dtype=np.float64)
+    return Clients(x, y, chunks, counts, learnt=known.get("learnt", ()), ties=known.get("ties"))
+
+
+def _open_client_tests(
+    given: Any, count: int, opener: SetOpener, opened: dict[str, JoinedSets]
+) -> HeldOut | None:
+    if given is None or isinstance(given, HeldOut):
+        return given
+    listed, sizes = [*given], np.zeros(count, dtype=np.int64)
+    tested = list_tested_clients(listed, count)
+    named = {f"client_test of client {k}": listed[k] for k in tested}
+    joined = opened["client_test"] = opener.open(named, is_evaluated=True)
+    sizes[tested] = joined.sizes
+    return HeldOut(joined.x, joined.y, tuple(_number_rows(sizes)))
+
+
+def _number_rows(sizes: Any) -> list[IntArray]:
+    """Return the rows of consecutive sets with these sizes."""
+    ends = np.cumsum(sizes)
+    return np.split(np.arange(ends[-1]), ends[:-1])
+
+
+def _check_evaluations(problem: Problem, observation: Observation) -> None:
+    """Raise ValueError if fine-tuning or a metric lacks examples, where clients have no tests."""
+    if observation.evaluate is not None and observation.evaluate.fine_tune_steps:
+        raise ValueError(
+            "evaluate.fine_tune_steps is for the evaluation of clients; give evaluate.clients=true"
+        )
+    if observation.metrics and problem.test is None and problem.validation is None:
+        raise ValueError(
+            f"metrics {', '.join(observation.metrics)} have nothing to measure: there is no test"
+            " set and no validation set; give one, or evaluate.clients=true"
+        )
+
+
+def _compare_classes(problem: Problem) -> None:
+    """Warn if the evaluation sets number their classes differently than the first client."""
+    clients, tests = (
+        each if isinstance(each, list | tuple) else ()
+        for each in (problem.clients, problem.client_test)
+    )
+    compare_dataset_classes(
+        {"client 0": next(iter(clients), None), "test": problem.test}
+        | {"validation": problem.validation}
+        | {f"client_test[{number}]": each for number, each in enumerate(tests)}
+    )

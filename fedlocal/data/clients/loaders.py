@@ -1,0 +1,141 @@
+"""Clients that draw their batches as their `DataLoader`s would."""
+
+import logging
+from dataclasses import dataclass, fields, replace
+from typing import cast
+
+import numpy as np
+
+from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batches import draw_batches
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.loader_options import LoaderOptions
+from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.vectors.rng import Purpose, generator
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, eq=False)
+class LoaderClients(Clients):
+    """Clients of which some have a loader, whose batch size replaces that of the run.
+
+    Attributes:
+        options: The options of each client, or None. Their weights follow `Clients.examples`.
+    """
+
+    options: tuple[LoaderOptions | None, ...] = ()
+
+    def widths(self, batch_size: int | None) -> IntArray:
+        return np.array([sum(self.batch_quotas(k, batch_size)) for k in range(len(self))])
+
+    def batch_quotas(self, client: int, batch_size: int | None) -> list[int]:
+        options = self.options[client]
+        if options is not None and options.weights is not None:
+            return [min(options.batch_size, self._count_draws(client))]
+        return super().batch_quotas(client, self._select_size(client, batch_size))
+
+    def epochs(self, batch_size: int | None) -> FloatArray:
+        return np.array([self.epoch(client, batch_size) for client in range(len(self))])
+
+    def epoch(self, client: int, batch_size: int | None) -> float:
+        steps = self._count_draws(client) / sum(self.batch_quotas(client, batch_size))
+        options = self.options[client]
+        return max(1.0, steps // 1) if options and options.drop_last else steps
+
+    def cohort_batches(
+        self,
+        members: IntArray,
+        steps: IntArray,
+        batch_size: int | None,
+        seed: int,
+        round_index: int,
+    ) -> list[IntArray]:
+        return [
+            self.draw(k, count, batch_size, generator(seed, Purpose.BATCHES, k, round_index))
+            for k, count in zip(members.tolist(), steps.tolist(), strict=True)
+        ]
+
+    def draw(
+        self, client: int, steps: int, batch_size: int | None, rng: np.random.Generator
+    ) -> IntArray:
+        """Draw the mini-batches of one client's round, [steps, b]."""
+        options = self.options[client]
+        if options is None or options.weights is None:
+            size = self._select_size(client, batch_size)
+            return draw_batches(self.chunks[client], steps, size, rng)
+        rows, chances = self.examples(client), options.weights / options.weights.sum()
+        (width,) = self.batch_quotas(client, batch_size)
+        if options.replacement:
+            return rng.choice(rows, (steps, width), p=chances)
+        whole = self._count_draws(client) // width
+        passes = [rng.choice(rows, (whole, width), False, chances) for _ in range(0, steps, whole)]
+        return np.concatenate(passes)[:steps]
+
+    def _select_size(self, client: int, batch_size: int | None) -> int | None:
+        options = self.options[client]
+        return min(options.batch_size, self._count_draws(client)) if options else batch_size
+
+    def _count_draws(self, client: int) -> int:
+        """Return the number of examples that an epoch draws."""
+        options, size = self.options[client], int(self.sizes[client])
+        if options is None:
+            return size
+        count = max(1, round(options.epoch_share * size))
+        if options.weights is None or options.replacement:
+            return count
+        return min(count, int(np.count_nonzero(options.weights)))
+
+
+def follow_loaders(
+    clients: Clients, batch_size: int | None, keeps_size: bool
+) -> tuple[Clients, int | None]:
+    """Return clients that honor the loaders behind their examples, and the run's batch size.
+
+    Args:
+        clients: The clients, each with examples of one set.
+        batch_size: The batch size that the run was given; None for full batches.
+        keeps_size: Whether that size also holds for loaders, as the command's does.
+
+    Raises:
+        ValueError: All examples of a client have the weight 0.
+    """
+    if not isinstance(clients.x, StreamedInputs) or not clients.x.stream.examples.loaders:
+        return clients, batch_size
+    options = [_select_options(clients, client) for client in range(len(clients))]
+    sizes = {one.batch_size for one in options if one}
+    if keeps_size and sizes != {batch_size}:
+        log.warning(
+            "local steps have batch_size=%d, and not the DataLoader's; give batch_size=%d for that",
+            *(batch_size or 0, max(sizes)),
+        )
+        options = [one and replace(one, batch_size=batch_size or len(clients.x)) for one in options]
+    elif all(options):
+        batch_size = max(sizes)
+    given = {one.name: getattr(clients, one.name) for one in fields(Clients)}
+    return LoaderClients(**given, options=tuple(options)), batch_size
+
+
+def draw_client_batches(
+    clients: Clients, client: int, steps: int, batch_size: int | None, rng: np.random.Generator
+) -> IntArray:
+    """Draw the mini-batches of one client's round, [steps, b]."""
+    if isinstance(clients, LoaderClients):
+        return clients.draw(client, steps, batch_size, rng)
+    return draw_batches(clients.chunks[client], steps, batch_size, rng)
+
+
+def _select_options(clients: Clients, client: int) -> LoaderOptions | None:
+    inputs = cast(StreamedInputs, clients.x)
+    examples, rows = inputs.stream.examples, inputs.rows[clients.examples(client)]
+    owner = int(examples.find_sets(rows[:1])[0])
+    options = examples.sets[owner].options
+    if options is None or options.weights is None:
+        return options
+    weights = options.weights[rows - examples.starts[owner]]
+    if not weights.any():
+        raise ValueError(
+            f"the WeightedRandomSampler gives all examples of client {client} the weight 0; leave"
+            " such examples out of the Dataset"
+        )
+    return replace(options, weights=weights)

@@ -1,0 +1,191 @@
+"""Examples of any structure, whose batches reach the model as their `collate_fn` returns them.
+
+`CollatedInputs` stands where other data have their inputs, so partitions, splits, cohorts and
+digests need no second code path. It holds only the numbers of the examples.
+"""
+
+import logging
+from collections.abc import Iterator, Sequence
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import default_collate
+
+from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.inspection import (
+    Example,
+    Survey,
+    announce_pass,
+    select_sample,
+    stack_labels,
+)
+from fedlocal.data.lazy.listings import join_labels
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.data.lazy.stream import Stream
+from fedlocal.data.lazy.structures import digest_numbers, iterate_values, place_batch
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.hook_error import HookError
+
+log = logging.getLogger(__name__)
+
+# Number of batches of two examples that are hashed, and examples in a request for labels.
+_HASHED, _BLOCK = 8, 256
+
+
+class CollatedStream(Stream):
+    """Sets whose batches have any structure. Without labels, `targets` holds zeros.
+
+    Attributes:
+        input_shape: The shape of an example in the first entry of a batch; () if it has none.
+        is_repeatable: Whether two reads of the hashed batches were equal.
+        refusal: Why examples that look like pairs (x, y) cannot be stacked, or None. It explains a
+            failure of the model better than that failure does.
+    """
+
+    refusal: ValueError | None = None
+
+    def __init__(self, prefetcher: Prefetcher, sample: Sequence[Example], is_single: bool) -> None:
+        """Open sets, and read the labels of all examples unless the sets list them.
+
+        Args:
+            prefetcher: Reads the sets.
+            sample: The examples of `select_sample`.
+            is_single: Whether the run has batches of one example, whose shapes may differ.
+
+        Raises:
+            ValueError: Some examples cannot be joined into a batch.
+        """
+        super().__init__(prefetcher)
+        self._is_single, self._has_warned = is_single, False
+        count = int(self.examples.starts[-1])
+        self._check_shapes(select_sample(count), sample, {})
+        requests = [*map(self._request_pair, select_sample(count, _HASHED).tolist())]
+        digests, shapes = [], set[tuple[int, ...]]()
+        for batch in prefetcher.iterate(requests * 2):
+            first = batch[0] if isinstance(batch, tuple | list) and batch else batch
+            shapes.add(tuple(first.shape[1:]) if isinstance(first, Tensor) else ())
+            digests.append(digest_numbers(batch))
+        self.input_shape = shapes.pop() if len(shapes) == 1 else ()
+        self.is_repeatable = digests[: len(requests)] == digests[len(requests) :]
+        labels = self._find_labels(sample, count)
+        self.has_labels = labels is not None
+        self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels
+        hashed = "".join(digests).encode(), self.examples.starts, self.examples.digest_listings()
+        self.digest = digest_numbers((hashed, self.targets))
+
+    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+        """Yield the batch of each request."""
+        return map(self._check, requests, self._prefetcher.iterate(requests))
+
+    def take(self, request: Request) -> Any:
+        """Return one batch, which the workers may have read ahead."""
+        return self._prefetcher.take(*self._find_queue(request))
+
+    def _request_pair(self, row: int) -> Request:
+        """Return an example and its neighbor, since some `collate_fn`s mix examples."""
+        owner = int(self.examples.find_sets(np.array([row]))[0])
+        start, end = self.examples.starts[owner : owner + 2]
+        size = 1 if self._has_single_batches(owner) else min(2, end - start)
+        return Request(min(row, end - size) + np.arange(size))
+
+    def _has_single_batches(self, owner: int) -> bool:
+        options = self.examples.sets[owner].options
+        return options.batch_size == 1 if options else self._is_single
+
+    def _find_labels(self, sample: Sequence[Example], count: int) -> Tensor | None:
+        listed = join_labels([one.items for one in self.examples.sets], {})
+        found = stack_labels([one.label for one in sample])
+        if found is None:
+            return listed
+        if listed is not None and listed[select_sample(count)].tolist() == found.tolist():
+            return listed.to(found.dtype)
+        announce_pass(self.name, count)
+        blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
+        labels, firsts = list[float | None](), dict[int, Example]()
+        for rows, read in zip(
+            blocks, self._prefetcher.iterate([*map(Survey, blocks)]), strict=True
+        ):
+            self._check_shapes(rows, read, firsts)
+            labels += [one.label for one in read]
+        return stack_labels(labels)
+
+    def _check_shapes(
+        self, rows: IntArray, examples: Sequence[Example], firsts: dict[int, Example]
+    ) -> None:
+        """Refuse an example that the default collation cannot join with the first of its set."""
+        for owner, one in zip(self.examples.find_sets(rows).tolist(), examples, strict=True):
+            first = firsts.setdefault(owner, one)
+            is_stacked = self.examples.sets[owner].collate is default_collate
+            if one.shapes != first.shapes and is_stacked and not self._has_single_batches(owner):
+                raise ValueError(
+                    f"{one.name} cannot be stacked with {first.name}: their arrays have the shapes"
+                    f" {[*one.shapes]} and {[*first.shapes]}; give all examples one shape, or pass"
+                    " a DataLoader whose collate_fn joins them"
+                )
+
+    def _check(self, request: Request, batch: Any) -> Any:
+        """Return a batch; warn of the first evaluated one with NaN, which a model may handle."""
+        values = () if self._has_warned or request.seeds is not None else iterate_values(batch)
+        dense = (one for one in values if isinstance(one, Tensor) and one.layout == torch.strided)
+        if any(one.is_floating_point() and one.isnan().any() for one in dense):
+            self._has_warned = True
+            name = self.examples.name_item(request.rows[0])
+            log.warning("the batch that begins with %s has values that are NaN", name)
+        return batch
+
+
+class CollatedInputs(StreamedInputs):
+    """Some examples of a `CollatedStream`, [n]. Batches get this tensor's device and dtype.
+
+    An index selects examples without reading them, and no operation reads values.
+
+    Attributes:
+        seeds: The seed of each example's transforms, [n]; None for the fixed transforms.
+    """
+
+    stream: CollatedStream  # pyright: ignore[reportIncompatibleVariableOverride]
+    seeds: IntArray | None = None
+
+    @staticmethod
+    def of(stream: CollatedStream) -> "CollatedInputs":  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return all examples, on the CPU."""
+        return CollatedInputs.create(stream, np.arange(len(stream.targets)), torch.empty(0))
+
+    def collate(self) -> Any:
+        """Read these examples as one batch."""
+        return place_batch(self.stream.take(Request(self.rows, self.seeds)), self)
+
+    def name_first(self) -> str:
+        """Return the name of the first example in messages."""
+        return self.stream.examples.name_item(self.rows[0])
+
+    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+        """Yield the batch of each request."""
+        batches = self.stream.iterate([*map(self._translate, requests)])
+        return (place_batch(batch, self) for batch in batches)
+
+    def read_batch(
+        self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None
+    ) -> Tensor:
+        """Return the examples of a step with their seeds; see `StreamedInputs.read_batch`."""
+        if targets is not None:
+            return targets[rows]
+        batch = cast(CollatedInputs, self[rows])
+        batch.seeds = None if draws is None else draws.numpy(force=True) - 1
+        return batch
+
+    def read(self, rows: Any = slice(None), device: torch.device | None = None) -> Tensor:
+        raise HookError(
+            f"a component of the run reads the inputs as one tensor, but {self.stream.name} has no"
+            " plain pairs (x, y)"
+        )
+
+    def clone(self, **options: Any) -> Tensor:
+        """Return these examples, which nothing can change."""
+        return self
+
+    def __getitem__(self, index: Any) -> Tensor:
+        return self.select_rows(index.numpy(force=True) if isinstance(index, Tensor) else index)

@@ -1,0 +1,105 @@
+"""Read single examples to learn their form, their labels, and whether they can be repeated."""
+
+import logging
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
+from fedlocal.data.lazy.structures import digest_numbers, is_array, is_plain_pair, iterate_values
+from fedlocal.utils.arrays import IntArray
+
+log = logging.getLogger(__name__)
+
+# Number of evenly spaced examples that are checked and hashed when sets are opened.
+_SAMPLE = 16
+# Number of examples from which a pass that only collects targets is reported.
+_LONG_PASS = 10_000
+UNREPEATABLE = (
+    "{} differs between two reads with the same seed, so the run cannot be repeated; do not change"
+    " stored rows, and draw from the global generator of Python, NumPy or PyTorch, or from a"
+    " generator that is an attribute of the Dataset or the collate_fn"
+)
+OVERWRITTEN = (
+    "reading {} changes its stored values in place, so each further read gives other data; let"
+    " __getitem__ and the transforms work on a copy"
+)
+
+
+class Example(NamedTuple):
+    """Facts about one example.
+
+    Attributes:
+        name: Its name in messages.
+        shapes: The shapes of its arrays.
+        label: The last entry of a tuple, if that is one number; otherwise None.
+        is_pair: Whether it is (x, y), with numbers or tokens that need no conversion by the model.
+        is_random: Whether another seed changes it. Only an `Inspection` sets this and `fault`.
+        fault: `UNREPEATABLE`, `OVERWRITTEN` or "".
+    """
+
+    name: str
+    shapes: tuple[Any, ...]
+    label: float | None
+    is_pair: bool
+    is_random: bool = False
+    fault: str = ""
+
+
+class Survey(Request):
+    """A request for the `Example` of each row, in place of a batch."""
+
+    def serve(self, examples: LazyExamples) -> list[Example]:
+        with examples.locate(self) as places:
+            return [self._read(*place) for place in places]
+
+    def _read(self, source: LazySet, row: int, seed: int) -> Example:
+        return _describe(source.read_item(row, seed), source.name_item(row))
+
+
+class Inspection(Survey):
+    """A survey that reads each example twice with one seed, and once with another."""
+
+    def _read(self, source: LazySet, row: int, seed: int) -> Example:
+        item = source.read_item(row, seed)
+        example, first = _describe(item, source.name_item(row)), digest_numbers(item)
+        if digest_numbers(source.read_item(row, seed)) != first:
+            fault = UNREPEATABLE if digest_numbers(item) == first else OVERWRITTEN
+            return example._replace(fault=fault)
+        return example._replace(is_random=digest_numbers(source.read_item(row, seed ^ 1)) != first)
+
+
+def select_sample(count: int, size: int = _SAMPLE) -> IntArray:
+    """Return evenly spaced rows of a set with `count` examples."""
+    return np.unique(np.linspace(0, count - 1, size).astype(np.int64))
+
+
+def stack_labels(labels: Sequence[float | None]) -> Tensor | None:
+    """Return labels as int64 or float64, [n]; None if one is missing or not finite."""
+    if None in labels or not np.isfinite(array := np.array(labels)).all():
+        return None
+    return torch.from_numpy(array if array.dtype.kind == "f" else array.astype(np.int64))
+
+
+def announce_pass(name: str, count: int) -> None:
+    """Warn before all examples of a large set are read for their targets."""
+    if count >= _LONG_PASS:
+        log.warning(
+            "%s: reading all %d examples once for their targets; a Dataset that lists its class"
+            " labels in an attribute `targets` starts at once",
+            *(name, count),
+        )
+
+
+def _describe(item: Any, name: str) -> Example:
+    shapes = tuple([*one.shape] for one in iterate_values(item) if is_array(one) and one.ndim)
+    last = item[-1] if isinstance(item, tuple | list) and len(item) > 1 else None
+    label = np.asarray(last.tolist() if isinstance(last, Tensor) and not last.ndim else None)
+    if isinstance(last, int | float | np.generic | np.ndarray):
+        label = np.asarray(last)
+    is_label = label.ndim == 0 and label.dtype.kind in "biuf"
+    is_pair = is_plain_pair(item) and not any(isinstance(part, str) for part in item)
+    return Example(name, shapes, label.item() if is_label else None, is_pair)

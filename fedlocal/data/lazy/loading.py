@@ -1,0 +1,87 @@
+"""Read `Dataset`s of pairs (x, y) once, with the same random transforms in every run."""
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
+from typing import Any
+
+import torch
+from torch.utils.data import Dataset, IterableDataset
+
+from fedlocal.data.examples import pair
+from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.lazy.datasets import can_stream
+from fedlocal.data.lazy.examples import LazyExamples, is_arrays, open_set
+from fedlocal.data.lazy.inspection import Inspection, select_sample
+from fedlocal.data.lazy.own_generators import OwnGenerators, find_generators, read_global_states
+from fedlocal.data.lazy.structures import is_plain_pair
+from fedlocal.vectors.global_rng import seed_globals
+
+log = logging.getLogger(__name__)
+
+# Number of loaded examples that are read again.
+_REREAD = 2
+
+
+def load_pairs(
+    named: Mapping[str, Any], seed: int | None, cleanup: ExitStack, note_draw: Callable[[], None]
+) -> tuple[list[tuple[Any, Any]], bool]:
+    """Return the unchecked inputs and targets of each set, and whether their transforms are random.
+
+    The list is empty if a first example is no pair. `SetOpener` describes the arguments.
+
+    Raises:
+        ValueError: The pairs of a set cannot be stacked.
+    """
+    datasets = {name: one for name, one in named.items() if can_stream(one) and _has_items(one)}
+    lists = (one for one in named.values() if isinstance(one, list) and one and not is_arrays(one))
+    if not all(is_plain_pair(one[0]) for one in lists):
+        return [], False
+    found = {id(one): one for given in datasets.values() for one in find_generators(given)}
+    own = OwnGenerators([*found.values()])
+    cleanup.enter_context(own.restore_after())
+    with nullcontext() if seed is None or not datasets else seed_globals(seed % (1 << 32)):
+        if own.is_unseeded:
+            note_draw()
+            own.seed(torch.initial_seed())
+        before = read_global_states(), own.read_states()
+        started = {k: _Started(one) for k, one in datasets.items() if not is_hugging_face(one)}
+        if not all(is_plain_pair(one.first) for one in started.values()):
+            return [], False
+        if datasets and read_global_states() != before[0]:
+            note_draw()
+            # The draws of a seed are those after a first look at each set.
+            started = started if seed is None else {}
+        pairs = [pair(started.get(name, given), name) for name, given in named.items()]
+        if datasets and read_global_states() != before[0]:
+            note_draw()
+        has_drawn = (read_global_states(), own.read_states()) != before
+    return pairs, bool(datasets) and _inspect(datasets, has_drawn)
+
+
+def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
+    """Warn of examples that another run would not read again; return whether any is random."""
+    lazy = LazyExamples([open_set(one, name) for name, one in datasets.items()])
+    count = lazy.starts[-1]
+    rows = select_sample(count) if has_drawn else select_sample(count, _REREAD)
+    sample = Inspection(rows).serve(lazy)
+    for example in [one for one in sample if one.fault][:1]:
+        log.warning("%s", example.fault.format(example.name))
+    return has_drawn and any(one.is_random for one in sample)
+
+
+def _has_items(given: Any) -> bool:
+    return hasattr(given, "__len__") and not isinstance(given, IterableDataset) and len(given) > 0
+
+
+class _Started(Dataset[Any]):
+    """A set whose first example has been read; a second read might find it changed."""
+
+    def __init__(self, items: Any) -> None:
+        self._items, self.first = items, items[0]
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __getitem__(self, index: int) -> Any:
+        return self._items[index] if index else self.first

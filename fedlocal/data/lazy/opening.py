@@ -1,0 +1,217 @@
+"""Open a user's sets of examples, for every method, from Python and from the command.
+
+| examples | inputs |
+|---|---|
+| pairs (x, y) of one shape | a tensor |
+| the same with `stream`, or behind a `DataLoader` | `StreamedInputs` |
+| all others, and lazy ones that the user's own code reads | `CollatedInputs` |
+"""
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, TensorDataset, default_collate
+
+from fedlocal.data.examples import UnequalShapes, check_alike, examples
+from fedlocal.data.hf_columns import columns_of, is_hugging_face
+from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
+from fedlocal.data.lazy.datasets import can_stream, stream_pairs
+from fedlocal.data.lazy.examples import LazyExamples, LazySet, is_arrays, open_set
+from fedlocal.data.lazy.inspection import OVERWRITTEN, UNREPEATABLE, Inspection, select_sample
+from fedlocal.data.lazy.loader_options import warn_of_unused_options
+from fedlocal.data.lazy.loading import load_pairs
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.data.lazy.structures import is_plain_pair
+from fedlocal.data.memory_check import DataTooLarge, check_data_fit
+from fedlocal.data.pixels import Pixels
+
+log = logging.getLogger(__name__)
+
+
+class JoinedSets(NamedTuple):
+    """The examples of some sets, one set after another.
+
+    Attributes:
+        x: The inputs, [n, ...].
+        y: The targets, [n, ...]; see `CollatedStream` for those of collated examples.
+        sizes: The number of examples in each set.
+        is_random: Whether the examples have random transforms.
+        lazy: The user's sets, if they are read lazily or `stream` has asked for that.
+    """
+
+    x: Tensor
+    y: Tensor
+    sizes: Sequence[int]
+    is_random: bool = False
+    lazy: LazyExamples | None = None
+
+
+@dataclass
+class SetOpener:
+    """Opens the sets of one run.
+
+    Attributes:
+        stream: Whether a `Dataset` of pairs stays lazy.
+        workers: Number of processes that read lazy examples.
+        seed: Fixes the transforms of loaded examples; None leaves the global generators alone.
+        pixels: See `Clients`.
+        has_forward: Whether a user's function reads the batches, so every `Dataset` is collated.
+        has_hooks: Whether a user's hooks read them, so every lazy set is collated.
+        is_single: Whether batches have one example.
+        must_repeat: Whether lazy examples that no seed repeats are refused; otherwise they warn.
+        cleanup: Restores the sets' own generators; close it after the last set.
+        has_drawn: Whether `note_draw` has been called.
+    """
+
+    stream: bool = False
+    workers: int = 0
+    seed: int | None = None
+    pixels: Pixels | None = None
+    has_forward: bool = False
+    has_hooks: bool = False
+    is_single: bool = False
+    must_repeat: bool = True
+    cleanup: ExitStack = field(default_factory=ExitStack)
+    has_drawn: bool = False
+
+    def open(self, named: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
+        """Return the examples of sets, which are given by their names in messages.
+
+        Raises:
+            ValueError: A set cannot be read by index, or an example that is read is invalid.
+        """
+        given = named.values()
+        is_asked = self.stream and not all(map(is_arrays, given))
+        is_collated = (is_asked and self.has_hooks) or any(map(self._needs_collation, given))
+        is_lazy = any(isinstance(one, DataLoader) for one in given)
+        if is_collated or is_lazy or (self.stream and any(map(can_stream, given))):
+            joined = self._open_lazily(named, may_stack=not (is_collated or self.has_hooks))
+        else:
+            joined = self._load(named)
+        if is_asked and joined.lazy is None:
+            joined = joined._replace(lazy=self._open_examples(named))
+        _report(named, joined, is_evaluated)
+        return joined
+
+    def _needs_collation(self, given: Any) -> bool:
+        if is_arrays(given):
+            return not is_plain_pair(given)
+        if isinstance(given, DataLoader):
+            is_plain = given.collate_fn is default_collate and not is_hugging_face(given.dataset)
+            return self.has_forward or not is_plain
+        return self.has_forward or (isinstance(given, TensorDataset) and len(given.tensors) != 2)
+
+    def _load(self, named: Mapping[str, Any]) -> JoinedSets:
+        try:
+            found, is_random = load_pairs(named, self.seed, self.cleanup, self.note_draw)
+        except ValueError as error:
+            is_ragged = isinstance(error, UnequalShapes) and not self.is_single
+            if is_ragged or isinstance(error, DataTooLarge):
+                raise
+            return self._open_lazily(named, refusal=error)
+        if not found:
+            return self._open_lazily(named)
+        pairs = [self.check_pair(one, name) for name, one in zip(named, found, strict=True)]
+        try:
+            check_alike(pairs, [*named])
+        except ValueError as error:
+            if len({(x.shape[1:], y.shape[1:]) for x, y in pairs}) == 1:
+                raise
+            return self._open_lazily(named, refusal=error)
+        sizes = [len(x) for x, _ in pairs]
+        if len(pairs) > 1:
+            check_data_fit("clients", sum(sizes), sum(part[0].nbytes for part in pairs[0]))
+        x, y = pairs[0] if len(pairs) == 1 else map(torch.cat, zip(*pairs, strict=True))
+        return JoinedSets(x, y, sizes, is_random)
+
+    def note_draw(self) -> None:
+        """Record that loading draws random numbers which only the seed makes repeatable."""
+        self.has_drawn = True
+
+    def check_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
+        """Return loaded inputs and targets as checked tensors."""
+        return examples(given, name, self.pixels)
+
+    def _open_lazily(
+        self, named: Mapping[str, Any], may_stack: bool = False, refusal: ValueError | None = None
+    ) -> JoinedSets:
+        """Stream pairs if possible, and else collate the examples; see `CollatedStream.refusal`."""
+        try:
+            lazy = self._open_examples(named)
+        except ValueError as error:
+            raise refusal or error from None
+        workers = max([self.workers, *(one.num_workers for one in lazy.loaders)])
+        prefetcher, x = Prefetcher(lazy, workers), None
+        sample = next(prefetcher.iterate([Inspection(select_sample(lazy.starts[-1]))]))
+        faulty = next((one for one in sample if one.fault), None)
+        if faulty is not None:
+            self._report_fault(faulty.fault, faulty.name)
+        has_pairs = all(one.is_pair for one in sample) or any(map(is_hugging_face, named.values()))
+        if may_stack and has_pairs and faulty is None:
+            prefetcher.stop()
+            try:
+                x = stream_pairs(lazy, workers)
+            except ValueError as error:
+                if "NaN or inf" in str(error):
+                    raise
+                refusal = error
+        if x is None:
+            try:
+                stream = CollatedStream(prefetcher, sample, self.is_single)
+            except ValueError as error:
+                raise refusal or error from error.__cause__
+            if not stream.is_repeatable and faulty is None:
+                self._report_fault(UNREPEATABLE, f"a batch of {lazy.name}")
+            stream.refusal, x = refusal, CollatedInputs.of(stream)
+        sizes = [len(one.items) for one in lazy.sets]
+        return JoinedSets(x, x.stream.targets, sizes, any(one.is_random for one in sample), lazy)
+
+    def _open_examples(self, named: Mapping[str, Any]) -> LazyExamples:
+        return LazyExamples([self._open_set(given, name) for name, given in named.items()])
+
+    def _open_set(self, given: Any, name: str) -> LazySet:
+        if self.has_forward and is_hugging_face(given) and given.format["type"] is None:
+            given = given.with_format("torch", columns=given.format["columns"])
+        return open_set(given, name)
+
+    def _report_fault(self, fault: str, name: str) -> None:
+        if self.must_repeat or fault == OVERWRITTEN:
+            raise ValueError(fault.format(name))
+        log.warning("%s", fault.format(name))
+
+
+def warn_of_random_evaluation(name: str) -> None:
+    """Warn that scores are measured on randomly transformed examples."""
+    log.warning(
+        "%s: scores are measured on examples with one fixed draw of their random transforms; if"
+        " these are an augmentation, evaluate on a set without it",
+        name,
+    )
+
+
+def _report(named: Mapping[str, Any], joined: JoinedSets, is_evaluated: bool) -> None:
+    """Say where the examples mean something else than in a loop over a `DataLoader`."""
+    name, first = next(iter(named.items()))
+    if joined.lazy is not None:
+        loaders = {one.name: one.options for one in joined.lazy.sets if one.options}
+        warn_of_unused_options(loaders, is_evaluated)
+    if joined.is_random and is_evaluated:
+        warn_of_random_evaluation(name.partition(" of client")[0])
+    elif joined.is_random and joined.lazy is None:
+        log.warning(
+            "the training examples are loaded, so their random transforms are drawn only once;"
+            " stream=True, or dataset.stream=true, draws them anew in every step"
+        )
+    if is_hugging_face(first) and not is_evaluated and not isinstance(joined.x, CollatedInputs):
+        columns = columns_of(first, name)
+        log.warning("columns of the clients: %s", columns)
+        if "attention_mask" in columns.others:
+            log.warning(
+                "the model does not get attention_mask; to keep all columns, give a function that"
+                " passes a batch to the model: simulate(forward=f), or model.forward=mine.f"
+            )

@@ -1,0 +1,113 @@
+"""Read batches from loaded, streamed or collated examples, and cut a set for its evaluation."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.pixels import Scale
+from fedlocal.utils.arrays import IntArray
+
+
+@dataclass(frozen=True, eq=False)
+class DataOrigin:
+    """Facts about the user's sets that the tensors of a run do not hold.
+
+    Attributes:
+        lazy: `JoinedSets.lazy` by role: "clients", "client_test", "validation" or "test".
+        is_random: Whether the training examples have random transforms.
+        is_redrawn: Whether loading any set has drawn random numbers.
+    """
+
+    lazy: Mapping[str, LazyExamples] = field(default_factory=dict)
+    is_random: bool = False
+    is_redrawn: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Source:
+    """Inputs x [n, ...] and targets y [n, ...] on the device; `scale` normalizes byte images."""
+
+    x: Tensor
+    y: Tensor
+    scale: Scale | None = None
+
+    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+        """Yield the batch of each request, which is (x, y) unless the examples are collated."""
+        if isinstance(self.x, CollatedInputs):
+            yield from self.x.iterate(requests)
+            return
+        streamed = self.x.iterate(requests) if isinstance(self.x, StreamedInputs) else None
+        for request in requests:
+            ids = torch.tensor(request.rows, device=self.x.device)
+            x, read = (self.x[ids], None) if streamed is None else next(streamed)
+            y = self.y[ids]
+            y = y if read is None else read.to(y).view(y.shape)
+            yield x if self.scale is None else self.scale.numbers(x), y
+
+    def read(self, rows: IntArray) -> Any:
+        """Return one batch under its fixed transforms."""
+        return next(self.iterate([Request(rows)]))
+
+
+@dataclass(frozen=True, eq=False)
+class ExampleSet:
+    """Some examples of a source, on which a model is evaluated."""
+
+    source: Source
+    rows: IntArray
+
+
+class OrderedBatches:
+    """The batches of `split_rows`, with the same random transforms in every pass.
+
+    Attributes:
+        rows: The examples of each batch.
+    """
+
+    def __init__(self, examples: ExampleSet, size: int, is_rowwise: bool = True) -> None:
+        self._source = examples.source
+        self.rows = split_rows(examples.source.x, examples.rows, size, is_rowwise)
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._source.iterate([*map(Request, self.rows)])
+
+
+def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) -> list[IntArray]:
+    """Cut examples into the batches of an evaluation.
+
+    A `DataLoader` keeps its batch size. Other examples have batches of `size`, or form one batch if
+    the model's outputs depend on the rest of their batch. No batch joins sets that collate apart.
+    """
+    size = size if is_rowwise else max(1, len(rows))
+    if not isinstance(x, StreamedInputs) or not len(rows) or not has_own_batches(x):
+        return _cut(rows, size)
+    examples = x.stream.examples
+    owners = examples.find_sets(x.rows[rows])
+    starts = [0, *np.flatnonzero(np.diff(owners)) + 1]
+    loaders = (examples.sets[owner].options for owner in owners[starts])
+    return [
+        batch
+        for options, part in zip(loaders, np.split(rows, starts[1:]), strict=True)
+        for batch in _cut(part, options.batch_size if options else size)
+    ]
+
+
+def has_own_batches(x: Tensor) -> bool:
+    """Return whether inputs come from sets that each decide on their batches."""
+    if isinstance(x, CollatedInputs):
+        return True
+    return isinstance(x, StreamedInputs) and bool(x.stream.examples.loaders)
+
+
+def _cut(rows: IntArray, size: int) -> list[IntArray]:
+    return [rows[start : start + size] for start in range(0, len(rows), size)]

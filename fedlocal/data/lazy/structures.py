@@ -1,0 +1,93 @@
+"""Walk through examples and batches of any structure."""
+
+import hashlib
+from collections import UserDict
+from collections.abc import Callable, Iterator, Mapping
+from copy import copy
+from inspect import ismodule
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset
+
+# Levels of containers and attributes that are searched.
+_DEPTH = 8
+
+
+def is_array(value: Any) -> bool:
+    """Return whether a value is a tensor or a NumPy array."""
+    return isinstance(value, Tensor | np.ndarray)
+
+
+def is_plain_pair(value: Any) -> bool:
+    """Return whether a set or an example is (x, y), where neither holds several arrays."""
+    return (
+        isinstance(value, tuple | list) and len(value) == 2 and not any(map(_is_structure, value))
+    )
+
+
+def map_arrays(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply a function to everything that nested dicts, lists and tuples hold."""
+    if isinstance(value, dict | UserDict):
+        mapped = copy(value)
+        for key, part in value.items():
+            mapped[key] = map_arrays(function, part)
+        return mapped
+    if not isinstance(value, tuple | list) or hasattr(value, "to"):
+        return function(value)
+    parts = [map_arrays(function, part) for part in value]
+    return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
+
+
+def place_batch(batch: Any, like: Tensor) -> Any:
+    """Return a batch on the device of `like`, with its floating-point tensors in that dtype."""
+
+    def place(value: Any) -> Any:
+        if isinstance(value, Tensor) and value.is_floating_point():
+            return value.to(like.device, like.dtype)
+        # Batches of other libraries, such as graphs, move themselves.
+        return value.to(like.device) if hasattr(value, "to") else value
+
+    return map_arrays(place, batch)
+
+
+def iterate_values(value: Any, depth: int = _DEPTH) -> Iterator[Any]:
+    """Yield the arrays, numbers and strings in a value's containers and attributes."""
+    if isinstance(value, Tensor | int | float | str | bytes):
+        yield value
+    elif hasattr(value, "__array_interface__"):
+        array = np.asarray(value)
+        yield from iterate_values(array.tolist(), depth) if array.dtype.hasobject else [array]
+    elif depth and not (ismodule(value) or isinstance(value, type | Dataset)):
+        held = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+        parts = (held[key] for key in sorted(held, key=str))
+        for part in value if isinstance(value, tuple | list) else parts:
+            yield from iterate_values(part, depth - 1)
+
+
+def digest_numbers(value: Any) -> str:
+    """Return a digest of the arrays and numbers in a value; strings may be paths, which move."""
+    digest = hashlib.sha256()
+    for one in iterate_values(value):
+        if isinstance(one, Tensor):
+            one = _read_bytes(one)
+        if isinstance(one, np.ndarray):
+            digest.update(repr(one.shape).encode() + one.tobytes())
+        elif not isinstance(one, str):
+            digest.update(repr(one).encode())
+    return digest.hexdigest()
+
+
+def _read_bytes(tensor: Tensor) -> Any:
+    tensor = tensor.detach().cpu()
+    if tensor.is_nested or tensor.layout != torch.strided:
+        tensor = (tensor.coalesce() if tensor.is_sparse else tensor).values()
+    flat = tensor.as_subclass(Tensor).reshape(-1).clone(memory_format=torch.contiguous_format)
+    return flat.view(torch.uint8).numpy()
+
+
+def _is_structure(value: Any) -> bool:
+    is_sequence = isinstance(value, tuple | list)
+    return isinstance(value, Mapping) or (is_sequence and any(map(is_array, value)))

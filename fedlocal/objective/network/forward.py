@@ -1,0 +1,116 @@
+"""Call a model on a batch of any structure."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor, nn
+
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.utils.hook_error import HookError
+from fedlocal.vectors.global_rng import follow_torch_seed
+
+GIVE_FORWARD = (
+    "give a function f(model, batch) that returns (output, target) or the loss, as"
+    " simulate(forward=f) or model.forward=mine.f"
+)
+# The function of a user: (model, batch) -> (output, target), or the mean loss of the batch.
+ForwardFunction = Callable[[Any, Any], Any]
+
+
+@dataclass(frozen=True, eq=False)
+class Task:
+    """The call of a model on a batch, with the findings of a trial before the first round.
+
+    Attributes:
+        forward: The user's function; None takes a batch as (inputs..., targets).
+        output: The output on one example, [1, ...], or a scalar loss; None without a trial.
+        targets: The targets of all training examples if `has_labels`, otherwise of a few.
+        has_labels: Whether the loss gets the targets that the training set lists.
+        is_rowwise: Whether an output in eval mode is independent of the rest of its batch.
+    """
+
+    forward: ForwardFunction | None = None
+    output: Any = None
+    targets: Any = None
+    has_labels: bool = False
+    is_rowwise: bool = True
+
+    def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
+        """Return the output and the targets; a scalar loss is an output with empty targets."""
+        if self.forward is None:
+            return _pass_inputs(model, batch)
+        with _restore_modes(model):
+            result = self.forward(model, batch)
+        if isinstance(result, Tensor) and result.dim() == 0 and result.is_floating_point():
+            return result, result.new_empty(0)
+        is_pair = isinstance(result, tuple | list) and len(result) == 2
+        if not is_pair or not all(isinstance(one, Tensor) and one.dim() for one in result):
+            found = ", ".join(map(_describe, result if is_pair else [result]))
+            raise HookError(
+                f"forward returned ({found}); return two tensors (output, target) with a row for"
+                " each example, or only the mean loss of the batch as a tensor without dimensions"
+            )
+        return result[0], result[1]
+
+    def compute_tensors(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
+        """Return the result of `run`; raise HookError unless both parts are tensors."""
+        output, targets = self.run(model, batch)
+        if not (isinstance(output, Tensor) and isinstance(targets, Tensor)):
+            raise HookError(
+                f"the model's output is a {type(output).__name__} and the targets are a"
+                f" {type(targets).__name__}, but scores need two tensors; {GIVE_FORWARD}"
+            )
+        return output, targets
+
+
+def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:
+    """Return the output: the loss of a run whose `forward` computes it."""
+    if output.dim():
+        raise HookError("forward returns the loss for some batches; let it do so in both modes")
+    return output
+
+
+def read_batch(inputs: Tensor, targets: Tensor) -> Any:
+    """Return the batch that the inputs and targets of a built-in method stand for."""
+    return inputs.collate() if isinstance(inputs, CollatedInputs) else (inputs, targets)
+
+
+def call_model(task: Task | None, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
+    """Return output and targets for a built-in method; without a task, batches are pairs."""
+    if task is None:
+        return model(batch[0]), batch[1]
+    with follow_torch_seed():
+        return task.compute_tensors(model, batch)
+
+
+def _pass_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
+    """Run a batch (inputs..., targets); a single input may hold the model's arguments."""
+    if not isinstance(batch, tuple | list) or len(batch) < 2:
+        kind = type(batch).__name__
+        raise HookError(f"a batch is a {kind}, and not (inputs..., targets); {GIVE_FORWARD}")
+    *inputs, targets = batch
+    if len(inputs) == 1 and isinstance(inputs[0], Mapping):
+        return model(**inputs[0]), targets
+    is_nested = len(inputs) == 1 and type(inputs[0]) in (tuple, list)
+    is_text = is_nested and all(isinstance(one, str) for one in inputs[0])
+    return model(*(inputs[0] if is_nested and not is_text else inputs)), targets
+
+
+@contextmanager
+def _restore_modes(model: nn.Module) -> Iterator[None]:
+    """Restore the layers' modes after the block, and in an evaluation also the buffers."""
+    modes = [(layer, layer.training) for layer in model.modules()]
+    buffers = {} if model.training else {name: one.clone() for name, one in model.named_buffers()}
+    yield
+    for layer, training in modes:
+        if layer.training != training:
+            layer.training = training
+    for name, buffer in model.named_buffers() if buffers else ():
+        if name in buffers and buffer.shape == buffers[name].shape:
+            buffer.data = buffers[name]
+
+
+def _describe(value: Any) -> str:
+    return f"Tensor {[*value.shape]}" if isinstance(value, Tensor) else type(value).__name__

@@ -1,0 +1,69 @@
+"""Resume the runs of versions before 0.7, which read or digested some `Dataset`s differently."""
+
+import hashlib
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.runs.checkpoints.fingerprint import Identity, describe_loss
+from fedlocal.utils.formats import parse_release
+
+_CORRECTED_IN = (0, 7)
+
+
+def is_before_corrections(saved: Identity | None) -> bool:
+    """Return whether a version before 0.7 has written a checkpoint."""
+    return saved is not None and parse_release(saved.version) < _CORRECTED_IN
+
+
+def list_changed_draws(sim: AnySimulation, saved: Identity, now: Identity) -> list[str]:
+    """Return the faults whose correction changes the examples, and so perhaps their digest."""
+    if not is_before_corrections(saved):
+        return []
+    sets = [one for lazy in sim.origin.lazy.values() for one in lazy.sets]
+    faults = {
+        "the seed did not fix the transforms of a loaded Dataset": (
+            sim.origin.is_redrawn and saved.data != now.data
+        ),
+        "equal generators of a Dataset got different seeds": any(
+            one.generators.has_twins for one in sets
+        ),
+        "the generator of a collate_fn was not seeded": any(
+            one.find_collate_generators().generators for one in sets
+        ),
+    }
+    return [fault for fault, applies in faults.items() if applies]
+
+
+def list_changed_batches(sim: MethodSimulation) -> Iterator[str]:
+    """Yield the faults whose correction changes the batches of a `fedlocal.Method`."""
+    epochs = sim.clients.sizes / sim.data.widths
+    if sim.method.epochs is not None and (sim.clients.epochs(sim.data.batch_size) != epochs).any():
+        yield "an epoch ignored drop_last=True"
+    if not sim.data.task.is_rowwise:
+        yield "evaluations cut a set into batches although the outputs depend on their batch"
+
+
+def digest_first_examples(examples: LazyExamples) -> str:
+    """Return the digest that 0.6 stored for the lazy sets of a `fedlocal.Method`."""
+    workers = max((one.num_workers for one in examples.loaders), default=0)
+    requests = [Request(np.array([start])) for start in examples.starts[:-1]]
+    parts = [*_describe_values([*Prefetcher(examples, workers).iterate(requests)])]
+    return hashlib.sha256(repr((examples.starts.tolist(), parts)).encode()).hexdigest()
+
+
+def _describe_values(value: Any) -> Iterator[str]:
+    if isinstance(value, dict) or (isinstance(value, tuple | list) and not hasattr(value, "to")):
+        for part in value.values() if isinstance(value, dict) else value:
+            yield from _describe_values(part)
+    else:
+        is_dense = isinstance(value, Tensor) and value.layout == torch.strided
+        yield describe_loss(
+            value if is_dense or isinstance(value, int | float | str) else type(value)
+        )
