@@ -76,7 +76,11 @@ def _objective(objective: Objective) -> tuple[Hashable, ...]:
     return _model(objective.model), objective.loss, objective.layout, options
 
 
-def _of_traits(model: Any, loss: Any, clients: Any, batch_size: Any, _: Any, buffers: Any) -> Any:
+def _of_traits(
+    model: Any, loss: Any, clients: Any, batch_size: Any, _: Any, buffers: Any, task: Any
+) -> Any:
+    if task is not None:
+        return (None,)
     widths = clients.batch_widths(batch_size).values()
     return _model(model), loss, min(widths, default=0), max(widths, default=0), buffers
 

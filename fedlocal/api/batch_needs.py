@@ -3,7 +3,14 @@
 from fedlocal.api.definition import Algorithm, Environment, Problem
 from fedlocal.api.run_data import RunData
 from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.objective import Loss
+from fedlocal.objective.augment import NoAugment
+from fedlocal.objective.context_argument import name_of, takes_context
+from fedlocal.objective.network.forward import Task
+from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.privacy.example import ExamplePrivacy
+from fedlocal.slots.hooks import Hooks
 
 
 def check_batch_needs(
@@ -12,8 +19,35 @@ def check_batch_needs(
     """Raise ValueError, with the setting's name, if a setting needs other examples or draws."""
     if isinstance(data.clients, LoaderClients):
         _check_draws(method, data.clients, data.batch_size)
-    if data.is_collated:
-        raise ValueError("built-in methods need examples (x, y) of one shape")
+    if problem.forward is None and not data.is_collated:
+        return
+    hooks, mixing = Hooks(method.complete), type(method.complete.mixing).__name__
+    is_augmented = method.steps.augment != NoAugment()
+    needs = {
+        "augment (transform the examples in their Dataset)": (
+            is_augmented and isinstance(data.clients.x, CollatedInputs)
+        ),
+        f"attack={type(environment.attack).__name__}": isinstance(environment.attack, DataAttack),
+        "privacy=example": isinstance(method.privacy, ExamplePrivacy),
+        "accumulate": method.steps.accumulate > 1,
+        f"this method's class prototypes ({mixing})": hooks.exchanges is not None,
+        f"training on the server ({mixing})": hooks.learns_from is not None,
+    }
+    if given := [name for name, is_given in needs.items() if is_given]:
+        cause = "forward reads its batches" if problem.forward else "its batches have another form"
+        raise ValueError(
+            f"plain pairs (x, y) are needed for {' and '.join(given)}, but in this run {cause};"
+            " leave that out, or give the examples as two tensors without a collate_fn or forward"
+        )
+
+
+def check_context(task: Task, loss: Loss) -> None:
+    """Raise ValueError if a loss may read counts of labels that the run does not have."""
+    if takes_context(loss) and not task.has_labels:
+        raise ValueError(
+            f"loss={name_of(loss)} reads a context, which needs each example's target in advance:"
+            " the last entry of its tuple, or the Dataset's attribute `targets`"
+        )
 
 
 def _check_draws(method: Algorithm, clients: LoaderClients, batch_size: int | None) -> None:

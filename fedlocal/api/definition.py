@@ -64,7 +64,11 @@ class Problem:
     origin: DataOrigin = field(default_factory=DataOrigin)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for an invalid number of workers."""
+        """Raise ValueError for an invalid number of workers, or an invalid `forward`."""
+        if self.forward is not None and (
+            isinstance(self.forward, type | nn.Module) or not callable(self.forward)
+        ):
+            raise ValueError(f"forward must be a function (model, batch), got {self.forward!r:.60}")
         check_whole("workers", self.workers, 0, "; 0 reads in the main process")
 
 

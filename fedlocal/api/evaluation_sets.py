@@ -42,6 +42,12 @@ def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> Ev
         seed: Seed of the run.
     """
     pool, held_out = data.clients, data.client_test
+    if built.objective.task is not None:
+        sets = {
+            name: Examples(one.x, one.y) for name, one in place_sources(data, built.shared).items()
+        }
+        client_test = held_out and HeldOut(*sets.get("client_test", sets["clients"]), held_out.rows)
+        return EvaluationSets(sets.get("test"), sets.get("validation"), client_test, None)
     client_test = None if held_out is None else _place_client_test(held_out, pool, built)
     validation = _place_set(data.validation, pool, built, "validation")
     if isinstance(root, int):

@@ -98,6 +98,8 @@ def _cause_of_large_batches(sim: Simulation, has_large_chunks: bool) -> str:
 
 def _why_not_split(sim: Simulation) -> str:
     objective = sim.objective
+    if objective.task is not None:
+        return "forward gets whole batches"
     if objective.accumulate > 1:
         return ""
     # A trial on a few windows cannot show that a custom loss is a mean: it may skip a rare token.

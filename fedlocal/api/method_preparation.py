@@ -69,7 +69,7 @@ def prepare_method(
         check_whole("period (H)", method.period, 1)
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
     first = create_model(as_dtype(environment.dtype), 0)
-    like = _find_like(first, pick_device(environment.device))
+    like = find_like(first, pick_device(environment.device))
     warn_of_unused_l2(first)
     data = open_data(problem, algorithm, observation)
     clients, evaluate = data.clients, data.evaluate
@@ -169,7 +169,7 @@ def _check_takes_id(function: Callable[..., Any]) -> None:
         ) from None
 
 
-def _find_like(model: nn.Module, device: torch.device) -> Tensor:
+def find_like(model: nn.Module, device: torch.device) -> Tensor:
     """Return an empty tensor with the dtype of the first trained parameter, on the device."""
     numbers = [one for one in model.parameters() if one.is_floating_point()]
     trained = [one for one in numbers if one.requires_grad] or numbers

@@ -94,6 +94,7 @@ def simulate(
     workers: int = 0,
     frozen_dtype: torch.dtype | str | None = None,
     gradient_checkpointing: bool = False,
+    forward: Callable[[Any, Any], Any] | None = None,
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -104,15 +105,14 @@ def simulate(
             evaluations in eval mode. Parameters without `requires_grad` keep their values. With a
             `Method`, it may be a function of the client's id that returns the client's model.
         clients: The training data. For each client, either a pair (x [n_i, ...], y [n_i, ...]) of
-            tensors or numpy arrays, or a map-style Dataset of items (x, y). A prepared `Clients`
-            object is also accepted. A `Method` also takes `DataLoader`s and examples of any
-            structure.
+            tensors or numpy arrays, or a map-style Dataset or a `DataLoader` whose examples have
+            any structure. A prepared `Clients` object is also accepted.
         strategy: The federated method, as returned by a function of `strategies`, or an instance
             of `fedlocal.Method`.
         rounds: Number of communication rounds. A strategy with a fixed number of rounds
             (`one_shot`) ends earlier.
         batch_size: Number of examples in a local step; None or 0 uses the full batch. A client with
-            fewer examples uses all of its examples.
+            fewer examples uses all of its examples. A `DataLoader` keeps its own batch size.
         loss: Any function (output, target) -> scalar of a whole batch. A loss module, for example
             from `torch.nn`, is copied to the run's device and dtype. None uses cross-entropy for
             class labels and half the squared error for numeric targets.
@@ -180,7 +180,7 @@ def simulate(
             on `torch.backends.cudnn.benchmark`. Both flags are restored after the run. None leaves
             the flags unchanged.
         stream: Read each batch of a Dataset when it is needed, with its transforms drawn anew. A
-            `Method` always reads `DataLoader`s and examples that cannot be stacked in this way.
+            `DataLoader`, and examples that are no plain pairs, are always read in this way.
         public: For a `Method`: unlabeled inputs that all may use, as `server.public` and
             `client.public`.
         workers: Number of processes that read streamed batches ahead; it changes no result. A
@@ -191,6 +191,9 @@ def simulate(
             copying them once, so do not change them while you use the run or its result.
         gradient_checkpointing: Whether the layers of a Transformers model recompute their
             activations in the backward pass, which saves memory and gives the same gradients.
+        forward: A function (model, batch) that returns (output, target), or the batch's mean loss
+            for a model that computes its own. None takes the last entry of a batch as the target,
+            and passes the others to the model.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -218,6 +221,7 @@ def simulate(
                 stream=stream,
                 workers=workers,
                 copies_frozen=frozen_dtype is None,
+                forward=forward,
             ),
             Algorithm(
                 *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),

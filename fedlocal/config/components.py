@@ -15,10 +15,12 @@ from fedlocal._compat.member_clashes import ours
 from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
 from fedlocal.config.errors import OURS, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
+from fedlocal.config.model import find_forward
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.target_lookup import function_of, locate
 from fedlocal.data.dataset import NO_TOKEN, Dataset, owners_of
 from fedlocal.data.held_out import HeldOut
+from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective import Loss
 from fedlocal.objective.context_argument import BY_NAME, without_context
 from fedlocal.objective.losses import BinaryCrossEntropy, CrossEntropy, loss_for
@@ -127,16 +129,18 @@ def clock_of(cfg: DictConfig) -> Clock:
     return instantiate_group("clock", cfg.clock)
 
 
-def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss:
+def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     """Return the loss: a function with bound keywords, or an instance of a class.
+
+    None leaves the choice to the trial of the model, where only a batch shows the targets.
 
     Raises:
         ValueError: It does not take output and target, or does not fit the data.
     """
-    if cfg.get("loss") is None:
-        return _loss_by_targets(dataset)
-    automatic = locate("loss", cfg.loss._target_) is loss_for
-    loss: Any = _loss_by_targets(dataset) if automatic else loss_function(cfg.loss)
+    if cfg.get("loss") is None or locate("loss", cfg.loss._target_) is loss_for:
+        is_unknown = isinstance(dataset.x_train, CollatedInputs) or find_forward(cfg)
+        return None if is_unknown else _loss_by_targets(dataset)
+    loss = loss_function(cfg.loss)
     _check_takes_two(cfg.loss._target_, loss)
     _check_loss(loss, dataset)
     return loss

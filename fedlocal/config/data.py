@@ -19,6 +19,7 @@ from torch import Tensor
 from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.components import client_test_of
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.model import find_forward
 from fedlocal.config.named_clients import assume_count, fill_open_settings
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import takes
@@ -172,7 +173,7 @@ def _warn_of_overlap(dataset: Dataset, key: str) -> None:
 def _load(cfg: DictConfig, chosen: dict[str, Any], group: DictConfig) -> Dataset:
     options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
     if not str(group._target_).startswith("fedlocal."):
-        options |= {"is_single": cfg.batch_size == 1}
+        options |= {"is_single": cfg.batch_size == 1, "has_forward": bool(find_forward(cfg))}
     load = partial(instantiate_group, "dataset", group)
     return load_dataset(load, group._target_, cfg.get("seed", 0), **options)
 

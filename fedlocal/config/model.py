@@ -22,6 +22,7 @@ from fedlocal.config.initial_weights import check_source_run
 from fedlocal.config.target_lookup import locate
 from fedlocal.config.type_checks import takes
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import scaling_of
@@ -45,7 +46,9 @@ RUN_KEYS = (*MODEL_OPTIONS, "initial_weights")
 _RESCALING = ("fedlocal.models.torchvision", "fedlocal.models.timm")
 
 
-def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None = None) -> nn.Module:
+def model_of(
+    cfg: DictConfig, dataset: Dataset, loss: Loss | None, client: int | None = None
+) -> nn.Module:
     """Build the model for the shapes of the dataset, and for a client if it `takes_client_id`.
 
     Raises:
@@ -59,9 +62,14 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None =
     # For two classes, binary cross-entropy needs a single logit.
     one = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     given: list[Any] = [dataset.input_shape, 1 if one else dataset.num_outputs]
-    _check_kind("num_tokens" in inspect.signature(make).parameters, dataset)
+    takes_tokens = "num_tokens" in inspect.signature(make).parameters
+    takes_tokens = takes_tokens and (
+        "num_tokens" not in cfg.model or dataset.num_tokens is not None
+    )
+    if takes_tokens or str(cfg.model._target_).startswith("fedlocal."):
+        _check_kind(takes_tokens, dataset)
     _check_positions(str(cfg.model._target_), dataset)
-    if dataset.num_tokens is not None:
+    if takes_tokens and "num_tokens" not in cfg.model:
         given.append(dataset.num_tokens)
     try:
         inspect.signature(make).bind(*given)
@@ -93,10 +101,17 @@ def model_of(cfg: DictConfig, dataset: Dataset, loss: Loss, client: int | None =
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):
         _check_word_vectors(cfg, dataset)
-    return apply_memory_options(model, cfg.model.frozen, **_select_memory_options(cfg))
+    options = {key: one for key, one in _select_shared_options(cfg).items() if key != "forward"}
+    return apply_memory_options(model, cfg.model.frozen, **options)
 
 
-def _select_memory_options(cfg: DictConfig) -> dict[str, Any]:
+def find_forward(cfg: DictConfig) -> Any:
+    """Return the function of `model.forward`; None without one, or if the model takes that key."""
+    path = _select_shared_options(cfg).get("forward") if "forward" in cfg.model else None
+    return None if path is None else locate("model", path, "forward")
+
+
+def _select_shared_options(cfg: DictConfig) -> dict[str, Any]:
     """Return the settings of `OF_EVERY_MODEL` that the model's function does not get."""
     group = cfg.model
     given = [key for key in OF_EVERY_MODEL if key in group.keys()]
@@ -222,7 +237,7 @@ def model_maker(cfg: DictConfig) -> Callable[..., nn.Module]:
     # A deep copy keeps its parent, so the model's settings may refer to others, as ${lr} does.
     own = deepcopy(cfg.model)
     with open_dict(own):
-        for key in {*own} & {*RUN_KEYS, *_select_memory_options(cfg)}:
+        for key in {*own} & {*RUN_KEYS, *_select_shared_options(cfg)}:
             del own[key]
     return instantiate_group("model", own, _convert_="all")
 
@@ -251,6 +266,11 @@ def _check_positions(target: str, dataset: Dataset) -> None:
 
 def _check_kind(takes_tokens: bool, dataset: Dataset) -> None:
     """Refuse numbers for a model of tokens, and tokens for a model of numbers."""
+    if isinstance(dataset.x_train, CollatedInputs) and (takes_tokens or not dataset.input_shape):
+        raise ValueError(
+            f"the examples of dataset {dataset.name} are no plain pairs (x, y), so their shape and"
+            " vocabulary are unknown; use model=own, and give it such sizes as +model.NAME=VALUE"
+        )
     if takes_tokens and dataset.num_tokens is None:
         raise ValueError(
             f"the model reads token indices, and dataset {dataset.name} has numeric features; use"
@@ -260,5 +280,5 @@ def _check_kind(takes_tokens: bool, dataset: Dataset) -> None:
         others = "char_gru, model=char_transformer or model=text_cnn"
         raise ValueError(
             f"dataset {dataset.name} has token indices, and the model reads numeric features; use"
-            f" model={'gpt' if dataset.has_token_targets else others}"
+            f" model={'gpt' if dataset.has_token_targets else others}, or give numbers as floats"
         )

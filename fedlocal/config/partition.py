@@ -16,6 +16,7 @@ from fedlocal.config.named_clients import warn_of_other_clients
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset, are_masks
 from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
+from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.split_constraints import Ties
 
 log = logging.getLogger(__name__)
@@ -50,6 +51,16 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     scheme, seed = _scheme(cfg)
     column = dataset.client_ids if _by_client_id(scheme) else labels
     kind = str(cfg.partition._target_).removeprefix("partitions.")
+    base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
+    is_structured = isinstance(dataset.x_train, CollatedInputs) or (
+        dataset.num_classes is None and dataset.y_train.dim() > 2
+    )
+    if is_structured and not dataset.has_labels and {kind, base} & {*BY_LABEL}:
+        raise ValueError(
+            f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
+            " neither an attribute `targets`, nor such a last entry in its examples; partition=iid"
+            " and partition=quantity need none"
+        )
     if dataset.has_token_targets and kind in BY_LABEL:
         log.warning(
             "partition=%s splits by class, but token windows have no class, so the clients' texts"

@@ -14,12 +14,13 @@ from fedlocal.utils.checks import did_you_mean
 SHOWN = 8
 
 
-def locate(place: str, path: str) -> Any:
+def locate(place: str, path: str, key: str = "_target_") -> Any:
     """Return the callable of a dotted path.
 
     Args:
         place: Group of the configuration, for the message.
         path: For example "mine.Net".
+        key: The key of the path in that group.
 
     Raises:
         ValueError: No such module, nothing of that name in it, or a module that fails on import.
@@ -27,7 +28,7 @@ def locate(place: str, path: str) -> Any:
     >>> locate("model", "fractions.Fraction")
     <class 'fractions.Fraction'>
     """
-    given, (first, *names) = f"{place}._target_={path}", full_name(str(path)).split(".")
+    given, (first, *names) = f"{place}.{key}={path}", full_name(str(path)).split(".")
     found: Any = _imported(given, first)
     for name in names:
         module = f"{found.__name__}.{name}" if hasattr(found, "__path__") else ""

@@ -227,7 +227,7 @@ class Dataset:
         )
 
     def _check_targets(self, part: str, y: Tensor) -> None:
-        if not y.is_floating_point() or y.dim() != 2:
+        if not y.is_floating_point() or y.dim() < 2:
             raise ValueError(
                 f"dataset {self.name}: regression needs y_{part} as float [n, d], got {y.dtype} "
                 f"{list(y.shape)}; for classification set num_classes"

@@ -89,6 +89,7 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
         )
     if list(targets.shape[1:]) != wanted:
         fix = f": pass {name}.squeeze(-1)" if list(targets.shape[1:]) == [*wanted, 1] else ""
+        fix = fix.replace(".squeeze", ".long().squeeze") if targets.is_floating_point() else fix
         raise ValueError(
             f"{name} is {_rows(targets)} and the model's output [n, {_commas(output_shape[1:])}];"
             f" cross_entropy takes class indices {_rows(targets, wanted)}{fix}"

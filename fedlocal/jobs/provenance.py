@@ -3,6 +3,7 @@
 import hashlib
 import json
 import platform
+import re
 import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
@@ -73,7 +74,9 @@ class Origin(NamedTuple):
 
 def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
     """Return the origin of a run with this configuration in this process."""
-    theirs = sorted({*_target_modules(config)})
+    forward = str((config.get("model") or {}).get("forward"))
+    named = {TARGET: forward} if re.fullmatch(r"[^\W\d]\w*(\.\w+)+", forward) else None
+    theirs = sorted({*_target_modules([config, named])})
     code = {**hash_own_sources(), **dict(pair for module in theirs for pair in _files(module))}
     plain = json.loads(json.dumps(dict(config)))
     weights = plain.get("model", {}).get("initial_weights")

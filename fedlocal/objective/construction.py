@@ -31,6 +31,7 @@ from fedlocal.objective.checks.model_traits import check_frozen_unchanged
 from fedlocal.objective.checks.rowwise_check import is_rowwise
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
+    first_examples,
     limit_probe,
     probe_inputs,
     spread_examples,
@@ -51,6 +52,7 @@ from fedlocal.objective.network.evaluation_state import (
     check_mode_switch,
     isolate_evaluations,
 )
+from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import compute_checksums, unshare_frozen
 from fedlocal.objective.network.model import (
     as_dtype,
@@ -110,12 +112,13 @@ def objective_of(
     exchanged: ClassMeans | None = None,
     adapters: Adapters | None = None,
     copies_frozen: bool = False,
+    task: Task | None = None,
 ) -> BuiltObjective:
     """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
 
     If `loss` is None, it is chosen from the targets: see `choose_loss`. If clients exchange class
     prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal. See
-    `Problem` for `copies_frozen`.
+    `Problem` for `copies_frozen`. With a `task`, its trial has already fitted the loss.
 
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
@@ -136,7 +139,7 @@ def objective_of(
     scale = None if clients.pixels is None else clients.pixels.scale(like)
     placed: Any = None if loss is None else place_loss(loss, like)
     is_plain = exchanged is None and steps.augment == NoAugment()
-    is_plain = is_plain and not isinstance(x, StreamedInputs)
+    is_plain = is_plain and task is None and not isinstance(x, StreamedInputs)
     trimming = trimming_of(model, placed, x, y) if is_plain else None
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
@@ -148,26 +151,33 @@ def objective_of(
 
     steps.augment.check(examples(np.arange(1))[0])
     few = np.arange(min(len(x), count))
-    if placed is None or (placed is cross_entropy and y.dim() > 2):
+    if task is not None:
+        count = min(count, int(clients.widths(batch_size).max()))
+        few = first_examples(clients, int(clients.sizes.argmax()), count)
+    elif placed is None or (placed is cross_entropy and y.dim() > 2):
         with torch.no_grad():
             output = DryRun(deep_copy(model).eval(), cross_entropy, *examples(few)).output()
         placed = (choose_loss if placed is None else fit_class_axis)(output, y)
         y = y[:, None] if placed is squared_error and y.dim() == 1 else y
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
-    first = DryRun(model, criterion, *examples(few))
-    with torch.no_grad():
-        check_all_targets(criterion, replace(first, model=deep_copy(model).eval()), y)
+    first = DryRun(model, criterion, *examples(few), task)
+    if task is None:
+        with torch.no_grad():
+            check_all_targets(criterion, replace(first, model=deep_copy(model).eval()), y)
     traits, writes, still = inspect_training(
-        model, criterion, clients, batch_size, tried, options.buffers
+        model, criterion, clients, batch_size, tried, options.buffers, task
     )
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, checksums)
     check_real_buffers(traits.changed, model)
     check_keywords(first, options)
     # Random outputs count as depending on the batch.
-    rowwise = not traits.random[1] and is_rowwise(
-        deep_copy(model).eval(), limit_probe(probe_inputs(clients, examples), model)
+    rowwise = (
+        task.is_rowwise
+        if task
+        else not traits.random[1]
+        and is_rowwise(deep_copy(model).eval(), limit_probe(probe_inputs(clients, examples), model))
     )
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:
@@ -193,6 +203,7 @@ def objective_of(
         in_context=in_context,
         trimming=trimming if rowwise and not traits.changed and not traits.unkeyed else None,
         dense=dense_targets(steps.augment, x.shape[1:], y, in_context or placed),
+        task=task,
     )
     set_writes(model, writes)
     objective.check(like.dtype)
@@ -210,7 +221,7 @@ def objective_of(
     alias_to_vector(model, shared, initial)
     rows = torch.from_numpy(few).to(x.device)
     inputs, _ = trim_examples(objective.trimming, x[rows], y[rows])
-    objective = isolate_evaluations(objective, initial, own, inputs)
+    objective = objective if task else isolate_evaluations(objective, initial, own, inputs)
     start = BuiltObjective(objective, initial, own)
     with restore_attributes(model) if writes.attributes else nullcontext():
         check_gradient(*start, rows)

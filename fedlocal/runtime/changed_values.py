@@ -10,11 +10,13 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from fedlocal.objective import Loss, Objective
 from fedlocal.objective.checks.rowwise_check import are_close
+from fedlocal.objective.checks.trial_examples import first_examples
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.precision import comparable
@@ -45,8 +47,11 @@ class Changes:
         self._followed = False
         generator = torch.Generator().manual_seed(KEY)
         self._moved = MOVED * torch.randn(sim.start.shape, generator=generator).to(sim.start)
+        rows = np.arange(min(len(sim.objective.x), PROBED))
+        if sim.objective.task is not None:
+            rows = first_examples(sim.clients, 0, min(PROBED, sim.widths[0]))
         self._batch = Batch(
-            torch.arange(min(len(sim.objective.x), PROBED), device=sim.start.device),
+            torch.tensor(rows, device=sim.start.device),
             key=torch.tensor(KEY, device=sim.start.device) if any(sim.objective.random) else (),
         )
         self._probed = self._probe(self._present())
@@ -75,7 +80,8 @@ class Changes:
 
     def _is_called(self, runner: Runner) -> bool:
         """Return whether each step calls the user's objects, and so sees any change to them."""
-        return getattr(runner, "calls_user_code", False) and not isinstance(self._loss, nn.Module)
+        is_eager = self._sim.objective.task is not None or getattr(runner, "calls_user_code", False)
+        return is_eager and not isinstance(self._loss, nn.Module)
 
     def _check_settings(self) -> None:
         before, self._settings = self._settings, settings_of(self._model)
@@ -100,7 +106,9 @@ class Changes:
     def _begun(self) -> Objective:
         objective = replace(self._sim.objective, precision="full")
         loss = place_loss(self._loss, self._sim.start)
-        if isinstance(loss, Criterion):
+        if isinstance(loss, Criterion) and objective.task is not None:
+            loss.fit(objective.task.output, objective.task.targets)
+        elif isinstance(loss, Criterion):
             x, y = objective.x[:PROBED], objective.y
             if objective.trimming is not None:
                 # Such a loss has no class weights, which would need all targets.

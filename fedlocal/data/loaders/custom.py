@@ -141,9 +141,7 @@ def _of_parts(made: Sequence[Any], name: str) -> Dataset:
     )
     x_test, y_test = rest or (None, None)
     if are_token_targets(x_train, y_train):
-        size = 1 + max(
-            (int(t.long().amax()) for t in (x_train, y_train, *rest) if t.numel()), default=0
-        )
+        size = _count_tokens(x_train, y_train, *rest)
         return Dataset(name, x_train, y_train, x_test, y_test, size, num_tokens=size)
     if are_masks(x_train, y_train):
         found = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
@@ -157,7 +155,13 @@ def _of_parts(made: Sequence[Any], name: str) -> Dataset:
             " floats for regression"
         )
     classes = None if targets[0].is_floating_point() else _num_classes(name, targets)
-    return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes)
+    are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
+    size = _count_tokens(x_train, *rest[:1]) if are_tokens else None
+    return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes, num_tokens=size)
+
+
+def _count_tokens(*parts: Tensor) -> int:
+    return 1 + max((int(part.long().amax()) for part in parts if part.numel()), default=0)
 
 
 def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
@@ -220,7 +224,7 @@ def _is_set(given: Any) -> bool:
 def _targets(name: str, y: Tensor) -> Tensor:
     """Return class indices as int64, and regression targets [n] as a column [n, 1]."""
     if y.is_floating_point():
-        if len(y) and bool((y == y.round()).all()):
+        if len(y) and y.dim() < 3 and bool((y == y.round()).all()):
             log.warning(
                 "dataset %s: the targets are %s and are read for regression, though all are whole"
                 " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",

@@ -23,6 +23,7 @@ from fedlocal.objective.checks.write_trial import find_writes
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.loss_context import layers_of, loss_in_trials
+from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import set_train_mode
 from fedlocal.objective.network.writes import Writes
 from fedlocal.objective.objective import Loss, Objective
@@ -37,6 +38,7 @@ def inspect_training(
     batch_size: int | None,
     pool: Callable[[IntArray], tuple[Tensor, Tensor]],
     buffers: Buffers,
+    task: Task | None,
 ) -> tuple[Traits, Writes, tuple[str, ...]]:
     """Return the model's traits and writes, and the names of its modules that stay in eval mode."""
     here = clients.present
@@ -49,35 +51,40 @@ def inspect_training(
     given, still = pool(rows) if len(here) else draw_stand_ins(*pool(rows)), ()
 
     def try_model() -> tuple[Traits, Writes]:
-        traits = inspect(set_train_mode(model, still), loss, *given)
-        writes = find_writes(DryRun(model, loss, *given), traits.changed)
+        traits = inspect(set_train_mode(model, still), loss, *given, task)
+        writes = find_writes(DryRun(model, loss, *given, task), traits.changed)
         return traits._replace(changed=writes.buffers), writes
 
     traits, writes = try_model()
     if buffers == "frozen" and traits.changed:
         still = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
         traits, writes = try_model()
+        if task is not None and traits.changed:
+            raise ValueError(
+                f"buffers=frozen keeps the layer of {traits.changed[0]} in eval mode, but forward"
+                " still changes that buffer; let forward call model.train() only in evaluations"
+            )
     if len(here) and widths.min() < len(rows):
         smallest = here[widths.argmin()]
         rows = first_examples(clients, smallest, widths.min())
-        _check_smallest_batch(set_train_mode(model, still), loss, smallest, pool(rows))
+        _check_smallest_batch(
+            DryRun(set_train_mode(model, still), loss, *pool(rows), task), smallest
+        )
     return traits, writes, still
 
 
-def _check_smallest_batch(
-    model: nn.Module, loss: Loss, client: int, given: tuple[Tensor, Tensor]
-) -> None:
+def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
     """Raise ValueError, with the client's number, if its batch is too small for the model."""
     try:
-        DryRun(deep_copy(model), loss, *given).trial()
+        replace(dry_run, model=deep_copy(dry_run.model)).trial()
     except ValueError as error:
         advice = (
             "; give every client more examples, or use a model and a loss that accept such small"
             " batches"
         )
-        known = "; " in str(error)
+        advice = "" if "; " in str(error) else advice
         raise ValueError(
-            f"client {client} has batches of {len(given[0])}: {error}{'' if known else advice}"
+            f"client {client} has batches of {len(dry_run.inputs)}: {error}{advice}"
         ) from error
 
 
@@ -105,7 +112,7 @@ def inspect_context_loss(
     with layers_of(objective.model) as layers:
         parameters = objective.layout.trained(x, own.personal)
         loss = loss_in_trials(objective.in_context, known, layers, parameters)
-        traits = inspect(objective.model, loss, inputs, targets)
+        traits = inspect(objective.model, loss, inputs, targets, objective.task)
     random = objective.random[0] or traits.random[0], objective.random[1]
     unkeyed = objective.unkeyed or traits.unkeyed
     return replace(objective, random=random, unkeyed=unkeyed)

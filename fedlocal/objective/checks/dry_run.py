@@ -57,6 +57,11 @@ class DryRun:
     targets: Tensor
     task: Task | None = None
 
+    @property
+    def other_size(self) -> int:
+        """The size of a smaller batch; a `collate_fn` that mixes pairs keeps an even one."""
+        return max(2, len(self.inputs) - (1 if self.task is None else 2))
+
     def gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
         """Compute the gradient of each trained parameter, None where the loss has none."""
         trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import KEY, NOT_IN_PLACE, deep_copy
 from fedlocal.objective.gradients import Batch, LocalParts
+from fedlocal.objective.network.forward import call_model, read_batch
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
@@ -105,7 +106,9 @@ def _compute_reference_gradients(
     layout = objective.layout
     inputs, targets = objective.examples(Batch(rows))
     with torch.enable_grad(), objective.drawn_from(key, inputs):
-        call_widened(objective.loss, model(inputs), targets).backward()
+        call_widened(
+            objective.loss, *call_model(objective.task, model, read_batch(inputs, targets))
+        ).backward()
     trained = {*layout.shared.names, *layout.personal.names} - layout.shared.held
     return {
         name: torch.zeros_like(p) if p.grad is None else p.grad

@@ -25,6 +25,7 @@ from fedlocal.objective.checks.dry_run import (
 )
 from fedlocal.objective.checks.varying_sums import varies_by_rounding
 from fedlocal.objective.layout import is_resized
+from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import compute_checksums, find_changed, find_frozen
 from fedlocal.objective.network.upcasting import list_computing_dtypes
 from fedlocal.objective.network.writes import are_identical
@@ -59,6 +60,7 @@ def inspect(
     loss: Callable[[Tensor, Tensor], Tensor],
     inputs: Tensor,
     targets: Tensor,
+    task: Task | None = None,
 ) -> Traits:
     """Try a model, in train and in eval mode, and a loss on one batch.
 
@@ -67,14 +69,16 @@ def inspect(
         loss: (output, targets) -> scalar.
         inputs: Inputs of the model, [B, ...].
         targets: Targets of the loss, [B, ...].
+        task: Calls the model; None passes it the inputs.
 
     Raises:
         ValueError: The model or the loss fails, or is not reproducible; the message says why.
     """
-    outcome, moved = _try_detect_traits(model, loss, inputs, targets)
+    dry_run = DryRun(model, loss, inputs, targets, task)
+    outcome, moved = _try_detect_traits(dry_run)
     for _ in range(ATTEMPTS - 1):
         if moved:
-            outcome, moved = _try_detect_traits(model, loss, inputs, targets)
+            outcome, moved = _try_detect_traits(dry_run)
     failure = outcome if isinstance(outcome, ValueError) else None
     if moved:
         raise ValueError(
@@ -86,23 +90,20 @@ def inspect(
     return outcome
 
 
-def _try_detect_traits(
-    model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
-) -> tuple[Traits | ValueError, str]:
+def _try_detect_traits(dry_run: DryRun) -> tuple[Traits | ValueError, str]:
     """Return the traits or the error, and the name of a global RNG that was used, or ""."""
     before = _global_states()
     try:
-        outcome = _detect_traits(model, loss, inputs, targets)
+        outcome = _detect_traits(dry_run)
     except ValueError as error:
         outcome = error
     after = _global_states()
     return outcome, next((name for name in before if before[name] != after[name]), "")
 
 
-def _detect_traits(
-    model: nn.Module, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor
-) -> Traits:
-    trained = DryRun(deep_copy(model), loss, inputs, targets)
+def _detect_traits(dry_run: DryRun) -> Traits:
+    model, loss, inputs = dry_run.model, dry_run.loss, dry_run.inputs
+    trained = replace(dry_run, model=deep_copy(model))
     before, checksums = _clone_tensors(trained.model), compute_checksums(trained.model)
     first = trained.trial()
     check_frozen_unchanged(trained.model, checksums)
@@ -118,17 +119,21 @@ def _detect_traits(
         DrawingOperations(inputs.device) as later,
     ):
         _check_dense(trained.gradients(first.loss))
-    check_pairing(loss, first.output.detach(), targets)
+    if dry_run.task is None:
+        check_pairing(loss, first.output.detach(), dry_run.targets)
     changed = _find_changed_buffers(trained.model, before)
     _check_repeatable(trained, before)
     del before  # as large as the model
-    evaluated = DryRun(deep_copy(model).eval(), loss, inputs, targets)
+    if dry_run.task is not None:
+        # Other batches may take other branches, and eager steps can draw as a plain loop does.
+        return Traits(changed, (True, True), "forward")
+    evaluated = replace(dry_run, model=deep_copy(model).eval())
     second = evaluated.trial()
     with (
         torch.no_grad(),
         explain_failure("the loss fails in evaluations, which run without gradients"),
     ):
-        call_widened(loss, second.output.detach().clone(), targets.clone())
+        call_widened(loss, second.output.detach().clone(), dry_run.targets.clone())
     others = [each.__name__ for each in (*first.drawn, *second.drawn) if not is_keyed(each)]
     others += ["the backward pass"] if later.found else []
     random = bool(first.drawn) or later.found, bool(second.drawn)
@@ -146,7 +151,7 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     GPU, outcomes that are not identical may differ by the rounding of atomic additions.
     """
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
-    count = max(2, len(dry_run.inputs) - 1)
+    count = dry_run.other_size
     other = replace(dry_run, inputs=dry_run.inputs[:count], targets=dry_run.targets[:count])
     batches = (dry_run, dry_run, other, dry_run)
     first, second, _, third = (_repeat_trial(each, before) for each in batches)

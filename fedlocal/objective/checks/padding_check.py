@@ -95,7 +95,12 @@ def padding_is_exact(
         examples: Indices of the examples that may be tried, as many as the largest batch has or
             more; None for all.
     """
-    if own.buffers != () or objective.in_context is not None or get_writes(objective.model).reason:
+    if (
+        own.buffers != ()
+        or objective.in_context is not None
+        or objective.task
+        or get_writes(objective.model).reason
+    ):
         return False
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None
     if adds_ignored or not is_mean(objective.loss, objective.y):

@@ -11,11 +11,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedlocal.data.lazy.structures import iterate_values
 from fedlocal.objective.checks.access_log import AccessLog, ConversionLog, find_storage
 from fedlocal.objective.checks.dry_run import KEY, DryRun, deep_copy
 from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.attributes import list_assigned, read_attributes
 from fedlocal.objective.network.evaluation_state import has_only_known_code
+from fedlocal.objective.network.forward import call_model
 from fedlocal.objective.network.writes import Writes, are_identical, strip_items
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.widening import call_widened
@@ -80,18 +82,18 @@ class _WriteTrial:
         self._changed, self.written, self.in_backward = {*changed}, set[str](), set[str]()
         trained = (one for one in self.model.parameters() if one.requires_grad)
         buffers = map(self.model.get_buffer, changed)
-        self._log = AccessLog([dry_run.inputs, dry_run.targets, *trained, *buffers])
+        self._log = AccessLog([*trained, *buffers])
         self.conversions, self.assigned, self.unused = ConversionLog(), set[str](), set[str]()
 
     def call(self, key: int = KEY, rows: slice = slice(None)) -> None:
         """Run a forward and a backward pass."""
-        run, log = self._dry_run, self._log
+        run, log, batch = self._dry_run, self._log, self._read(rows)
         with torch.enable_grad(), seed_generators(torch.tensor(key, device=run.inputs.device)):
             before = self._begin_pass()
             with log, self.conversions:
-                output = self.model(run.inputs[rows].clone())
+                output, targets = call_model(run.task, self.model, batch)
             self._end_pass(before)
-            loss = call_widened(run.loss, output, run.targets[rows].clone())
+            loss = call_widened(run.loss, output, targets)
             before = self._begin_pass()
             if loss.requires_grad:
                 log.varying.add(find_storage(output))
@@ -130,7 +132,7 @@ class _WriteTrial:
         numbers = [one for one in _list_changes(initial, first) if isinstance(first[one], float)]
         if numbers and self.conversions.found:
             # A number that other examples leave as it is was measured on the first batch.
-            self.call(rows=slice(max(2, len(self._dry_run.inputs) - 1)))
+            self.call(rows=slice(self._dry_run.other_size))
             third = self._read_attributes()
             state += [path for path in numbers if third.get(path) is first[path]]
         return tuple(state or self._find_evaluated(held))
@@ -140,12 +142,18 @@ class _WriteTrial:
         now, log, inputs = self._read_attributes(), self._log, self._dry_run.inputs
         held = {path: find_storage(now[path]) for path in paths if torch.is_tensor(now.get(path))}
         modes = [(layer, layer.training) for layer in self.model.modules()]
+        batch = self._read(slice(None))
         log.read.clear()
         with seed_generators(torch.tensor(KEY, device=inputs.device)), log:
-            self.model.eval()(inputs.clone())
+            call_model(self._dry_run.task, self.model.eval(), batch)
         for layer, training in modes:
             layer.training = training
         return [path for path, one in held.items() if one in log.read and one in log.varying]
+
+    def _read(self, rows: slice) -> Any:
+        batch = self._dry_run.read(rows)
+        self._log.varying.update(map(find_storage, filter(torch.is_tensor, iterate_values(batch))))
+        return batch
 
     def _read_attributes(self) -> dict[str, Any]:
         """Return the attributes and the new or resized buffers, without aliases."""

@@ -1,6 +1,7 @@
 """The forward pass, the loss and the backward pass on one batch or micro-batch."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -18,6 +19,7 @@ from fedlocal.objective.loss_context import (
     layers_of,
 )
 from fedlocal.objective.network.attributes import restore_attributes
+from fedlocal.objective.network.forward import Task, call_model, read_batch
 from fedlocal.objective.network.writes import (
     get_writes,
     store_assigned,
@@ -61,6 +63,7 @@ class BatchLoss:
     seeds_generators: bool
     unkeyed: str
     trimming: Trimming | None
+    task: Task | None
 
     @cached_property
     def _tensors(self) -> ModelTensors:
@@ -122,7 +125,8 @@ class BatchLoss:
     ) -> tuple[Tensor, tuple[Tensor, Tree]]:
         """Return the loss plus the l2 term [], and a pair of the loss [] and the new buffers."""
         x, personal = point
-        done = self._forward(x, LocalParts(personal, buffers), inputs, observed=batch.known != ())
+        own = LocalParts(personal, buffers)
+        done, targets = self._forward(x, own, inputs, targets, observed=batch.known != ())
         after = () if buffers == () else self.layout.buffers.flat(self._tensors.now(), x)
         if batch.known == ():
             loss = call_widened(self._masked_loss, done.output, targets, batch.mask)
@@ -132,13 +136,19 @@ class BatchLoss:
         penalty = sum(0.5 * self.l2 * (t @ t) for t in weights) if self.l2 else 0.0
         return loss + penalty, (loss.detach(), after)
 
-    def _forward(self, x: Tensor, own: LocalParts, inputs: Tensor, observed: bool) -> ForwardPass:
-        """Run a forward pass in train mode; if `observed`, record each layer's input and output."""
-        named = self.layout.tensors_by_name(x, own)
-        if not observed:
-            return ForwardPass(self._output(named, inputs, x.dtype), {})
-        with layers_of(self.model) as layers:
-            return ForwardPass(self._output(named, inputs, x.dtype), layers)
+    def _forward(
+        self, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor, observed: bool
+    ) -> tuple[ForwardPass, Tensor]:
+        """Return a pass in train mode and its targets; if `observed`, record each layer."""
+        lowered, device = self.precision == "bf16", inputs.device.type
+        batch, autocast = read_batch(inputs, targets), nullcontext()
+        self._tensors.put(self.layout.tensors_by_name(x, own))
+        if lowered or torch.is_autocast_enabled(device):
+            # Each weight is cast once per call, so autocast's cache would only take memory.
+            autocast = torch.autocast(device, torch.bfloat16, enabled=lowered, cache_enabled=False)
+        with layers_of(self.model) if observed else nullcontext({}) as layers, autocast:
+            output, targets = call_model(self.task, self.model, batch)
+        return ForwardPass(output.to(x.dtype) if lowered else output, layers), targets
 
     def _loss_in_context(
         self, done: ForwardPass, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
@@ -153,22 +163,12 @@ class BatchLoss:
                 # The other model also runs in train mode, with the same random numbers.
                 source = select_random_source(batch.key, None, self.unkeyed, self.trimming)
                 with torch.no_grad(), self._tensors.restore_after(), source:
-                    return self._forward(x, own, inputs, observed=True)
+                    return self._forward(x, own, inputs, targets, observed=True)[0]
 
             return OtherModel(self.layout.trained(x, own.personal), run)
 
         context = LossContext(done, self.layout.trained(*point), targets, of_client, other)
         return call_widened(self.in_context, done.output, targets, context)
-
-    def _output(self, named: dict[str, Tensor], inputs: Tensor, dtype: torch.dtype) -> Tensor:
-        lowered, device = self.precision == "bf16", inputs.device.type
-        self._tensors.put(named)
-        if not lowered and not torch.is_autocast_enabled(device):
-            return self.model(inputs)
-        # Each weight is cast once per call, so autocast's cache would only take memory.
-        with torch.autocast(device, torch.bfloat16, enabled=lowered, cache_enabled=False):
-            output = self.model(inputs)
-        return output.to(dtype) if lowered else output
 
     def _masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
         if mask == ():

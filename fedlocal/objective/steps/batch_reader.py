@@ -8,6 +8,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
 from fedlocal.data.pixels import Scale
 from fedlocal.data.windows.lazy_windows import LazyWindows
@@ -48,7 +49,7 @@ class BatchReader:
 
     def normalize(self, inputs: Tensor) -> Tensor:
         """Convert inputs in the format of `x`, such as byte images, to model inputs."""
-        inputs = load_inputs(inputs)
+        inputs = inputs if isinstance(inputs, CollatedInputs) else load_inputs(inputs)
         return inputs if self.scale is None else self.scale.numbers(inputs)
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:

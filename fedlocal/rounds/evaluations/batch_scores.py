@@ -64,7 +64,7 @@ def score_batches(
         # The outputs of a language model on a whole set would not fit into memory.
         parts = (Evaluated(*pair, rule_of(*pair, loss)) for pair in chain([first], pairs))
         scored = (score_predictions(loss, part, metrics, place) for part in parts)
-        score = _attach_count(*sum_parts(PartScores(*one, one[1].counted) for one in scored))
+        score = attach_count(*sum_parts(PartScores(*one, one[1].counted) for one in scored))
     else:
         score = _score_together([first, *pairs], loss, metrics, place)
     if is_token_likelihood(loss, first[1]) and (value := score.values["loss"]) is not None:
@@ -86,7 +86,7 @@ def _score_together(
     if whole.targets.is_floating_point():
         columns = (widen(one).reshape(len(one), -1) for one in whole[:2])
         scores = {"r2": compute_r2(Evaluated(*columns, rule=whole.rule))} | scores
-    return _attach_count(scores, count, **metrics.states(whole))
+    return attach_count(scores, count, **metrics.states(whole))
 
 
 @torch.no_grad()
@@ -102,6 +102,8 @@ def score_task(
 ) -> ClientScore:
     """Return `score_batches` for a built-in method whose objective has a task; see `score`."""
     assert objective.task is not None
+    if not len(examples.x):
+        return ClientScore(dict.fromkeys(("loss", "accuracy", *metrics)), {})
     if not all(bool(one.isfinite().all()) for one in leaves((x, parts.personal))):
         return ClientScore(dict.fromkeys(("loss", *metrics), nan) | {"accuracy": None}, {})
     model = copy_modules(objective.evaluated)
@@ -139,5 +141,6 @@ def _join_unequal(pairs: list[tuple[Tensor, Tensor]], loss: Loss) -> tuple[Evalu
     )
 
 
-def _attach_count(scores: Scores, count: Count, /, **states: Any) -> ClientScore:
+def attach_count(scores: Scores, count: Count, /, **states: Any) -> ClientScore:
+    """Return scores with the states of their metrics, including that of the accuracy."""
     return ClientScore(scores, states | {"accuracy": count._asdict()} if count.counted else states)

@@ -25,7 +25,7 @@ NUMBERS = 1 << 24
 
 def has_perplexity(objective: Objective) -> bool:
     """Return whether the objective's loss `is_token_likelihood`."""
-    return is_token_likelihood(objective.loss, objective.y)
+    return is_token_likelihood(objective.loss, objective.sample_targets)
 
 
 def compute_perplexity(loss: float) -> float:

@@ -14,7 +14,7 @@ from typing import Any
 from fedlocal._compat.import_hooks import present_name
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
-from fedlocal.runs.checkpoints.fingerprint import describe_loss, params_sha256
+from fedlocal.runs.checkpoints.fingerprint import describe_forward, describe_loss, params_sha256
 from fedlocal.runs.checkpoints.method_identity import describe_method_settings
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
@@ -60,6 +60,7 @@ def _describe_settings(sim: AnySimulation) -> dict[str, str]:
         "strategy": sim.strategy,
         "initial model": params_sha256(sim.start)[:12],
         "loss": describe_loss(objective.loss),
+        **describe_forward(objective.task),
         **{name: getattr(sim, name) for name in ("batch_size", "participation", "seed", "clock")},
         **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
         **{get_stored_name(one): one for one in extensions},

@@ -17,6 +17,7 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
 from fedlocal.data.windows.scan_cache import cached
 from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
+from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import split_into_blocks, split_sparse
 from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
@@ -234,6 +235,7 @@ def list_run_parts(sim: Simulation) -> dict[str, Any]:
         "privacy": objective.private,
         "accumulate": objective.accumulate > 1 and f"accumulate={objective.accumulate}",
         "model.frozen_dtype": bool(UpcastingForward.find_all(objective.model)) and "frozen_dtype",
+        **describe_forward(objective.task),
     }
     return {
         "the method": sim.strategy,
@@ -255,6 +257,11 @@ def list_run_parts(sim: Simulation) -> dict[str, Any]:
         **{name: one for name, one in zip(_OWN, sim.own, strict=True) if isinstance(one, Tensor)},
         **{name: value for name, value in optional.items() if value},
     }
+
+
+def describe_forward(task: Task | None) -> dict[str, str]:
+    """Return the setting `forward` if it is given, and otherwise no setting."""
+    return {"forward": describe_loss(task.forward)} if task and task.forward else {}
 
 
 def _describe_part(name: str, part: Any) -> Any:

@@ -12,6 +12,7 @@ from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is_before_corrections
 from fedlocal.runs.checkpoints.fingerprint import (
     Identity,
+    describe_forward,
     describe_loss,
     digest_split,
     digest_with_partition,
@@ -101,6 +102,7 @@ def _describe_settings(sim: MethodSimulation, model: str) -> dict[str, str]:
         **{f"strategy.{name}": describe_loss(value) for name, value in vars(method).items()},
         "initial model": model,
         "loss": describe_loss(sim.loss),
+        **describe_forward(data.task),
         **{name: repr(value) for name, value in settings.items()},
     }
 

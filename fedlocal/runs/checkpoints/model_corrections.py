@@ -36,7 +36,7 @@ def correct_progress(
     """
     state, best = progress.state, progress.best
     is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
-    if not is_earlier or not isinstance(state.server, ServerState):
+    if not is_earlier or sim.objective.task or not isinstance(state.server, ServerState):
         return progress, []
     done = state.round_index
     change = f"changes after round {done}" if done else "differs from earlier jobs"

@@ -29,8 +29,8 @@ Models = tuple[Tensor, LocalParts] | LazyRows
 def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
     """Return the predictions for the clients' own test examples, or else for the test set.
 
-    Returns None if the targets are not classes, the run is private or has diverged, examples or
-    models are on other machines, or an ordinary test set has more than two classes.
+    Returns None if batches are no pairs with classes, the run is private or has diverged,
+    examples or models are elsewhere, or an ordinary test set has more than two classes.
 
     Args:
         sim: The run.
@@ -38,6 +38,8 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
         site: Name of a client whose examples are the test set. If it is given, the test set is used
             even if the clients have their own test examples.
     """
+    if sim.objective.task is not None:
+        return None
     y, by_clients = sim.objective.y, sim.client_test is not None and not site
     away = result.has_personal and not isinstance(result.clients, ClientTable)
     away = away or sim.clients.here is not None

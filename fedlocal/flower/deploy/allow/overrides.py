@@ -46,10 +46,17 @@ def check_overrides(
                 _check_target(setting, files)
         elif setting.key in OPTIONS:
             _check_option(setting, further)
-        elif setting.key.endswith("._target_"):
+        elif setting.key.endswith("._target_") or _names_forward(setting):
             _check_target(setting, files)
         elif setting.key not in further:
             _check_value(setting, last[setting.key], datasets == {"dataset=on_nodes"})
+
+
+def _names_forward(setting: Setting) -> bool:
+    """Return whether a setting names a function; a model's own argument may have this key."""
+    return (
+        setting.key == "model.forward" and isinstance(setting.value, str) and "." in setting.value
+    )
 
 
 def _check_option(setting: Setting, further: Collection[str]) -> None:
