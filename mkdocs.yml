@@ -74,6 +74,7 @@ nav:
       - coming-from.md
       - reproduce.md
       - data.md
+      - batches.md
       - streaming.md
       - models.md
       - your-own.md

@@ -16,6 +16,7 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import JoinedSets, SetOpener, warn_of_random_evaluation
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.methods.method import Method, overrides
 from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
 from fedlocal.utils.arrays import IntArray
@@ -66,6 +67,8 @@ def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) 
                 if not isinstance(pool.x, CollatedInputs):
                     check_single(given, pool.x, name)
                 opened[name] = opener.open({name: given}, is_evaluated=True)
+    if isinstance(problem.clients, list | tuple) and not isinstance(pool.x, CollatedInputs):
+        warn_of_identifiers(problem.clients, [problem.test, problem.validation])
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
     if problem.workers and not (problem.stream or lazy):
         warnings.warn("workers has no effect without stream=True", stacklevel=2)

@@ -49,7 +49,8 @@ def test_fedavg_equals_the_default_method(name):
     options = {"evaluate": Evaluate(clients=True, client_fraction=0.4)}
     ours, theirs = (run(build(name), kind(0.05, 3), **options) for kind in (fedavg, Method))
     assert_close(ours.model.state_dict(), theirs.model.state_dict())
-    assert drop_times(ours)[-1] == pytest.approx(drop_times(theirs)[-1], abs=1e-12)
+    row = drop_times(ours)[-1]
+    assert row == pytest.approx(dict.fromkeys(row) | drop_times(theirs)[-1], abs=1e-12)
 
 
 @pytest.mark.parametrize("method", ["fedprox", "scaffold", "vrl_sgd", "double_compression"])

@@ -59,6 +59,7 @@ def is_accepted(line, *further):
 )
 def test_the_dotted_form_is_checked_as_a_target(spelling, target, expected):
     assert is_accepted(f"strategy=own strategy._target_={target}") == expected
+    assert is_accepted(f"++model.forward={target}", "model.forward") == expected
     assert is_accepted(line := spelling.format(target)) == expected
     assert is_accepted(line, f"strategy._target_={target}")
     assert is_accepted(line, f"strategy={target}")

@@ -18,6 +18,7 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.opening import JoinedSets, SetOpener
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.data.target_check import count_classes
 from fedlocal.vectors.global_rng import seed_globals
 
@@ -188,6 +189,7 @@ def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
     lazy = {role: one.lazy for role, one in roles if one.lazy}
     origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
     if not any(isinstance(one.x, CollatedInputs) for one in opened):
+        warn_of_identifiers(sets[:1], sets[1:])
         plain = _of_parts([part for one in opened for part in one[:2]], name)
         given = {one.name: getattr(plain, one.name) for one in fields(plain)}
         return _OpenedDataset(**given, origin=origin)
