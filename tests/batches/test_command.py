@@ -66,7 +66,7 @@ def test_a_sweep_partitions_by_the_last_entry(cli, here):
 
 
 def test_examples_without_labels_name_the_partitions_that_need_none(cli):
-    assert "partition=iid and partition=quantity need none" in cli(*SCANS[:-1]).refused
+    assert "partition=iid and partition=quantity need none" in cli(*SCANS[:-1]).err
 
 
 @pytest.mark.parametrize("method", ["scaffold", "fedlocal.Method"])
@@ -77,7 +77,7 @@ def test_a_resume_and_flower_give_the_whole_run(cli, summary, here, monkeypatch,
     assert cli("resume=run", "rounds=2").code == 0
     assert are_equal(run_flower(here / "flower", run, [{}] * 2), load_file("run/model.safetensors"))
     (here / "step.py").write_text("from tests.batches.tasks import segment, Scans")
-    assert "step.py" in cli("resume=run", "rounds=3").refused
+    assert "step.py" in cli("resume=run", "rounds=3").err
 
 
 def test_forward_applies_to_built_in_data(cli, summary):
