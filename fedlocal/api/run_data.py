@@ -12,7 +12,6 @@ from fedlocal.data.clients.loaders import follow_loaders
 from fedlocal.data.examples import check_single, one_each
 from fedlocal.data.held_out import HeldOut, hold_out, list_tested_clients
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import JoinedSets, SetOpener, warn_of_random_evaluation
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
@@ -58,8 +57,13 @@ def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) 
     """
     is_split, opened = isinstance(problem.clients, Clients), dict[str, JoinedSets]()
     opener = _create_opener(problem, algorithm)
+    evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
         pool = _open_clients(problem.clients, opener, opened)
+        # The seed has fixed these draws for a `Method` in every version.
+        kept = ["clients"] * (opener.is_eager and opener.has_drawn)
+        opener.has_drawn &= not kept
+        opener.is_single = evaluate.batch_size == 1
         _compare_classes(problem)
         held_out = _open_client_tests(problem.client_test, len(pool), opener, opened)
         for name in ("validation", "test"):
@@ -72,7 +76,6 @@ def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) 
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
     if problem.workers and not (problem.stream or lazy):
         warnings.warn("workers has no effect without stream=True", stacklevel=2)
-    evaluate = observation.evaluate or Evaluate()
     if evaluate.clients is None:
         is_away = pool.here is not None
         evaluate = replace(evaluate, clients=algorithm.evaluates_clients(pool.sizes, is_away))
@@ -83,7 +86,7 @@ def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) 
     if held_out is None:
         _check_evaluations(problem, observation)
     pool, batch_size = follow_loaders(pool, algorithm.batch_size or None, keeps_size=is_split)
-    loaded = (one for one in opened.values() if not isinstance(one.x, StreamedInputs))
+    loaded = (one for name, one in opened.items() if name not in (*kept, *lazy))
     is_redrawn = problem.origin.is_redrawn or opener.has_drawn or any(s.is_random for s in loaded)
     origin = replace(problem.origin, lazy={**problem.origin.lazy, **lazy}, is_redrawn=is_redrawn)
     sets = {name: Examples(one.x, one.y) for name, one in opened.items()}
@@ -102,8 +105,7 @@ def _create_opener(problem: Problem, algorithm: Algorithm) -> SetOpener:
         has_forward=problem.forward is not None,
         has_hooks=isinstance(method, Method) and overrides(method, "train", "evaluate"),
         is_single=algorithm.batch_size == 1,
-        # Only built-in methods compare two steps on one batch.
-        must_repeat=not isinstance(method, Method),
+        is_eager=isinstance(method, Method),
     )
 
 

@@ -4,10 +4,11 @@ Built-in methods on plain pairs make the same choice and checks inside of `objec
 """
 
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,12 +27,13 @@ from fedlocal.objective.checks.default_loss import (
 from fedlocal.objective.checks.dry_run import KEY, DryRun, check_pairing, deep_copy
 from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close, is_rowwise
 from fedlocal.objective.checks.target_checks import check_known_targets
-from fedlocal.objective.class_criteria import NOTHING, CrossEntropy
+from fedlocal.objective.class_criteria import NLL, NOTHING, CrossEntropy
 from fedlocal.objective.context_argument import without_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.forward import ForwardFunction, Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.steps.target_weights import has_known_weights
 from fedlocal.objective.widening import widen
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.global_rng import seed_globals
@@ -84,18 +86,31 @@ class TaskTrial:
             train = self._try_set("clients")
             if train is None:
                 _check_balanced(loss, has_labels=False)
-                return Task(), choose_loss(None, self._guess_targets()) if loss is None else loss
+                return Task(), self._guess_loss() if loss is None else loss
             chosen = self._choose_loss(loss, train, has_metrics)
-            with self._relax_failure():
-                self._check_set("clients", train, chosen)
-                for name in [*self.sets][1:]:
-                    # Balanced class weights must stay those of the training examples.
-                    copied = deepcopy(chosen) if isinstance(chosen, Criterion) else chosen
-                    self._check_set(name, self._try_set(name), copied)
+            try:
+                self._check_sets(train, chosen)
+            except ValueError as error:
+                is_numeric = (
+                    loss is None and chosen is cross_entropy and train.first.is_floating_point()
+                )
+                if not self.has_hooks:
+                    advice = "; or choose a loss for such targets with loss=" * is_numeric
+                    raise ValueError(f"{error}{advice}") from error.__cause__
+                chosen = compute_squared_error if is_numeric else chosen
+                used = "; client.loss is the squared error" * is_numeric
+                warnings.warn(f"unless the method's hooks handle this: {error}{used}", stacklevel=2)
             is_scalar = train.output.dim() == 0
             output = train.output if is_scalar else widen(train.output[:1]).clone()
             rowwise = is_scalar or self._is_rowwise()
-            return Task(self.forward, output, train.targets, train.has_labels, rowwise), chosen
+            return Task(
+                self.forward,
+                output,
+                train.targets,
+                train.has_labels,
+                rowwise,
+                self._select_check(chosen),
+            ), chosen
 
     def _try_set(self, name: str) -> _Sample | None:
         """Return the sample of a set; None if only the user's hooks can run its batches."""
@@ -112,6 +127,8 @@ class TaskTrial:
                 if self.has_hooks and self.forward is None:
                     return None
                 raise (stream and stream.refusal) or _name_set(name, error) from error.__cause__
+            if self.has_hooks and self.forward is None and len(output) != len(rows):
+                return None
             outcomes.append((outcomes[0][0] if outcomes else output, targets))
             has_labels = has_labels and targets.equal(labels[rows].to(targets))
         output, first = outcomes[0]
@@ -135,14 +152,17 @@ class TaskTrial:
         found = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
         return [batches[index] for index in np.unique(found)]
 
-    def _guess_targets(self) -> Tensor | None:
-        """Return the last entry of a batch, or all targets if they are known."""
+    def _guess_loss(self) -> Loss:
+        """Return the default loss by the targets alone, or by the last entry of a batch."""
         source = self.sets["clients"]
         if not isinstance(source.x, CollatedInputs):
-            return source.y
+            return choose_loss(None, source.y)
         batch = source.read(self._select_batches(source, source.y)[0])
-        last = batch[-1] if isinstance(batch, tuple | list) else None
-        return last if isinstance(last, Tensor) else None
+        if not isinstance(batch, tuple | list) or not isinstance(batch[-1], Tensor):
+            return cross_entropy
+        return (
+            compute_squared_error if batch[-1].is_floating_point() else choose_loss(None, batch[-1])
+        )
 
     def _choose_loss(self, given: Loss | None, train: _Sample, has_metrics: bool) -> Loss:
         output, targets = train.output, train.targets
@@ -164,6 +184,13 @@ class TaskTrial:
         chosen = choose_loss(None if self.has_hooks or has_channels else output, targets)
         return compute_squared_error if chosen is squared_error else chosen
 
+    def _check_sets(self, train: _Sample, loss: Loss) -> None:
+        self._check_set("clients", train, loss)
+        for name in [*self.sets][1:]:
+            # Balanced class weights must stay those of the training examples.
+            copied = deepcopy(loss) if isinstance(loss, Criterion) else loss
+            self._check_set(name, self._try_set(name), copied)
+
     def _check_set(self, name: str, sample: _Sample | None, loss: Loss) -> None:
         if sample is None or loss is take_scalar_loss:
             return
@@ -179,14 +206,13 @@ class TaskTrial:
         if isinstance(x, Tensor):
             check_shifted(self.model, loss, {name: (x, y)})
 
-    @contextmanager
-    def _relax_failure(self) -> Iterator[None]:
-        try:
-            yield
-        except ValueError as error:
-            if not self.has_hooks:
-                raise
-            warnings.warn(f"unless the method's hooks handle this: {error}", stacklevel=2)
+    def _select_check(self, loss: Any) -> Any:
+        """Return `Task.check`: the classes of a collated batch are known only when it is read."""
+        are_collated = all(isinstance(one.x, CollatedInputs) for one in self.sets.values())
+        # The checks of these two losses depend on more than the classes.
+        is_fitted = isinstance(loss, NLL) or getattr(loss, "class_weights", None) is not None
+        is_checked = are_collated and has_known_weights(loss) and not (is_fitted or self.has_hooks)
+        return partial(check_known_targets, loss) if is_checked else None
 
     def _is_rowwise(self) -> bool:
         """Return False if outputs provably depend on the other examples of their batch."""

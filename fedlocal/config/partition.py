@@ -18,6 +18,7 @@ from fedlocal.data.dataset import Dataset, are_masks
 from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.split_constraints import Ties
+from fedlocal.objective.network.forward import Task
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +41,17 @@ def labels_of(dataset: Dataset) -> NDArray[np.int64]:
     if not dataset.has_labels:
         return np.zeros(len(dataset.y_train), dtype=np.int64)
     return dataset.y_train.cpu().numpy()
+
+
+def warn_of_other_labels(dataset: Dataset, task: Task | None) -> None:
+    """Warn if the loss gets other classes than the labels that the command has found."""
+    targets = None if task is None or task.has_labels or not dataset.has_labels else task.targets
+    if targets is not None and targets.dim() == 1 and not targets.is_floating_point():
+        log.warning(
+            "the targets of a batch differ from the labels by which dataset %s is partitioned and"
+            " its %d outputs are counted; list the classes in the Dataset's attribute `targets`",
+            *(dataset.name, dataset.num_outputs),
+        )
 
 
 def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -> Partition:

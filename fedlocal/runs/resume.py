@@ -123,7 +123,8 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
         log.warning("%s is resumed with changed inputs", rules.folder)
         now = now._replace(data=saved.identity.data)
     sim, done = getattr(trainer, "sim", None), len(saved.progress.history)
-    for fault in list_changed_draws(sim, saved.identity, now) if sim else ():
+    faults = list_changed_draws(sim, saved.identity, now) if sim else []
+    for fault in faults:
         log.warning(
             "%s has other random transforms from round %d on, and its data cannot be compared,"
             " because before 0.7 %s; run again in a new folder to correct all rounds",
@@ -135,7 +136,11 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
     is_upgrade = saved.identity.version != now.version
     has_same_settings = not is_upgrade or trainer.has_settings_of(saved.identity)
     rules.check(saved, has_same_settings)
-    return rules.describe_upgrade(saved.identity, has_same_settings) if is_upgrade else ""
+    return (
+        rules.describe_upgrade(saved.identity, has_same_settings)
+        if is_upgrade and not faults
+        else ""
+    )
 
 
 def _charge_restart(run: ActiveRun, code: str, saved: Identity | None, rules: ResumeRules) -> None:

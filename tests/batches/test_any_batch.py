@@ -163,3 +163,19 @@ def test_mistakes_get_one_line(kind, name, options, message):
     with pytest.raises(ValueError, match=message) as raised:
         run(build(name), kind(), **options)
     assert "\n" not in str(raised.value)
+
+
+@BOTH
+def test_a_squeezed_output_is_not_taken_for_the_loss(kind):
+    task = tasks.Task(nn.Bilinear(2, 2, 1).double(), [(*tasks.draw(2, 2), 0.3)] * COUNT)
+    expected = run(task, kind(0.1, 2), 1)
+    task.model.register_forward_hook(lambda layer, inputs, output: output.squeeze())
+    assert_close(run(task, kind(0.1, 2), 1).params, expected.params)
+
+
+@BOTH
+def test_a_wrong_class_that_no_trial_reads_is_named(kind):
+    examples = [{"x": torch.ones(2), "y": 2 * (row == 2)} for row in range(COUNT)]
+    task = tasks.Task(nn.Linear(2, 1), examples, forward=lambda m, b: (m(b["x"]), b["y"]))
+    with pytest.raises(ValueError, match="example 2 of client 0: labels run from 2"):
+        run(task, kind(), 1, test=None)

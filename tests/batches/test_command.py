@@ -36,6 +36,15 @@ def load_noisy(seed=None, stacks=False):
     loader = DataLoader(Noisy(), 12, generator=torch.Generator())
     return tuple(next(iter(loader))) if stacks else Noisy()
 
+def load_numbered(lists):
+    rows = torch.arange(40)
+    examples = torch.utils.data.TensorDataset(torch.eye(40), rows % 3, rows)
+    examples.targets = rows % 3 if lists else None
+    return examples
+
+def classify(model, batch):
+    return model(batch[0]), batch[1]
+
 def reconstruct(model, batch):
     return (model(batch[0]) - batch[0][:, :10]).square().mean()
 """
@@ -103,3 +112,10 @@ def test_loaded_transforms_follow_the_seed_unless_the_function_sets_one(summary)
 
     assert train("a") == train("b")
     assert train("c", "+dataset.seed=5") == train("d", "+dataset.seed=5", "+dataset.stacks=true")
+
+
+@pytest.mark.parametrize("lists", [True, False])
+def test_a_last_entry_that_is_no_label_yields_to_targets_or_warns(cli, lists):
+    data = "dataset=own", "dataset._target_=mine.load_numbered", f"+dataset.lists={lists}"
+    outcome = cli(*SHORT, *data, "model.forward=mine.classify")
+    assert outcome.code == 0 and ("differ from the labels" in outcome.out) != lists

@@ -53,8 +53,10 @@ def test_option(name):
     assert_equal_runs("fedavg", **OPTIONS[name])
 
 
-def test_a_new_client_fine_tunes_on_its_loader():
-    found, expected = (run(sets, "fedavg").adapt(sets[0], 2) for sets in (LOADERS, SETS))
+def test_a_new_client_fine_tunes_on_tensors():
+    found, expected = (
+        run(sets, "fedavg").adapted_model(*SETS[0].tensors) for sets in (LOADERS, SETS)
+    )
     torch.testing.assert_close(found.state_dict(), expected.state_dict(), atol=1e-12, rtol=0)
 
 

@@ -205,3 +205,21 @@ def test_another_run_does_not_resume(kind, change, tmp_path):
     train(None)
     with pytest.raises(ValueError, match="another run"):
         train(change)
+
+
+def test_generated_sets_do_not_repeat_one_another(kind):
+    generated = Transformed(add_noise)
+    row = run(kind(period=1), [generated], test=generated, validation=generated).history[-1]
+    assert len({row["train_loss"], row["test_loss"], row["validation_loss"]}) == 3
+
+
+def test_a_loader_keeps_boolean_targets(kind):
+    loader = DataLoader(TensorDataset(X, torch.stack([Y == 1, Y > 1], 1)), 13)
+    result = run(kind(1.0, 1), [loader], loss=lambda output, mask: -output[mask].sum())
+    assert result.model.weight.equal(torch.stack([Y, 0 * Y]).double())
+
+
+def test_repeated_indices_and_a_random_collator_of_the_test_set_warn(kind, caplog):
+    test = DataLoader(PAIRS, 4, collate_fn=LateGenerator())
+    run(kind(period=1), [DataLoader(PAIRS, 2, sampler=[0, 1, 1])], test=test)
+    assert "sampler repeats examples" in caplog.text and "test: scores are measured" in caplog.text

@@ -31,6 +31,7 @@ def collate(examples):
 
 SETS = {
     "method_loaded": Noisy,
+    "method_loaded_random_test": Noisy,
     "method_stream": lambda: Noisy(1, 2),
     "method_stream_tensors": lambda: TensorDataset(X, Y),
     "method_loader": lambda: DataLoader(Noisy(), 4, shuffle=True),
@@ -52,8 +53,8 @@ def train(name: str, folder: Path, rounds: int):
     torch.nn.init.zeros_(model.weight)
     method = (fedavg if "fedavg" in name else fedlocal.Method)(0.1, epochs=1)
     return fedlocal.simulate(
-        *(model, [create(), create()], method, rounds, 3),
-        test=create(),
+        *(model, [create()] * 2, method, rounds, 3),
+        test=(X, Y) if name == "method_loaded" else create(),
         stream="stream" in name,
         evaluate=fedlocal.Evaluate(clients=True, client_fraction=0.1),
         checkpoint=fedlocal.Checkpointing(every=1, keep=True),

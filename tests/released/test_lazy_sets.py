@@ -4,13 +4,13 @@ import shutil
 from pathlib import Path
 
 import pytest
-import torch
 
 from tests.released import stored_lazy_sets
 from tests.released.stored_lazy_sets import SETS, train
 
 WARNINGS = {
     "method_drop_last": "an epoch ignored drop_last",
+    "method_loaded_random_test": "the seed did not fix the transforms",
     "fedavg_loaded": "the seed did not fix the transforms",
     "fedavg_stream_twins": "equal generators",
 }
@@ -26,11 +26,13 @@ def test_a_stored_run_equals_a_new_one_or_warns_once(name, folder, tmp_path, cap
     resumed = [train(name, folder, rounds) for rounds in (3, 4)][-1]
     warned = [line for line in caplog.messages if "before 0.7" in line]
     assert [WARNINGS[name] in line for line in warned] == [True] * (name in WARNINGS)
-    is_equal = torch.allclose(resumed.params, train(name, tmp_path, 4).params, rtol=0, atol=1e-14)
-    assert is_equal == (name not in WARNINGS)
+    stored, new = (
+        [row["test_loss"] for row in one.history] for one in (resumed, train(name, tmp_path, 4))
+    )
+    assert (stored == pytest.approx(new, abs=1e-14)) == (name not in WARNINGS)
 
 
-@pytest.mark.parametrize("name", ["method_collated", "fedavg_stream"])
+@pytest.mark.parametrize("name", ["method_collated", "method_loaded", "fedavg_stream"])
 def test_a_stored_run_refuses_other_data(name, folder, monkeypatch):
     monkeypatch.setattr(stored_lazy_sets, "Y", 1 - stored_lazy_sets.Y)
     with pytest.raises(ValueError, match="the data differs"):

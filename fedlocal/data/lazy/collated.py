@@ -6,6 +6,7 @@ digests need no second code path. It holds only the numbers of the examples.
 
 import logging
 from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any, cast
 
 import numpy as np
@@ -25,7 +26,7 @@ from fedlocal.data.lazy.inspection import (
 from fedlocal.data.lazy.listings import join_labels
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import Stream
-from fedlocal.data.lazy.structures import digest_numbers, iterate_values, place_batch
+from fedlocal.data.lazy.structures import digest_values, iterate_values, place_batch
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.hook_error import HookError
 
@@ -33,6 +34,8 @@ log = logging.getLogger(__name__)
 
 # Number of batches of two examples that are hashed, and examples in a request for labels.
 _HASHED, _BLOCK = 8, 256
+# The name of the first example in the batch that this thread has read last.
+LAST_READ = ContextVar("last_read", default="an unknown example")
 
 
 class CollatedStream(Stream):
@@ -41,19 +44,23 @@ class CollatedStream(Stream):
     Attributes:
         input_shape: The shape of an example in the first entry of a batch; () if it has none.
         is_repeatable: Whether two reads of the hashed batches were equal.
+        is_random: Whether they differed under other seeds.
         refusal: Why examples that look like pairs (x, y) cannot be stacked, or None. It explains a
             failure of the model better than that failure does.
     """
 
     refusal: ValueError | None = None
 
-    def __init__(self, prefetcher: Prefetcher, sample: Sequence[Example], is_single: bool) -> None:
+    def __init__(
+        self, prefetcher: Prefetcher, sample: Sequence[Example], is_single: bool, has_forward: bool
+    ) -> None:
         """Open sets, and read the labels of all examples unless the sets list them.
 
         Args:
             prefetcher: Reads the sets.
             sample: The examples of `select_sample`.
             is_single: Whether the run has batches of one example, whose shapes may differ.
+            has_forward: Whether the last entry of an example need not be its target.
 
         Raises:
             ValueError: Some examples cannot be joined into a batch.
@@ -64,17 +71,20 @@ class CollatedStream(Stream):
         self._check_shapes(select_sample(count), sample, {})
         requests = [*map(self._request_pair, select_sample(count, _HASHED).tolist())]
         digests, shapes = [], set[tuple[int, ...]]()
-        for batch in prefetcher.iterate(requests * 2):
+        for batch in prefetcher.iterate(
+            requests * 2 + [Request(rows, rows) for rows, _ in requests]
+        ):
             first = batch[0] if isinstance(batch, tuple | list) and batch else batch
             shapes.add(tuple(first.shape[1:]) if isinstance(first, Tensor) else ())
-            digests.append(digest_numbers(batch))
+            digests.append(digest_values(batch))
         self.input_shape = shapes.pop() if len(shapes) == 1 else ()
-        self.is_repeatable = digests[: len(requests)] == digests[len(requests) :]
-        labels = self._find_labels(sample, count)
+        digest, again, reseeded = map("".join, np.reshape(digests, (3, -1)))
+        self.is_repeatable, self.is_random = digest == again, digest != reseeded
+        labels = self._find_labels(sample, count, has_forward)
         self.has_labels = labels is not None
         self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels
-        hashed = "".join(digests).encode(), self.examples.starts, self.examples.digest_listings()
-        self.digest = digest_numbers((hashed, self.targets))
+        hashed = digest, self.examples.starts, self.examples.digest_listings()
+        self.digest = digest_values((hashed, self.targets))
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""
@@ -82,7 +92,7 @@ class CollatedStream(Stream):
 
     def take(self, request: Request) -> Any:
         """Return one batch, which the workers may have read ahead."""
-        return self._prefetcher.take(*self._find_queue(request))
+        return self._check(request, self._prefetcher.take(*self._find_queue(request)))
 
     def _request_pair(self, row: int) -> Request:
         """Return an example and its neighbor, since some `collate_fn`s mix examples."""
@@ -95,10 +105,12 @@ class CollatedStream(Stream):
         options = self.examples.sets[owner].options
         return options.batch_size == 1 if options else self._is_single
 
-    def _find_labels(self, sample: Sequence[Example], count: int) -> Tensor | None:
+    def _find_labels(
+        self, sample: Sequence[Example], count: int, has_forward: bool
+    ) -> Tensor | None:
         listed = join_labels([one.items for one in self.examples.sets], {})
         found = stack_labels([one.label for one in sample])
-        if found is None:
+        if found is None or (has_forward and listed is not None):
             return listed
         if listed is not None and listed[select_sample(count)].tolist() == found.tolist():
             return listed.to(found.dtype)
@@ -128,11 +140,11 @@ class CollatedStream(Stream):
 
     def _check(self, request: Request, batch: Any) -> Any:
         """Return a batch; warn of the first evaluated one with NaN, which a model may handle."""
+        LAST_READ.set(name := self.examples.name_item(request.rows[0]))
         values = () if self._has_warned or request.seeds is not None else iterate_values(batch)
         dense = (one for one in values if isinstance(one, Tensor) and one.layout == torch.strided)
         if any(one.is_floating_point() and one.isnan().any() for one in dense):
             self._has_warned = True
-            name = self.examples.name_item(request.rows[0])
             log.warning("the batch that begins with %s has values that are NaN", name)
         return batch
 
@@ -157,10 +169,6 @@ class CollatedInputs(StreamedInputs):
     def collate(self) -> Any:
         """Read these examples as one batch."""
         return place_batch(self.stream.take(Request(self.rows, self.seeds)), self)
-
-    def name_first(self) -> str:
-        """Return the name of the first example in messages."""
-        return self.stream.examples.name_item(self.rows[0])
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""

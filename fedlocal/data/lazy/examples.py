@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 from fedlocal.data.lazy.listings import digest_files, find_file
 from fedlocal.data.lazy.loader_options import LoaderOptions, read_loader
 from fedlocal.data.lazy.own_generators import OwnGenerators, find_generators, find_used_generators
-from fedlocal.data.lazy.structures import digest_numbers, is_array, map_arrays
+from fedlocal.data.lazy.structures import digest_values, is_array, map_arrays
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
@@ -137,7 +137,7 @@ class LazyExamples:
         """The number of each set's first example, followed by the total, [sets + 1]."""
         return np.cumsum([0, *(len(one.items) for one in self.sets)])
 
-    @property
+    @cached_property
     def loaders(self) -> list[DataLoader[Any]]:
         """The `DataLoader`s of the sets that have one."""
         return [one.options.loader for one in self.sets if one.options]
@@ -169,7 +169,7 @@ class LazyExamples:
         listing = (one.items for one in self.sets if find_file(one.items, 0))
         files = (find_file(items, row) for items in listing for row in range(len(items)))
         options = [vars(one.options) | {"loader": 0} for one in self.sets if one.options]
-        return digest_files(filter(None, files)) + digest_numbers(options).encode() * bool(options)
+        return digest_files(filter(None, files)) + digest_values(options).encode() * bool(options)
 
 
 def open_set(given: Any, name: str) -> LazySet:

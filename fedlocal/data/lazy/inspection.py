@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
-from fedlocal.data.lazy.structures import digest_numbers, is_array, is_plain_pair, iterate_values
+from fedlocal.data.lazy.structures import digest_values, is_array, is_plain_pair, iterate_values
 from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)
@@ -18,6 +18,8 @@ log = logging.getLogger(__name__)
 _SAMPLE = 16
 # Number of examples from which a pass that only collects targets is reported.
 _LONG_PASS = 10_000
+# Types of inputs and targets that streamed pairs keep.
+_KEPT = ("float32", "float64", "int64", "int")
 UNREPEATABLE = (
     "{} differs between two reads with the same seed, so the run cannot be repeated; do not change"
     " stored rows, and draw from the global generator of Python, NumPy or PyTorch, or from a"
@@ -36,7 +38,8 @@ class Example(NamedTuple):
         name: Its name in messages.
         shapes: The shapes of its arrays.
         label: The last entry of a tuple, if that is one number; otherwise None.
-        is_pair: Whether it is (x, y), with numbers or tokens that need no conversion by the model.
+        is_pair: Whether it is (x, y).
+        is_converted: Whether stacking such pairs gives other dtypes or shapes than a loader does.
         is_random: Whether another seed changes it. Only an `Inspection` sets this and `fault`.
         fault: `UNREPEATABLE`, `OVERWRITTEN` or "".
     """
@@ -45,6 +48,7 @@ class Example(NamedTuple):
     shapes: tuple[Any, ...]
     label: float | None
     is_pair: bool
+    is_converted: bool
     is_random: bool = False
     fault: str = ""
 
@@ -65,11 +69,11 @@ class Inspection(Survey):
 
     def _read(self, source: LazySet, row: int, seed: int) -> Example:
         item = source.read_item(row, seed)
-        example, first = _describe(item, source.name_item(row)), digest_numbers(item)
-        if digest_numbers(source.read_item(row, seed)) != first:
-            fault = UNREPEATABLE if digest_numbers(item) == first else OVERWRITTEN
+        example, first = _describe(item, source.name_item(row)), digest_values(item)
+        if digest_values(source.read_item(row, seed)) != first:
+            fault = UNREPEATABLE if digest_values(item) == first else OVERWRITTEN
             return example._replace(fault=fault)
-        return example._replace(is_random=digest_numbers(source.read_item(row, seed ^ 1)) != first)
+        return example._replace(is_random=digest_values(source.read_item(row, seed ^ 1)) != first)
 
 
 def select_sample(count: int, size: int = _SAMPLE) -> IntArray:
@@ -102,4 +106,6 @@ def _describe(item: Any, name: str) -> Example:
         label = np.asarray(last)
     is_label = label.ndim == 0 and label.dtype.kind in "biuf"
     is_pair = is_plain_pair(item) and not any(isinstance(part, str) for part in item)
-    return Example(name, shapes, label.item() if is_label else None, is_pair)
+    kinds = {str(getattr(part, "dtype", type(part).__name__)) for part in item} if is_pair else ()
+    is_converted = any(kind.removeprefix("torch.") not in _KEPT for kind in kinds)
+    return Example(name, shapes, label.item() if is_label else None, is_pair, is_converted)

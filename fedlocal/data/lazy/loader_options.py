@@ -64,13 +64,13 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
     count = len(items)  # type: ignore[arg-type]
     if type(sampler) is SubsetRandomSampler:
-        return Subset(items, [*map(int, sampler.indices)]), options
+        return _select(items, [*map(int, sampler.indices)], name), options
     if type(sampler) is WeightedRandomSampler:
         weights = _check_weights(sampler, count, name)
     elif type(sampler) in (RandomSampler, SequentialSampler) and len(sampler.data_source) == count:
         weights = np.ones(count) if getattr(sampler, "replacement", False) else None
     else:
-        return Subset(items, _list_rows(sampler, count, name)), options
+        return _select(items, _list_rows(sampler, count, name), name), options
     return items, replace(
         options,
         weights=weights,
@@ -105,6 +105,16 @@ def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
         yield f"sampler ({type(sampler).__name__}); an evaluation reads each example once"
     if not is_evaluated and type(sampler) not in known:
         yield f"order of examples; its sampler ({type(sampler).__name__}) only selects them"
+
+
+def _select(items: Any, rows: list[int], name: str) -> Subset[Any]:
+    if len({*rows}) < len(rows):
+        log.warning(
+            "%s: the sampler repeats examples. Each copy adds to the client's weight, and held-out"
+            " examples may have copies in training; oversample with a WeightedRandomSampler",
+            name,
+        )
+    return Subset(items, rows)
 
 
 def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> FloatArray:

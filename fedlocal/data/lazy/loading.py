@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from typing import Any
+from zlib import crc32
 
 import torch
 from torch.utils.data import Dataset, IterableDataset
@@ -37,26 +38,34 @@ def load_pairs(
     lists = (one for one in named.values() if isinstance(one, list) and one and not is_arrays(one))
     if not all(is_plain_pair(one[0]) for one in lists):
         return [], False
+    if not datasets:
+        return [pair(given, name) for name, given in named.items()], False
     found = {id(one): one for given in datasets.values() for one in find_generators(given)}
     own = OwnGenerators([*found.values()])
     cleanup.enter_context(own.restore_after())
-    with nullcontext() if seed is None or not datasets else seed_globals(seed % (1 << 32)):
+    with nullcontext() if seed is None else seed_globals(seed % (1 << 32)):
         if own.is_unseeded:
             note_draw()
-            own.seed(torch.initial_seed())
-        before = read_global_states(), own.read_states()
-        started = {k: _Started(one) for k, one in datasets.items() if not is_hugging_face(one)}
-        if not all(is_plain_pair(one.first) for one in started.values()):
-            return [], False
-        if datasets and read_global_states() != before[0]:
+            own.seed(torch.initial_seed() + crc32(next(iter(named)).encode()))
+        before, own_states, pairs = read_global_states(), own.read_states(), []
+        unseen = {name: one for name, one in datasets.items() if not is_hugging_face(one)}
+        for name, given in named.items():
+            started = _Started(unseen.pop(name)) if name in unseen else None
+            if started and not is_plain_pair(started.first):
+                return [], False
+            if started and read_global_states() != before:
+                note_draw()
+                if seed is not None:
+                    # Stored runs have the draws that follow a first look at every set.
+                    started, _ = None, [unseen.pop(later)[0] for later in [*unseen]]
+            pairs.append(pair(started or given, name))
+        if read_global_states() != before:
             note_draw()
-            # The draws of a seed are those after a first look at each set.
-            started = started if seed is None else {}
-        pairs = [pair(started.get(name, given), name) for name, given in named.items()]
-        if datasets and read_global_states() != before[0]:
-            note_draw()
-        has_drawn = (read_global_states(), own.read_states()) != before
-    return pairs, bool(datasets) and _inspect(datasets, has_drawn)
+        elif own.read_states() == own_states:
+            # A further read could take the numbers of a generator that later sets use too.
+            cleanup.callback(_inspect, datasets, has_drawn=False)
+            return pairs, False
+    return pairs, _inspect(datasets, has_drawn=True)
 
 
 def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
@@ -67,7 +76,7 @@ def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
     sample = Inspection(rows).serve(lazy)
     for example in [one for one in sample if one.fault][:1]:
         log.warning("%s", example.fault.format(example.name))
-    return has_drawn and any(one.is_random for one in sample)
+    return any(one.is_random for one in sample)
 
 
 def _has_items(given: Any) -> bool:

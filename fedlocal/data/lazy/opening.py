@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import torch
 from torch import Tensor
@@ -63,7 +64,8 @@ class SetOpener:
         has_forward: Whether a user's function reads the batches, so every `Dataset` is collated.
         has_hooks: Whether a user's hooks read them, so every lazy set is collated.
         is_single: Whether batches have one example.
-        must_repeat: Whether lazy examples that no seed repeats are refused; otherwise they warn.
+        is_eager: Whether no step is traced, so that loaders are collated, and lazy examples that no
+            seed repeats only warn.
         cleanup: Restores the sets' own generators; close it after the last set.
         has_drawn: Whether `note_draw` has been called.
     """
@@ -75,7 +77,7 @@ class SetOpener:
     has_forward: bool = False
     has_hooks: bool = False
     is_single: bool = False
-    must_repeat: bool = True
+    is_eager: bool = False
     cleanup: ExitStack = field(default_factory=ExitStack)
     has_drawn: bool = False
 
@@ -90,9 +92,11 @@ class SetOpener:
         is_collated = (is_asked and self.has_hooks) or any(map(self._needs_collation, given))
         is_lazy = any(isinstance(one, DataLoader) for one in given)
         if is_collated or is_lazy or (self.stream and any(map(can_stream, given))):
-            joined = self._open_lazily(named, may_stack=not (is_collated or self.has_hooks))
+            joined = self._open_lazily(named, may_stack=not is_collated)
         else:
-            joined = self._load(named)
+            # Under one seed, generated test examples would repeat the training examples.
+            offset = crc32(next(iter(named)).encode()) if is_evaluated else 0
+            joined = self._load(named, None if self.seed is None else self.seed + offset)
         if is_asked and joined.lazy is None:
             joined = joined._replace(lazy=self._open_examples(named))
         _report(named, joined, is_evaluated)
@@ -103,12 +107,12 @@ class SetOpener:
             return not is_plain_pair(given)
         if isinstance(given, DataLoader):
             is_plain = given.collate_fn is default_collate and not is_hugging_face(given.dataset)
-            return self.has_forward or not is_plain
+            return self.has_forward or self.is_eager or not is_plain
         return self.has_forward or (isinstance(given, TensorDataset) and len(given.tensors) != 2)
 
-    def _load(self, named: Mapping[str, Any]) -> JoinedSets:
+    def _load(self, named: Mapping[str, Any], seed: int | None) -> JoinedSets:
         try:
-            found, is_random = load_pairs(named, self.seed, self.cleanup, self.note_draw)
+            found, is_random = load_pairs(named, seed, self.cleanup, self.note_draw)
         except ValueError as error:
             is_ragged = isinstance(error, UnequalShapes) and not self.is_single
             if is_ragged or isinstance(error, DataTooLarge):
@@ -152,24 +156,27 @@ class SetOpener:
         if faulty is not None:
             self._report_fault(faulty.fault, faulty.name)
         has_pairs = all(one.is_pair for one in sample) or any(map(is_hugging_face, named.values()))
-        if may_stack and has_pairs and faulty is None:
+        is_converted = lazy.loaders and any(one.is_converted for one in sample)
+        is_random = any(one.is_random for one in sample)
+        if may_stack and has_pairs and not is_converted and faulty is None:
             prefetcher.stop()
             try:
                 x = stream_pairs(lazy, workers)
             except ValueError as error:
-                if "NaN or inf" in str(error):
+                if "NaN or inf" in str(error) and not lazy.loaders:
                     raise
                 refusal = error
         if x is None:
             try:
-                stream = CollatedStream(prefetcher, sample, self.is_single)
+                stream = CollatedStream(prefetcher, sample, self.is_single, self.has_forward)
             except ValueError as error:
                 raise refusal or error from error.__cause__
             if not stream.is_repeatable and faulty is None:
                 self._report_fault(UNREPEATABLE, f"a batch of {lazy.name}")
             stream.refusal, x = refusal, CollatedInputs.of(stream)
+            is_random = is_random or stream.is_random
         sizes = [len(one.items) for one in lazy.sets]
-        return JoinedSets(x, x.stream.targets, sizes, any(one.is_random for one in sample), lazy)
+        return JoinedSets(x, x.stream.targets, sizes, is_random, lazy)
 
     def _open_examples(self, named: Mapping[str, Any]) -> LazyExamples:
         return LazyExamples([self._open_set(given, name) for name, given in named.items()])
@@ -180,7 +187,7 @@ class SetOpener:
         return open_set(given, name)
 
     def _report_fault(self, fault: str, name: str) -> None:
-        if self.must_repeat or fault == OVERWRITTEN:
+        if not self.is_eager or fault == OVERWRITTEN:
             raise ValueError(fault.format(name))
         log.warning("%s", fault.format(name))
 

@@ -23,8 +23,8 @@ class OwnGenerators:
 
     def __init__(self, generators: Sequence[Any]) -> None:
         self.generators = generators
-        states = self.read_states()
-        self._numbers = [states.index(state) + 1 for state in states]
+        firsts = dict[bytes, int]()
+        self._numbers = [firsts.setdefault(one, n) for n, one in enumerate(self.read_states(), 1)]
 
     @property
     def has_twins(self) -> bool:

@@ -7,6 +7,7 @@ import gc
 import logging
 import multiprocessing
 import os
+import pickle
 import signal
 import threading
 from collections.abc import Iterator, Sequence
@@ -145,7 +146,7 @@ class Prefetcher:
         if not self._running:
             self._running.append(self._start_workers())
         try:
-            result = ForkingPickler.loads(next(self._running[0]))
+            result = pickle.loads(next(self._running[0]))
         except BaseException:
             self.stop()
             raise

@@ -22,7 +22,7 @@ class DataOrigin:
     Attributes:
         lazy: `JoinedSets.lazy` by role: "clients", "client_test", "validation" or "test".
         is_random: Whether the training examples have random transforms.
-        is_redrawn: Whether loading any set has drawn random numbers.
+        is_redrawn: Whether loaded examples follow the seed as they do only since version 0.7.
     """
 
     lazy: Mapping[str, LazyExamples] = field(default_factory=dict)

@@ -5,6 +5,7 @@ from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from inspect import ismodule
+from os.path import isabs
 from typing import Any
 
 import numpy as np
@@ -67,15 +68,15 @@ def iterate_values(value: Any, depth: int = _DEPTH) -> Iterator[Any]:
             yield from iterate_values(part, depth - 1)
 
 
-def digest_numbers(value: Any) -> str:
-    """Return a digest of the arrays and numbers in a value; strings may be paths, which move."""
+def digest_values(value: Any) -> str:
+    """Return a digest of `iterate_values`, without absolute paths, since data may move."""
     digest = hashlib.sha256()
     for one in iterate_values(value):
         if isinstance(one, Tensor):
             one = _read_bytes(one)
         if isinstance(one, np.ndarray):
             digest.update(repr(one.shape).encode() + one.tobytes())
-        elif not isinstance(one, str):
+        elif not (isinstance(one, str) and isabs(one)):
             digest.update(repr(one).encode())
     return digest.hexdigest()
 

@@ -46,4 +46,4 @@ def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
 
 
 def _as_columns(values: Tensor) -> Tensor:
-    return values[:, None] if values.dim() == 1 else values
+    return values.reshape(-1, 1) if values.dim() < 2 else values

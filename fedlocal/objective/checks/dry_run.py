@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.arrays import short
-from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.collated import LAST_READ, CollatedInputs
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
@@ -88,7 +88,7 @@ class DryRun:
         """Return the model's output on these examples' batch, and its targets."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
         if isinstance(self.inputs, CollatedInputs):
-            about = f"the batch that begins with {self.inputs.name_first()}"
+            about = f"the batch that begins with {LAST_READ.get()}"
         with explain_failure(f"the model fails on {about}", self._advice):
             output, targets = call_model(self.task, self.model, batch)
         return output if self.task else self._check_output(output), targets

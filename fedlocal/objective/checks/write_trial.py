@@ -77,7 +77,9 @@ class _WriteTrial:
     """
 
     def __init__(self, dry_run: DryRun, changed: Collection[str]) -> None:
-        self._dry_run, self.model = dry_run, dry_run.model
+        # The check of the targets reads values, which would count as a branch of the model.
+        task = dry_run.task and replace(dry_run.task, check=None)
+        self._dry_run, self.model = replace(dry_run, task=task), dry_run.model
         self._initial = {name: one.detach().clone() for name, one in self.model.named_buffers()}
         self._changed, self.written, self.in_backward = {*changed}, set[str](), set[str]()
         trained = (one for one in self.model.parameters() if one.requires_grad)

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.collated import LAST_READ, CollatedInputs
 from fedlocal.utils.hook_error import HookError
 from fedlocal.vectors.global_rng import follow_torch_seed
 
@@ -29,6 +29,7 @@ class Task:
         targets: The targets of all training examples if `has_labels`, otherwise of a few.
         has_labels: Whether the loss gets the targets that the training set lists.
         is_rowwise: Whether an output in eval mode is independent of the rest of its batch.
+        check: Raises ValueError for the output and targets of a collated batch; None checks none.
     """
 
     forward: ForwardFunction | None = None
@@ -36,9 +37,19 @@ class Task:
     targets: Any = None
     has_labels: bool = False
     is_rowwise: bool = True
+    check: Callable[[Tensor, Tensor], None] | None = None
 
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Return the output and the targets; a scalar loss is an output with empty targets."""
+        output, targets = self._call(model, batch)
+        if self.check is not None:
+            try:
+                self.check(output, targets)
+            except ValueError as error:
+                raise HookError(f"the batch that begins with {LAST_READ.get()}: {error}") from None
+        return output, targets
+
+    def _call(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         if self.forward is None:
             return _pass_inputs(model, batch)
         with _restore_modes(model):
@@ -62,7 +73,8 @@ class Task:
                 f"the model's output is a {type(output).__name__} and the targets are a"
                 f" {type(targets).__name__}, but scores need two tensors; {GIVE_FORWARD}"
             )
-        return output, targets
+        # `squeeze()` drops the dimension of a batch of one; only `forward` may return a loss.
+        return output if self.forward or output.dim() else output[None], targets
 
 
 def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:

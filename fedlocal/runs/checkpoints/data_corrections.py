@@ -28,7 +28,7 @@ def list_changed_draws(sim: AnySimulation, saved: Identity, now: Identity) -> li
         return []
     sets = [one for lazy in sim.origin.lazy.values() for one in lazy.sets]
     faults = {
-        "the seed did not fix the transforms of a loaded Dataset": (
+        "the seed did not fix the transforms of each loaded Dataset by itself": (
             sim.origin.is_redrawn and saved.data != now.data
         ),
         "equal generators of a Dataset got different seeds": any(
@@ -46,7 +46,9 @@ def list_changed_batches(sim: MethodSimulation) -> Iterator[str]:
     epochs = sim.clients.sizes / sim.data.widths
     if sim.method.epochs is not None and (sim.clients.epochs(sim.data.batch_size) != epochs).any():
         yield "an epoch ignored drop_last=True"
-    if not sim.data.task.is_rowwise:
+    roles = ["clients", *(role for role in ("test", "validation") if getattr(sim, role))]
+    has_loaders = all(role in sim.origin.lazy and sim.origin.lazy[role].loaders for role in roles)
+    if not (sim.data.task.is_rowwise or has_loaders):
         yield "evaluations cut a set into batches although the outputs depend on their batch"
 
 

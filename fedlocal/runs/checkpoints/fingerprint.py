@@ -16,6 +16,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
 from fedlocal.data.windows.scan_cache import cached
+from fedlocal.objective.checks.default_loss import compute_squared_error
 from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import split_into_blocks, split_sparse
@@ -307,6 +308,9 @@ def describe_loss(value: Any) -> str:
 
 
 def _describe_object(value: Any) -> str:
+    if value is compute_squared_error:
+        # Stored digests have this name.
+        return "fedlocal.api.method_preparation.compute_squared_error"
     if hasattr(value, "__qualname__"):
         return f"{value.__module__}.{value.__qualname__}"
     kind = f"{type(value).__module__}.{type(value).__qualname__}"

@@ -9,8 +9,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.data.arrays import place_like
-from fedlocal.data.clients.loaders import follow_loaders
-from fedlocal.data.examples import place_examples
+from fedlocal.data.examples import examples, place_examples
 from fedlocal.data.lazy.opening import SetOpener
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.objective import BuiltObjective, Layout, check_test
@@ -109,17 +108,16 @@ def adapt_model(
     """
     check_whole("steps", steps, 1)
     objective, pixels = replace(sim.objective, in_context=None), sim.clients.pixels
-    task = objective.task
-    opener = SetOpener(seed=sim.seed, pixels=pixels, has_forward=bool(task and task.forward))
-    with opener.cleanup:
-        x, y = opener.open({NEW: given})[:2]
-    if task is None:
+    x, y = (
+        SetOpener(pixels=pixels).open({NEW: given})[:2]
+        if objective.task
+        else examples(given, NEW, pixels)
+    )
+    if objective.task is None:
         x, y = place_examples(x, y, objective.x, objective.y, NEW)
         check_test(BuiltObjective(objective, sim.start, sim.own), x, y, NEW)
     x, y = (place_like(one, sim.start, NEW) for one in (x, y))
     tuning = replace(sim, objective=objective).alone_on(Examples(x, y), ConstantPeriod(steps))
-    clients, batch_size = follow_loaders(tuning.clients, tuning.batch_size, keeps_size=False)
-    tuning = replace(tuning, clients=clients, batch_size=batch_size)
     if lr is not None:
         check_number("lr", lr, above=0)
         resized = Resized(tuning.strategy.inner, lr)
