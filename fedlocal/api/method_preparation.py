@@ -16,20 +16,19 @@ from fedlocal.api.method_checks import check_method, check_settings_apply
 from fedlocal.api.model_warnings import warn_of_unused_l2
 from fedlocal.api.run_checks import check_clock
 from fedlocal.api.run_data import open_data
-from fedlocal.api.task_trial import TaskTrial
+from fedlocal.api.task_trial import find_like, try_task
 from fedlocal.data.arrays import as_tensor, place_like
 from fedlocal.data.clients import Clients, held_mask
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import load_inputs
-from fedlocal.data.lazy.sources import ExampleSet, Source, split_rows
+from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
 from fedlocal.methods.method import Method, overrides
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
-from fedlocal.objective.checks.trial_examples import NUM_TRIAL_EXAMPLES
-from fedlocal.objective.criteria import place_loss
+from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.network.model import as_dtype, check_model, freeze, place_model
 from fedlocal.rounds.clock import Clock
@@ -82,10 +81,7 @@ def prepare_method(
     }
     is_shared = isinstance(problem.model, nn.Module)
     has_hooks = not is_shared or overrides(method, *_HOOKS_OF_TASK)
-    size = NUM_TRIAL_EXAMPLES if has_hooks else data.batch_size or evaluate.batch_size
-    trial = TaskTrial(first, sources, problem.forward, size, has_hooks)
-    given = None if problem.loss is None else place_loss(problem.loss, like)
-    task, loss = trial.run(given, bool(observation.metrics))
+    task, loss = try_task(first, sources, data, problem, observation, has_hooks)
     augment = algorithm.steps.augment
     sim = MethodSimulation(
         method=method,
@@ -169,18 +165,11 @@ def _check_takes_id(function: Callable[..., Any]) -> None:
         ) from None
 
 
-def find_like(model: nn.Module, device: torch.device) -> Tensor:
-    """Return an empty tensor with the dtype of the first trained parameter, on the device."""
-    numbers = [one for one in model.parameters() if one.is_floating_point()]
-    trained = [one for one in numbers if one.requires_grad] or numbers
-    return torch.empty(0, dtype=trained[0].dtype if trained else None, device=device)
-
-
 def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets | None:
     """Return how an augmentation moves the targets; raise ValueError unless batches are images."""
     if augment == NoAugment():
         return None
-    sample = source.read(split_rows(source.x, np.arange(min(2, len(source.x))), 2)[0])
+    sample = source.read(select_batch(source, 2))
     is_pair = isinstance(sample, tuple | list) and len(sample) == 2
     if not (is_pair and all(isinstance(part, Tensor) for part in sample)):
         raise ValueError(

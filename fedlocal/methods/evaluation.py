@@ -80,8 +80,10 @@ def _score_set(
     sim: MethodSimulation, call: HookCall, model: nn.Module, name: str, examples: ExampleSet
 ) -> ClientScore:
     metrics = NO_METRICS if name == "train" else sim.metrics
-    scoring = Scoring(sim.data.task, sim.loss, metrics, f"round {call.round}, {name} set")
     batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.data.task.is_rowwise)
+    scoring = Scoring(
+        sim.data.task, batches.sizes, sim.loss, metrics, f"round {call.round}, {name} set"
+    )
     token = SCORING.set(scoring)
     try:
         # Train mode first: some models clear there what they cache in eval mode.

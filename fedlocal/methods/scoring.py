@@ -25,6 +25,7 @@ class Scoring:
 
     Attributes:
         task: Calls the model on a batch.
+        sizes: The number of examples in each batch.
         loss: The run's loss.
         metrics: The run's metrics.
         place: Round and set, for messages about metrics that fail.
@@ -32,6 +33,7 @@ class Scoring:
     """
 
     task: Task
+    sizes: list[int]
     loss: Callable[..., Tensor]
     metrics: OwnMetrics
     place: str
@@ -58,6 +60,6 @@ def evaluate_batches(model: Any, batches: Iterable[Any]) -> Scores:
     if (scoring := SCORING.get(None)) is None:
         raise MethodError("the default evaluate needs the run's loss; call it only from evaluate")
     scoring.score = score_batches(
-        scoring.task, model, batches, scoring.loss, scoring.metrics, scoring.place
+        scoring.task, model, batches, scoring.sizes, scoring.loss, scoring.metrics, scoring.place
     )
     return dict(scoring.score.values)

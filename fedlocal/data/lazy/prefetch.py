@@ -3,27 +3,24 @@
 A batch depends only on its request, so the number of workers changes no bit.
 """
 
-import gc
 import logging
 import multiprocessing
 import os
 import pickle
-import signal
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
-from multiprocessing.reduction import ForkingPickler
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary, finalize
 
 import torch
-from torch.utils.data import DataLoader, Dataset, get_worker_info
+from torch.utils.data import DataLoader
 
 from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.worker import Failure, Read, Reader, keep_result, set_up_worker
 from fedlocal.utils.checks import check_whole
-from fedlocal.utils.interrupt import ANNOUNCED
 
 log = logging.getLogger(__name__)
 
@@ -32,13 +29,6 @@ _AHEAD = 2
 # Transforms draw from the global generators, which all threads share.
 _LOCK = threading.RLock()
 _PREFETCHERS: "WeakSet[Prefetcher]" = WeakSet()
-
-# The number of a queue, the index of a request in it, and the request; None lets a worker idle.
-_Task = tuple[int, int, Request] | None
-
-
-class _Failure(str):
-    """The error of a worker."""
 
 
 @dataclass(eq=False)
@@ -50,7 +40,7 @@ class BatchQueue:
         is_started: Whether the first request is due.
         taken: Number of requests whose batches are no longer needed.
         submitted: Number of requests that are taken or with the workers.
-        batches: The results that have arrived, by index; a `_Failure` where a worker has failed.
+        batches: The results that have arrived, by index; a `Failure` where a worker has failed.
     """
 
     requests: Sequence[Request]
@@ -109,7 +99,7 @@ class Prefetcher:
                 self._receive()
             batch, queue.taken = queue.batches[index], index + 1
             queue.batches = {at: one for at, one in queue.batches.items() if at > index}
-            return self._repeat_failed(request, batch) if isinstance(batch, _Failure) else batch
+            return self._repeat_failed(request, batch) if isinstance(batch, Failure) else batch
 
     def stop(self) -> None:
         """End the workers; the next read starts new ones."""
@@ -118,9 +108,15 @@ class Prefetcher:
             for queue in self._queues.values():
                 queue.submitted, queue.batches = queue.taken, {}
 
-    def _repeat_failed(self, request: Request, failure: _Failure) -> Any:
+    def _repeat_failed(self, request: Request, failure: Failure) -> Any:
         """Read a batch here, which raises an error of the user's code with its own frames."""
-        batch = self._read_here(request)
+        try:
+            batch = self._read_here(request)
+        except Exception as error:
+            # It may fail here only because `worker_init_fn` has not run.
+            if repr(error) != failure:
+                error.add_note(f"the error in the worker was {failure}")
+            raise
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -158,15 +154,15 @@ class Prefetcher:
         ahead = max((one.prefetch_factor or _AHEAD for one in users), default=_AHEAD)
         contexts = filter(None, (one.multiprocessing_context for one in users))
         loader = DataLoader(
-            _Tasks(self.examples),
+            Reader(self.examples),
             batch_size=None,
             sampler=_schedule_tasks(self._queues, ahead * self.workers),
             num_workers=self.workers,
             prefetch_factor=ahead,
             timeout=max((one.timeout for one in users), default=0),
             multiprocessing_context=next(contexts, None) or _choose_start_method(),
-            collate_fn=_keep_result,
-            worker_init_fn=_set_up_worker,
+            collate_fn=keep_result,
+            worker_init_fn=set_up_worker,
             # Otherwise the loader draws from the global generator.
             generator=torch.Generator(),
         )
@@ -183,12 +179,12 @@ def stop_workers_after() -> Iterator[None]:
             prefetcher.stop()
 
 
-def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Iterator[_Task]:
+def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Iterator[Read]:
     while True:
         yield _choose_task(queues, ahead)
 
 
-def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> _Task:
+def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Read:
     """Serve the started queue that is least ahead, or else the queue that starts next."""
     unfinished = {n: one for n, one in queues.items() if one.submitted < len(one.requests)}
     following = next((n for n, one in queues.items() if not one.is_started), None)
@@ -204,58 +200,11 @@ def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> _T
     return number, queue.submitted - 1, queue.requests[queue.submitted - 1]
 
 
-class _Tasks(Dataset[Any]):
-    """The work of a worker, whose indices are tasks."""
-
-    def __init__(self, examples: LazyExamples) -> None:
-        self.examples = examples
-
-    def __getitem__(self, index: _Task) -> bytes:
-        """Return the pickled result: the loader's queue would drop it if shared memory is full."""
-        if index is None:
-            return bytes(ForkingPickler.dumps(None))
-        try:
-            return bytes(ForkingPickler.dumps((*index[:2], index[2].serve(self.examples))))
-        except Exception as error:
-            return bytes(ForkingPickler.dumps((*index[:2], _Failure(repr(error)))))
-
-
 def _choose_start_method() -> str:
     """Return this process's start method, unless that is joblib's, which loaders cannot use."""
     known = multiprocessing.get_all_start_methods()
     chosen = multiprocessing.get_start_method(allow_none=True)
     return chosen if chosen in known else known[0]
-
-
-def _keep_result(result: Any) -> Any:
-    return result
-
-
-def _set_up_worker(worker: int) -> None:
-    # The parent's garbage may include loaders, whose finalizers must not run here.
-    gc.freeze()
-    # The run finishes its round if a terminal or a scheduler signals all of its processes.
-    for number in (signal.SIGINT, *ANNOUNCED):
-        signal.signal(number, signal.SIG_IGN)
-    if hasattr(signal, "sigtimedwait"):
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-        threading.Thread(target=_exit_with_parent, daemon=True).start()
-    info: Any = get_worker_info()
-    for loader in info.dataset.examples.loaders:
-        if loader.num_workers and loader.worker_init_fn is not None:
-            # That function finds its dataset here; torch forbids a plain assignment.
-            object.__setattr__(info, "dataset", loader.dataset)
-            loader.worker_init_fn(worker)
-
-
-def _exit_with_parent() -> None:
-    """Exit once the parent says so or has died; a worker may have inherited the folder's lock."""
-    parent = multiprocessing.parent_process()
-    while parent is not None and parent.is_alive():
-        received = signal.sigtimedwait({signal.SIGTERM}, 0.1)
-        if received is not None and received.si_pid == parent.pid:
-            break
-    os._exit(0)
 
 
 def _count_cores() -> int:

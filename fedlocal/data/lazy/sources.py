@@ -68,18 +68,19 @@ class OrderedBatches:
     """The batches of `split_rows`, with the same random transforms in every pass.
 
     Attributes:
-        rows: The examples of each batch.
+        sizes: The number of examples in each batch.
     """
 
     def __init__(self, examples: ExampleSet, size: int, is_rowwise: bool = True) -> None:
         self._source = examples.source
-        self.rows = split_rows(examples.source.x, examples.rows, size, is_rowwise)
+        self._rows = split_rows(examples.source.x, examples.rows, size, is_rowwise)
+        self.sizes = [*map(len, self._rows)]
 
     def __len__(self) -> int:
-        return len(self.rows)
+        return len(self._rows)
 
     def __iter__(self) -> Iterator[Any]:
-        return self._source.iterate([*map(Request, self.rows)])
+        return self._source.iterate([*map(Request, self._rows)])
 
 
 def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) -> list[IntArray]:

@@ -11,21 +11,19 @@ from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 from torch.utils.data import Dataset as Map
 
-from fedlocal.data.arrays import as_tensor, short
-from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets, of_fields
+from fedlocal.data.arrays import as_tensor
+from fedlocal.data.dataset import Dataset, of_fields
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.opening import JoinedSets, SetOpener
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.data.loaders.custom_arrays import PARTS, convert_arrays
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.data.target_check import count_classes
 from fedlocal.vectors.global_rng import seed_globals
 
 log = logging.getLogger(__name__)
-
-# Fields that a loader returns, in order.
-PARTS = ("x_train", "y_train", "x_test", "y_test")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -107,7 +105,7 @@ def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
     if sets := _list_sets(made, opener.has_forward):
         dataset = _open_sets(sets, short_name, opener)
     elif isinstance(made, tuple | list):
-        dataset = _of_parts(made, short_name)
+        dataset = convert_arrays(made, short_name)
     else:
         dataset = of_fields(made, name)
     _report_unseen(dataset)
@@ -129,40 +127,6 @@ def _report_unseen(dataset: Dataset) -> None:
             " class is %d",
             *(dataset.name, len(unseen), int(unseen[0])),
         )
-
-
-def _of_parts(made: Sequence[Any], name: str) -> Dataset:
-    if len(made) not in (2, 4):
-        raise ValueError(
-            f"dataset {name}: a loader returns a fedlocal.data.Dataset, (x_train, y_train) or"
-            f" (x_train, y_train, x_test, y_test), got {len(made)} parts"
-        )
-    x_train, y_train, *rest = (
-        as_tensor(part, f"dataset {name}: {key}") for key, part in zip(PARTS, made, strict=False)
-    )
-    x_test, y_test = rest or (None, None)
-    if are_token_targets(x_train, y_train):
-        size = _count_tokens(x_train, y_train, *rest)
-        return Dataset(name, x_train, y_train, x_test, y_test, size, num_tokens=size)
-    if are_masks(x_train, y_train):
-        found = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
-        count = count_classes(found[found != NO_TOKEN].numpy(force=True), f"dataset {name}")
-        return Dataset(name, x_train, y_train, x_test, y_test, count)
-    targets = [_targets(name, y) for y in (y_train, y_test) if y is not None]
-    if len({y.is_floating_point() for y in targets}) > 1:
-        given = " and y_test ".join(str(y.dtype) for y in targets)
-        raise ValueError(
-            f"dataset {name}: y_train is {given}; give both as integers for classes, or both as"
-            " floats for regression"
-        )
-    classes = None if targets[0].is_floating_point() else _num_classes(name, targets)
-    are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
-    size = _count_tokens(x_train, *rest[:1]) if are_tokens else None
-    return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes, num_tokens=size)
-
-
-def _count_tokens(*parts: Tensor) -> int:
-    return 1 + max((int(part.long().amax()) for part in parts if part.numel()), default=0)
 
 
 def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
@@ -190,7 +154,7 @@ def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
     origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
     if not any(isinstance(one.x, CollatedInputs) for one in opened):
         warn_of_identifiers(sets[:1], sets[1:])
-        plain = _of_parts([part for one in opened for part in one[:2]], name)
+        plain = convert_arrays([part for one in opened for part in one[:2]], name)
         given = {one.name: getattr(plain, one.name) for one in fields(plain)}
         return _OpenedDataset(**given, origin=origin)
     collate = replace(opener, has_forward=True).open
@@ -204,12 +168,11 @@ def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
 def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) -> Dataset:
     """Return collated sets, with classes if the training labels are indices of two or more."""
     labels = opened[0].y
-    are_classes = not labels.is_floating_point() and 0 <= labels.min() < labels.max() < max(
-        1000, len(labels)
-    )
+    limit = max(1000, len(labels))
+    are_classes = not labels.is_floating_point() and 0 <= labels.min() < labels.max() < limit
     targets = [one.y.long().clamp(0) if are_classes else one.y[:, None].double() for one in opened]
     x_test, y_test = (opened[1].x, targets[1]) if len(opened) > 1 else (None, None)
-    classes = _num_classes(name, targets) if are_classes else None
+    classes = count_classes(torch.cat(targets).numpy(), f"dataset {name}") if are_classes else None
     return _CollatedDataset(name, opened[0].x, targets[0], x_test, y_test, classes, origin=origin)
 
 
@@ -221,28 +184,3 @@ def _is_set(given: Any) -> bool:
         arrays = (hasattr(part, "shape") and not is_hugging_face(part) for part in given)
         return len(given) == 2 and all(arrays)
     return isinstance(given, Map | DataLoader)
-
-
-def _targets(name: str, y: Tensor) -> Tensor:
-    """Return class indices as int64, and regression targets [n] as a column [n, 1]."""
-    if y.is_floating_point():
-        if len(y) and y.dim() < 3 and bool((y == y.round()).all()):
-            log.warning(
-                "dataset %s: the targets are %s and are read for regression, though all are whole"
-                " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",
-                *(name, short(y.dtype)),
-            )
-        return y.unsqueeze(1) if y.dim() == 1 else y
-    if y.dim() != 1:
-        raise ValueError(
-            f"dataset {name}: y is {short(y.dtype)} {list(y.shape)}; classes are indices [n] (for"
-            " one-hot rows use y.argmax(1)), and regression targets are floats"
-        )
-    return y.to(torch.int64)
-
-
-def _num_classes(name: str, parts: Sequence[Tensor]) -> int:
-    """Count classes as the largest label plus one."""
-    if len(parts[0]) == 0:
-        raise ValueError(f"dataset {name}: the train set is empty")
-    return count_classes(torch.cat([*parts]).numpy(force=True), f"dataset {name}")

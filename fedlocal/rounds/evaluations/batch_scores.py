@@ -45,6 +45,7 @@ def score_batches(
     task: Task,
     model: nn.Module,
     batches: Iterable[Any],
+    sizes: list[int],
     loss: Loss,
     metrics: OwnMetrics,
     place: str,
@@ -52,12 +53,13 @@ def score_batches(
     """Return loss, accuracy and `metrics` on all batches, and r2 or perplexity if defined.
 
     The loss is computed once on all outputs. A scalar from `forward`, and the loss of outputs with
-    unequal shapes, is the mean over the batches, weighted by their examples or counted targets.
+    unequal shapes, is the mean over the batches, weighted by their `sizes` or counted targets.
     """
     pairs = (task.compute_tensors(model, batch) for batch in batches)
     if loss is take_scalar_loss:
-        sizes = [*map(len, batches.rows)] if isinstance(batches, OrderedBatches) else None
-        mean = np.average([float(loss(*pair)) for pair in pairs], weights=sizes)
+        values = [float(loss(*pair)) for pair in pairs]
+        # A hook may pass only some of the batches.
+        mean = np.average(values, weights=sizes if len(sizes) == len(values) else None)
         return ClientScore({"loss": float(mean), "accuracy": None}, {})
     first = next(pairs)
     if is_mean_over_tokens(loss, first[1]) and not metrics.metrics:
@@ -114,7 +116,9 @@ def score_task(
     rows = ExampleSet(Source(*examples, objective.scale), np.arange(len(examples.x)))
     batches = OrderedBatches(rows, batch_size, objective.rowwise)
     with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
-        return score_batches(objective.task, model, batches, objective.loss, metrics, place)
+        return score_batches(
+            objective.task, model, batches, batches.sizes, objective.loss, metrics, place
+        )
 
 
 def _join_unequal(pairs: list[tuple[Tensor, Tensor]], loss: Loss) -> tuple[Evaluated, Tensor]:

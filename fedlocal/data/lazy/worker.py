@@ -1,0 +1,70 @@
+"""The side of a `Prefetcher` that runs in a worker process."""
+
+import gc
+import multiprocessing
+import os
+import signal
+import threading
+from multiprocessing.reduction import ForkingPickler
+from typing import Any
+
+from torch.utils.data import Dataset, get_worker_info
+
+from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.utils.interrupt import ANNOUNCED
+
+# The number of a queue, the index of a request in it, and the request; None lets a worker idle.
+Read = tuple[int, int, Request] | None
+
+
+class Failure(str):
+    """The error of a worker."""
+
+
+class Reader(Dataset[Any]):
+    """The work of a worker, whose indices are tasks."""
+
+    def __init__(self, examples: LazyExamples) -> None:
+        self.examples = examples
+
+    def __getitem__(self, index: Read) -> bytes:
+        """Return the pickled result: the loader's queue would drop it if shared memory is full."""
+        if index is None:
+            return bytes(ForkingPickler.dumps(None))
+        try:
+            return bytes(ForkingPickler.dumps((*index[:2], index[2].serve(self.examples))))
+        except Exception as error:
+            return bytes(ForkingPickler.dumps((*index[:2], Failure(repr(error)))))
+
+
+def keep_result(result: Any) -> Any:
+    """Return the result; the loader's default would convert it."""
+    return result
+
+
+def set_up_worker(worker: int) -> None:
+    """Leave signals to the parent, and call the `worker_init_fn` of each loader."""
+    # The parent's garbage may include loaders, whose finalizers must not run here.
+    gc.freeze()
+    # The run finishes its round if a terminal or a scheduler signals all of its processes.
+    for number in (signal.SIGINT, *ANNOUNCED):
+        signal.signal(number, signal.SIG_IGN)
+    if hasattr(signal, "sigtimedwait"):
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        threading.Thread(target=_exit_with_parent, daemon=True).start()
+    info: Any = get_worker_info()
+    for loader in info.dataset.examples.loaders:
+        if loader.num_workers and loader.worker_init_fn is not None:
+            # That function finds its dataset here; torch forbids a plain assignment.
+            object.__setattr__(info, "dataset", loader.dataset)
+            loader.worker_init_fn(worker)
+
+
+def _exit_with_parent() -> None:
+    """Exit once the parent says so or has died; a worker may have inherited the folder's lock."""
+    parent = multiprocessing.parent_process()
+    while parent is not None and parent.is_alive():
+        received = signal.sigtimedwait({signal.SIGTERM}, 0.1)
+        if received is not None and received.si_pid == parent.pid:
+            break
+    os._exit(0)

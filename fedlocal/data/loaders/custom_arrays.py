@@ -1,0 +1,77 @@
+"""Infer classes, tokens and masks from the arrays that a user's data function returns."""
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedlocal.data.arrays import as_tensor, short
+from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets
+from fedlocal.data.target_check import count_classes
+
+log = logging.getLogger(__name__)
+
+# Fields that a loader returns, in order.
+PARTS = ("x_train", "y_train", "x_test", "y_test")
+
+
+def convert_arrays(made: Sequence[Any], name: str) -> Dataset:
+    """Return the dataset of two or four arrays; see `as_dataset` for their meaning."""
+    if len(made) not in (2, 4):
+        raise ValueError(
+            f"dataset {name}: a loader returns a fedlocal.data.Dataset, (x_train, y_train) or"
+            f" (x_train, y_train, x_test, y_test), got {len(made)} parts"
+        )
+    x_train, y_train, *rest = (
+        as_tensor(part, f"dataset {name}: {key}") for key, part in zip(PARTS, made, strict=False)
+    )
+    x_test, y_test = rest or (None, None)
+    if are_token_targets(x_train, y_train):
+        size = _count_tokens(x_train, y_train, *rest)
+        return Dataset(name, x_train, y_train, x_test, y_test, size, num_tokens=size)
+    if are_masks(x_train, y_train):
+        found = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
+        count = count_classes(found[found != NO_TOKEN].numpy(force=True), f"dataset {name}")
+        return Dataset(name, x_train, y_train, x_test, y_test, count)
+    targets = [_targets(name, y) for y in (y_train, y_test) if y is not None]
+    if len({y.is_floating_point() for y in targets}) > 1:
+        given = " and y_test ".join(str(y.dtype) for y in targets)
+        raise ValueError(
+            f"dataset {name}: y_train is {given}; give both as integers for classes, or both as"
+            " floats for regression"
+        )
+    classes = None if targets[0].is_floating_point() else _num_classes(name, targets)
+    are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
+    size = _count_tokens(x_train, *rest[:1]) if are_tokens else None
+    return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes, num_tokens=size)
+
+
+def _count_tokens(*parts: Tensor) -> int:
+    return 1 + max((int(part.long().amax()) for part in parts if part.numel()), default=0)
+
+
+def _targets(name: str, y: Tensor) -> Tensor:
+    """Return class indices as int64, and regression targets [n] as a column [n, 1]."""
+    if y.is_floating_point():
+        if len(y) and y.dim() < 3 and bool((y == y.round()).all()):
+            log.warning(
+                "dataset %s: the targets are %s and are read for regression, though all are whole"
+                " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",
+                *(name, short(y.dtype)),
+            )
+        return y.unsqueeze(1) if y.dim() == 1 else y
+    if y.dim() != 1:
+        raise ValueError(
+            f"dataset {name}: y is {short(y.dtype)} {list(y.shape)}; classes are indices [n] (for"
+            " one-hot rows use y.argmax(1)), and regression targets are floats"
+        )
+    return y.to(torch.int64)
+
+
+def _num_classes(name: str, parts: Sequence[Tensor]) -> int:
+    """Count classes as the largest label plus one."""
+    if len(parts[0]) == 0:
+        raise ValueError(f"dataset {name}: the train set is empty")
+    return count_classes(torch.cat([*parts]).numpy(force=True), f"dataset {name}")

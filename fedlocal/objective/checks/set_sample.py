@@ -1,0 +1,102 @@
+"""Run a model in eval mode on a few real batches of a set."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.sources import Source, split_rows
+from fedlocal.objective.checks.dry_run import DryRun
+from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close, is_rowwise
+from fedlocal.objective.losses import cross_entropy
+from fedlocal.objective.network.forward import Task
+from fedlocal.utils.arrays import IntArray
+
+
+class SetSample(NamedTuple):
+    """A model's output on a set, and the set's targets.
+
+    Attributes:
+        output: The output on the first batch.
+        first: The targets of that batch.
+        targets: Those of the whole set if `has_labels`, otherwise those of a few batches.
+        tokens: The first input of that batch, if it is a tensor.
+    """
+
+    output: Tensor
+    first: Tensor
+    targets: Tensor
+    has_labels: bool
+    tokens: Any
+
+
+class ModelFailure(ValueError):
+    """A model gives no output and targets for a batch."""
+
+
+def sample_set(task: Task, model: nn.Module, source: Source, size: int) -> SetSample:
+    """Return the sample of a set, in batches of `size` unless it has a loader.
+
+    Raises:
+        ModelFailure: The model fails on a batch.
+    """
+    stream = source.x.stream if isinstance(source.x, CollatedInputs) else None
+    has_labels, found, first = stream is None or stream.has_labels, list[Tensor](), None
+    for rows in _select_batches(task, source, size):
+        dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
+        tokens = _find_tokens(batch := source.read(rows))
+        try:
+            output, targets = dry_run.call(batch)
+        except ValueError as error:
+            raise ModelFailure(str((stream and stream.refusal) or error)) from error.__cause__
+        first = first or SetSample(output, targets, targets, False, tokens)
+        has_labels = has_labels and targets.equal(source.y[rows].to(targets))
+        if targets.shape[1:] == first.first.shape[1:]:
+            found.append(targets)
+    assert first is not None
+    targets = source.y.to(found[0].dtype) if has_labels else torch.cat(found)
+    return first._replace(targets=targets, has_labels=has_labels)
+
+
+def select_batch(source: Source, size: int, start: int = 0) -> IntArray:
+    """Return the rows of one batch that has at most `size` examples."""
+    return split_rows(source.x, np.arange(start, min(len(source.x), start + size)), size)[0]
+
+
+def is_task_rowwise(task: Task, model: nn.Module, source: Source, start: int) -> bool:
+    """Return False if outputs provably depend on their batch; this changes the parameters."""
+    rows = select_batch(source, SMALL_BATCH, start)
+
+    def call(ids: Tensor) -> Tensor:
+        return task.run(model, source.read(ids.numpy()))[0]
+
+    ids = torch.from_numpy(rows[: len(rows) // 2 * 2])
+    # A model may refuse batches of this size, or give them outputs of unequal shapes.
+    with suppress(Exception):
+        whole, halves = call(ids), torch.cat([*map(call, ids.chunk(2))])
+        if halves.shape == whole.shape and are_close(whole, call(ids)):
+            return is_rowwise(model, ids, call)
+    return True
+
+
+def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
+    """Return the first batch; also a few others if user code may change their targets."""
+    x, labels, is_collated = source.x, source.y, isinstance(source.x, CollatedInputs)
+    if task.forward is None and not is_collated:
+        return [select_batch(source, size)]
+    rows = [0, len(x) // 2, len(x) - 1]
+    rows += [int(labels.argmin()), int(labels.argmax())] if labels.dim() == 1 else []
+    if isinstance(x, CollatedInputs) and x.stream.refusal:
+        rows += x.stream.examples.starts[:-1].tolist()
+    batches = split_rows(x, np.arange(len(x)), size)
+    found = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
+    return [batches[index] for index in np.unique(found)]
+
+
+def _find_tokens(batch: Any) -> Any:
+    first = batch[0] if isinstance(batch, tuple | list) and batch else batch
+    return first.get("input_ids") if isinstance(first, Mapping) else first
