@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.evaluation_sets import place_sources
 from fedlocal.api.method_checks import check_method, check_settings_apply
-from fedlocal.api.model_warnings import warn_of_unused_l2
+from fedlocal.api.model_warnings import warn_of_lost_modes, warn_of_unused_l2
 from fedlocal.api.run_checks import check_clock
 from fedlocal.api.run_data import open_data
 from fedlocal.api.task_trial import find_like, try_task
@@ -81,6 +81,8 @@ def prepare_method(
     }
     is_shared = isinstance(problem.model, nn.Module)
     has_hooks = not is_shared or overrides(method, *_HOOKS_OF_TASK)
+    if not has_hooks:
+        warn_of_lost_modes(first, lambda: create_model(like.dtype, 0).train())
     task, loss = try_task(first, sources, data, problem, observation, has_hooks)
     augment = algorithm.steps.augment
     sim = MethodSimulation(

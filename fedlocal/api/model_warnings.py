@@ -1,9 +1,11 @@
 """Warn where a method trains a model differently than a plain PyTorch loop would."""
 
 import warnings
+from collections.abc import Callable
 
 from torch import nn
 
+from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.correction.weight_decay import decay_of
@@ -44,5 +46,18 @@ def warn_of_unused_l2(model: nn.Module) -> None:
         warnings.warn(
             f"the model's attribute l2={value} adds a penalty only under built-in methods; a"
             " fedlocal.Method must add it in its train hook",
+            stacklevel=2,
+        )
+
+
+def warn_of_lost_modes(given: object, train: Callable[[], nn.Module]) -> None:
+    """Warn if the user has put a BatchNorm into eval mode, and the model of `train()` has not."""
+    layers = given.named_modules() if isinstance(given, nn.Module) and given.training else ()
+    still = {name for name, one in layers if isinstance(one, BATCH_NORMS) and not one.training}
+    trained = train().named_modules() if still else ()
+    if name := next((name for name, one in trained if name in still and one.training), ""):
+        warnings.warn(
+            f"the layer {name} is in eval mode, but local steps call model.train(). To keep its"
+            " statistics, give buffers='frozen' or override train(); else call model.train() first",
             stacklevel=2,
         )
