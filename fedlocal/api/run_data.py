@@ -70,7 +70,7 @@ def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) 
             if (given := getattr(problem, name)) is not None:
                 if not isinstance(pool.x, CollatedInputs):
                     check_single(given, pool.x, name)
-                opened[name] = opener.open({name: given}, is_evaluated=True)
+                opened[name] = opener.open_sets({name: given}, is_evaluated=True)
     if isinstance(problem.clients, list | tuple) and not isinstance(pool.x, CollatedInputs):
         warn_of_identifiers(problem.clients, [problem.test, problem.validation])
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
@@ -113,7 +113,7 @@ def _open_clients(given: Any, opener: SetOpener, opened: dict[str, JoinedSets]) 
     if isinstance(given, Clients):
         return given
     named = {f"client {k}": one for k, one in enumerate(one_each(given))}
-    x, y, sizes, *_ = opened["clients"] = opener.open(named)
+    x, y, sizes, *_ = opened["clients"] = opener.open_sets(named)
     chunks = tuple((rows,) for rows in _number_rows(sizes))
     known: Any = vars(given) if isinstance(given, PreparedClients) else {}
     counts = np.array(sizes, dtype=np.float64)
@@ -128,7 +128,7 @@ def _open_client_tests(
     listed, sizes = [*given], np.zeros(count, dtype=np.int64)
     tested = list_tested_clients(listed, count)
     named = {f"client_test of client {k}": listed[k] for k in tested}
-    joined = opened["client_test"] = opener.open(named, is_evaluated=True)
+    joined = opened["client_test"] = opener.open_sets(named, is_evaluated=True)
     sizes[tested] = joined.sizes
     return HeldOut(joined.x, joined.y, tuple(_number_rows(sizes)))
 

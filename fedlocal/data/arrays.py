@@ -13,6 +13,8 @@ from fedlocal.utils.torch_private import TensorWithoutMemory
 
 log = logging.getLogger(__name__)
 
+_MASKED = "is a masked array, and its mask would be ignored"
+_NOT_FINITE = "values that are NaN or inf"
 _NARROW = (torch.float16, torch.bfloat16)
 _FLOATS = (torch.float32, torch.float64)
 _WHOLE = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
@@ -109,8 +111,7 @@ def check_unmasked(values: Any, label: str) -> None:
     rows = values if isinstance(values, list | tuple) else (values,)
     if any(isinstance(each, np.ma.MaskedArray) for each in rows):
         raise ValueError(
-            f"{label} is a masked array, and its mask would be ignored; pass .filled(value), or"
-            " leave the masked examples out"
+            f"{label} {_MASKED}; pass .filled(value), or leave the masked examples out"
         )
 
 
@@ -125,9 +126,12 @@ def check_finite(values: Tensor, label: str) -> None:
     bad = ~torch.isfinite(values)
     if bad.any():
         row = int(bad.flatten(1).any(1).nonzero()[0]) if bad.dim() > 1 else int(bad.nonzero()[0])
-        raise ValueError(
-            f"{label} has {int(bad.sum())} values that are NaN or inf, the first in row {row}"
-        )
+        raise ValueError(f"{label} has {int(bad.sum())} {_NOT_FINITE}, the first in row {row}")
+
+
+def reports_missing(error: ValueError) -> bool:
+    """Return whether an error is that of `check_unmasked` or `check_finite`."""
+    return _MASKED in str(error) or _NOT_FINITE in str(error)
 
 
 def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:

@@ -4,6 +4,7 @@ Examples come from Python or from a dataset of the configuration. Both are valid
 error message begins with the client or set that the examples belong to.
 """
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -29,6 +30,8 @@ from fedlocal.data.hf_columns import (
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
+
+log = logging.getLogger(__name__)
 
 _SHOULD_BE = "a pair (x, y), a map-style Dataset of (x, y) or a list of (x, y)"
 
@@ -109,6 +112,18 @@ def one_each(clients: Any) -> list[Any]:
         raise ValueError("no clients were given; pass one (x, y) pair of tensors per client")
     compare_dataset_classes({f"client {number}": each for number, each in enumerate(listed)})
     return listed
+
+
+def report_columns(given: Any, name: str) -> None:
+    """Say which columns of a Hugging Face `Dataset` form its pairs; ignore any other set."""
+    if not is_hugging_face(given):
+        return
+    log.warning("columns of the clients: %s", columns := columns_of(given, name))
+    if "attention_mask" in columns.others:
+        log.warning(
+            "the model does not get attention_mask; to keep all columns, pass DataLoaders, or a"
+            " function that passes a batch to the model: simulate(forward=f), model.forward=mine.f"
+        )
 
 
 def check_alike(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) -> None:

@@ -155,7 +155,11 @@ def test_settings_that_need_plain_pairs_are_refused_by_name(options, name):
         ("vae", {"metrics": {"error": F.mse_loss}}, "metrics= needs outputs and targets"),
         ("vae", {"forward": lambda m, x: x}, r"forward returned \(Tensor \[2, 5\]\)"),
         ("segmentation", {"forward": None}, r"example 0 of client 0: a batch is a dict.*forward=f"),
-        ("segmentation", {"forward": lambda m, b: b["x"]}, "example 0 of client 0: KeyError"),
+        (
+            "segmentation",
+            {"forward": lambda m, b: b["x"]},
+            r"client 0: test_.*, line \d+: KeyError",
+        ),
         ("segmentation", {"forward": "mine.f"}, "forward must be a function"),
     ],
 )

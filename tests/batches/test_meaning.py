@@ -1,5 +1,6 @@
 """Loaders, transforms and generators mean what they mean in a plain PyTorch loop."""
 
+import multiprocessing
 import random
 from collections import Counter
 from dataclasses import dataclass
@@ -223,3 +224,14 @@ def test_repeated_indices_and_a_random_collator_of_the_test_set_warn(kind, caplo
     test = DataLoader(PAIRS, 4, collate_fn=LateGenerator())
     run(kind(period=1), [DataLoader(PAIRS, 2, sampler=[0, 1, 1])], test=test)
     assert "sampler repeats examples" in caplog.text and "test: scores are measured" in caplog.text
+
+
+def test_workers_start_under_the_start_method_of_joblib(kind):
+    pytest.importorskip("joblib.externals.loky")
+    before = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method("loky", force=True)
+    try:
+        first, second = (run(kind(period=2), [DataLoader(PAIRS, 4, num_workers=n)]) for n in (0, 1))
+    finally:
+        multiprocessing.set_start_method(before, force=True)
+    assert first.params.equal(second.params)

@@ -167,5 +167,5 @@ def test_a_backdoor_cannot_be_counted_on_masks():
 
 def test_a_dict_of_boxes_is_refused_as_one():
     target = {"boxes": torch.tensor([[1.0, 1, 5, 5]]), "labels": torch.tensor([1])}
-    with pytest.raises(ValueError, match=r"is a dict \(boxes, labels\), and must be one tensor"):
+    with pytest.raises(ValueError, match=r"the targets are a dict.*forward=f"):
         run(pixelwise(1.0), [[(image, target) for image in torch.randn(3, 1, H, W)]])

@@ -23,7 +23,7 @@ def test_hugging_face_clients_and_test_sets(caplog):
     Clients.of([pets("cat", "dog"), pets("dog", "fox")])
     assert "class 0 is 'cat' in client 0, but 'dog' in client 1" in caplog.text
     as_dataset((pets("cat", "dog"), pets("cat", "fox")), "mine")
-    assert "'dog' in dataset mine: the train set, but 'fox' in dataset mine: the" in caplog.text
+    assert "'dog' in the train set of dataset mine, but 'fox' in the test set" in caplog.text
 
 
 @pytest.mark.parametrize("role", ["test", "validation", "client_test"])

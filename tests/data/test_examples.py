@@ -96,7 +96,10 @@ def test_pictures_as_bytes_need_their_meaning():
 
 
 NAN = torch.tensor([[0.0, 0], [1, float("nan")], [0, 0]])
-NO_SHAPE = "all examples must have one shape and dtype"
+NO_SHAPE = (
+    "all examples must have one shape and dtype, or come from a DataLoader whose collate_fn"
+    " joins them"
+)
 BAD = [
     ((X, NAN), "client 2: y has 1 values that are NaN or inf, the first in row 1"),
     ((X, NAN[:, 1] / 0), "client 2: y has 3 values that are NaN or inf, the first in row 0"),
@@ -145,8 +148,8 @@ BAD = [
     ),
     (
         Stream(),
-        "client 2 is a Stream; pass a pair (x, y), a map-style Dataset of (x, y) or a list of"
-        " (x, y)",
+        "client 2 is a Stream, whose examples cannot be read by index; pass a pair (x, y), a"
+        " map-style Dataset of (x, y) or a list of (x, y)",
     ),
     (TensorDataset(X), "client 2 is a TensorDataset of 1 tensors; x and y needed"),
     ([], "client 2 has no examples, or has no length; at least 1 is needed"),

@@ -6,7 +6,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.utils.data import DataLoader, TensorDataset
 
 N, CLASSES = 40, 3
 
@@ -47,10 +46,6 @@ def names():
 
 def pictures():
     return features().mul(9).byte().reshape(N, 1, 2, 2), labels()
-
-
-def batched():
-    return DataLoader(TensorDataset(features(), labels()), batch_size=4)
 
 
 def without_period(lr, rho=0.1):

@@ -312,11 +312,6 @@ MISTAKES = {
         " pixels=Pixels(mean, std))",
         command=data("pictures"),
     ),
-    "data: a DataLoader in a file": Mistake(
-        "dataset batched: the train set is a DataLoader, whose batches are not used; pass its"
-        " .dataset",
-        command=data("batched"),
-    ),
     "data: a loader that fails": Mistake(
         f"dataset: mine.py, line {mine.LINE}: KeyError: 'x'",
         command=data("failing"),
@@ -351,19 +346,17 @@ MISTAKES = {
         "clients is a dict; pass a list: list(clients.values())",
         python=python(clients={"a": (X, Y)}),
     ),
-    "data: a DataLoader": Mistake(
-        "client 0 is a DataLoader, whose batches are not used; pass its .dataset",
-        python=python(clients=[DataLoader(TensorDataset(X, Y))]),
-    ),
     "model: a dict as output": Mistake(
-        "the model returns a dict, but the loss needs one tensor; wrap the model in a module whose"
-        " forward returns the tensor, logits for example",
+        "the model returns a dict, but the loss needs one tensor; give a function f(model, batch)"
+        " that returns (output, target) or the loss, as simulate(forward=f) or"
+        " model.forward=mine.f",
         python=python(mine.Named((4,), 3)),
         command=own("model", "Named"),
     ),
     "model: a tuple as output": Mistake(
-        "the model returns a tuple, but the loss needs one tensor; wrap the model in a module"
-        " whose forward returns the tensor, logits for example",
+        "the model returns a tuple, but the loss needs one tensor; give a function f(model, batch)"
+        " that returns (output, target) or the loss, as simulate(forward=f) or"
+        " model.forward=mine.f",
         python=python(mine.Several((4,), 3)),
         command=own("model", "Several"),
     ),

@@ -18,7 +18,7 @@ from fedlocal.data.arrays import check_finite
 from fedlocal.data.clients.batches import batch_quotas, draw_batches, draw_pairs
 from fedlocal.data.clients.chunks import check_chunks, iterate_indices
 from fedlocal.data.clients.poisson import draw_poisson
-from fedlocal.data.examples import check_alike, examples, one_each
+from fedlocal.data.examples import check_alike, examples, one_each, report_columns
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
@@ -95,6 +95,7 @@ class Clients:
         """
         given = one_each(clients)
         names = [f"client {i}" for i in range(len(given))]
+        report_columns(given[0], names[0])
         pairs = [examples(each, name) for each, name in zip(given, names, strict=True)]
         check_alike(pairs, names)
         sizes = np.array([len(x) for x, _ in pairs])

@@ -88,11 +88,11 @@ class CollatedStream(Stream):
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""
-        return map(self._check, requests, self._prefetcher.iterate(requests))
+        return map(self._check, requests, self.prefetcher.iterate(requests))
 
     def take(self, request: Request) -> Any:
         """Return one batch, which the workers may have read ahead."""
-        return self._check(request, self._prefetcher.take(*self._find_queue(request)))
+        return self._check(request, self.prefetcher.take(*self.find_queue(request)))
 
     def _request_pair(self, row: int) -> Request:
         """Return an example and its neighbor, since some `collate_fn`s mix examples."""
@@ -117,9 +117,7 @@ class CollatedStream(Stream):
         announce_pass(self.name, count)
         blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
         labels, firsts = list[float | None](), dict[int, Example]()
-        for rows, read in zip(
-            blocks, self._prefetcher.iterate([*map(Survey, blocks)]), strict=True
-        ):
+        for rows, read in zip(blocks, self.prefetcher.iterate([*map(Survey, blocks)]), strict=True):
             self._check_shapes(rows, read, firsts)
             labels += [one.label for one in read]
         return stack_labels(labels)
@@ -172,7 +170,7 @@ class CollatedInputs(StreamedInputs):
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""
-        batches = self.stream.iterate([*map(self._translate, requests)])
+        batches = self.stream.iterate([*map(self.translate, requests)])
         return (place_batch(batch, self) for batch in batches)
 
     def read_batch(

@@ -72,12 +72,12 @@ class StreamedInputs(TensorWithoutMemory):
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[tuple[Tensor, Tensor | None]]:
         """Yield the inputs of each request, with the targets unless the stream `has_labels`."""
-        for batch in self.stream.iterate([*map(self._translate, requests)]):
+        for batch in self.stream.iterate([*map(self.translate, requests)]):
             yield batch.x.to(self.device, self.dtype), None if self.stream.has_labels else batch.y
 
     def expect(self, clients: Sequence[Sequence[Request]]) -> None:
         """See `ExampleStream.expect`."""
-        self.stream.expect([[*map(self._translate, requests)] for requests in clients])
+        self.stream.expect([[*map(self.translate, requests)] for requests in clients])
 
     def read_batch(
         self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None
@@ -119,7 +119,8 @@ class StreamedInputs(TensorWithoutMemory):
         _INPUTS[number := next(_NUMBERS)] = self
         return number
 
-    def _translate(self, request: Request) -> Request:
+    def translate(self, request: Request) -> Request:
+        """Return a request for rows of this tensor as one for examples of its stream."""
         return request._replace(rows=self.rows[request.rows])
 
     def _read_step(self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor) -> None:

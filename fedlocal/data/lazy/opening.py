@@ -18,8 +18,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
-from fedlocal.data.examples import UnequalShapes, check_alike, examples
-from fedlocal.data.hf_columns import columns_of, is_hugging_face
+from fedlocal.data.arrays import reports_missing
+from fedlocal.data.examples import UnequalShapes, check_alike, examples, report_columns
+from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
 from fedlocal.data.lazy.datasets import can_stream, stream_pairs
 from fedlocal.data.lazy.examples import LazyExamples, LazySet, is_arrays, open_set
@@ -81,7 +82,7 @@ class SetOpener:
     cleanup: ExitStack = field(default_factory=ExitStack)
     has_drawn: bool = False
 
-    def open(self, named: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
+    def open_sets(self, named: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
         """Return the examples of sets, which are given by their names in messages.
 
         Raises:
@@ -115,7 +116,7 @@ class SetOpener:
             found, is_random = load_pairs(named, seed, self.cleanup, self.note_draw)
         except ValueError as error:
             is_ragged = isinstance(error, UnequalShapes) and not self.is_single
-            if is_ragged or isinstance(error, DataTooLarge):
+            if is_ragged or isinstance(error, DataTooLarge) or reports_missing(error):
                 raise
             return self._open_lazily(named, refusal=error)
         if not found:
@@ -163,7 +164,7 @@ class SetOpener:
             try:
                 x = stream_pairs(lazy, workers)
             except ValueError as error:
-                if "NaN or inf" in str(error) and not lazy.loaders:
+                if reports_missing(error) and not lazy.loaders:
                     raise
                 refusal = error
         if x is None:
@@ -214,11 +215,5 @@ def _report(named: Mapping[str, Any], joined: JoinedSets, is_evaluated: bool) ->
             "the training examples are loaded, so their random transforms are drawn only once;"
             " stream=True, or dataset.stream=true, draws them anew in every step"
         )
-    if is_hugging_face(first) and not is_evaluated and not isinstance(joined.x, CollatedInputs):
-        columns = columns_of(first, name)
-        log.warning("columns of the clients: %s", columns)
-        if "attention_mask" in columns.others:
-            log.warning(
-                "the model does not get attention_mask; to keep all columns, give a function that"
-                " passes a batch to the model: simulate(forward=f), or model.forward=mine.f"
-            )
+    if not is_evaluated and not isinstance(joined.x, CollatedInputs):
+        report_columns(first, name)

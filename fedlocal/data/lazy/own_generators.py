@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 import torch
 
-_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random, torch.Generator)
+_OF_NUMPY = (np.random.Generator, np.random.RandomState)
+_GENERATORS = (*_OF_NUMPY, random.Random, torch.Generator)
 # Levels of attributes that are searched, and the most entries of a container that is searched.
 _DEPTH, _ENTRIES = 8, 100
 # A larger seed comes from the operating system.
@@ -34,7 +35,8 @@ class OwnGenerators:
     @property
     def is_unseeded(self) -> bool:
         """Whether a generator of NumPy was created without a seed; others do not tell."""
-        sources = (getattr(one, "_bit_generator", None) for one in self.generators)
+        # Both kinds pickle as a call on their bit generator.
+        sources = (one.__reduce__()[1][0] for one in self.generators if isinstance(one, _OF_NUMPY))
         seeds = (getattr(getattr(one, "seed_seq", None), "entropy", None) for one in sources)
         return any(isinstance(seed, int) and seed > _LARGEST_SEED for seed in seeds)
 

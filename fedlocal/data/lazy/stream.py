@@ -46,6 +46,7 @@ class Stream:
 
     Attributes:
         examples: The sets.
+        prefetcher: Reads them.
         name: Their name in messages.
         targets: The target of each example under its fixed transforms, [n, ...].
         has_labels: Whether these targets are labels, which no transform changes.
@@ -57,22 +58,23 @@ class Stream:
     digest: str
 
     def __init__(self, prefetcher: Prefetcher) -> None:
-        self._prefetcher, self.examples = prefetcher, prefetcher.examples
+        self.prefetcher, self.examples = prefetcher, prefetcher.examples
         self.name = self.examples.name
         self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
 
     def expect(self, clients: Sequence[Sequence[Request]]) -> None:
         """Let the workers read the batches of each client, in place of those expected before."""
-        queues = map(self._prefetcher.open_queue, clients if self._prefetcher.workers else ())
+        queues = map(self.prefetcher.open_queue, clients if self.prefetcher.workers else ())
         self._expected = {
             _identify(request): (queue, index)
             for queue in queues
             for index, request in enumerate(queue.requests)
         }
 
-    def _find_queue(self, request: Request) -> tuple[BatchQueue, int]:
+    def find_queue(self, request: Request) -> tuple[BatchQueue, int]:
+        """Return the queue that expects a request, or a new one, and the index in it."""
         expected = None if request.seeds is None else self._expected.get(_identify(request))
-        return expected or (self._prefetcher.open_queue([request]), 0)
+        return expected or (self.prefetcher.open_queue([request]), 0)
 
 
 class ExampleStream(Stream):
@@ -93,7 +95,7 @@ class ExampleStream(Stream):
         super().__init__(Prefetcher(examples, workers))
         self._step = _LastStep()
         rows = select_sample(count := int(examples.starts[-1]))
-        inputs, targets, name = next(self._prefetcher.iterate([Request(rows)]))
+        inputs, targets, name = next(self.prefetcher.iterate([Request(rows)]))
         self.first = Pairs(inputs[:1].clone(), targets[:1].clone(), name)
         self.has_labels = labels is not None and _are_equal(labels[rows], targets)
         self.targets = (
@@ -106,7 +108,7 @@ class ExampleStream(Stream):
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Pairs]:
         """Yield the checked batch of each request."""
-        return map(self._check, requests, self._prefetcher.iterate(requests))
+        return map(self._check, requests, self.prefetcher.iterate(requests))
 
     def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
         """Yield examples under their fixed transforms in blocks, each with its place in `rows`."""
@@ -135,21 +137,21 @@ class ExampleStream(Stream):
         usable = (key for key in keys if key in kept and (len(kept[key].x) or not needs_inputs))
         self._step.batches = recent = {key: kept[key] for key in usable}
         due = {
-            key: self._find_queue(request)
+            key: self.find_queue(request)
             for key, request in zip(keys, requests, strict=True)
             if key not in recent
         }
         for queue, _ in due.values():
             queue.is_started = True
         for key, (queue, index) in due.items():
-            recent[key] = self._check(queue.requests[index], self._prefetcher.take(queue, index))
+            recent[key] = self._check(queue.requests[index], self.prefetcher.take(queue, index))
         return [recent[key] for key in keys]
 
     def _read_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
         """See `iterate_blocks`; these blocks are not checked."""
-        size = min(_BLOCK, max(1, -(-len(rows) // max(1, self._prefetcher.workers))))
+        size = min(_BLOCK, max(1, -(-len(rows) // max(1, self.prefetcher.workers))))
         places = [slice(start, start + size) for start in range(0, len(rows), size)]
-        batches = self._prefetcher.iterate([Request(rows[at]) for at in places])
+        batches = self.prefetcher.iterate([Request(rows[at]) for at in places])
         return zip(places, batches, strict=True)
 
     def _read_targets(self, count: int) -> Tensor:

@@ -131,7 +131,13 @@ def _report_unseen(dataset: Dataset) -> None:
 
 def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
     """Return a training set and an optional test set; () for other values."""
-    sets = made if isinstance(made, tuple | list) and not _is_set(made) else (made,)
+    sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
+    listed = sets[0][:1] if sets and isinstance(sets[0], list) else sets[2:]
+    if any(isinstance(one, Map | DataLoader) for one in listed):
+        raise ValueError(
+            "dataset: return one training set or a tuple (training set, test set), each a Dataset"
+            " or a DataLoader; the run splits the training set among the clients"
+        )
     if has_forward and len(sets) == len(PARTS):
         sets = tuple(sets[:2]), tuple(sets[2:])
     if len(sets) not in (1, 2) or not all(map(_is_set, sets)):
@@ -148,7 +154,7 @@ def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
     named = dict(zip(keys, sets, strict=False))
     compare_dataset_classes(named)
     with opener.cleanup:
-        opened = [opener.open(dict([one]), bool(at)) for at, one in enumerate(named.items())]
+        opened = [opener.open_sets(dict([one]), bool(at)) for at, one in enumerate(named.items())]
     roles = zip(("clients", "test"), opened, strict=False)
     lazy = {role: one.lazy for role, one in roles if one.lazy}
     origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
@@ -157,7 +163,7 @@ def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
         plain = convert_arrays([part for one in opened for part in one[:2]], name)
         given = {one.name: getattr(plain, one.name) for one in fields(plain)}
         return _OpenedDataset(**given, origin=origin)
-    collate = replace(opener, has_forward=True).open
+    collate = replace(opener, has_forward=True).open_sets
     opened = [
         one if isinstance(one.x, CollatedInputs) else collate({key: _list_sets(given, True)[0]})
         for one, (key, given) in zip(opened, named.items(), strict=True)

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
+from traceback import walk_tb
 from typing import Any, NamedTuple
 
 import torch
@@ -89,15 +91,15 @@ class DryRun:
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
         if isinstance(self.inputs, CollatedInputs):
             about = f"the batch that begins with {LAST_READ.get()}"
-        with explain_failure(f"the model fails on {about}", self._advice):
+        forward = self.task and self.task.forward
+        with explain_failure(f"the model fails on {about}", self._advice, forward):
             output, targets = call_model(self.task, self.model, batch)
         return output if self.task else self._check_output(output), targets
 
     def _check_output(self, output: Any) -> Tensor:
         if not isinstance(output, Tensor):
             raise ValueError(
-                f"the model returns a {type(output).__name__}, but the loss needs one tensor; wrap"
-                " the model in a module whose forward returns the tensor, logits for example, or"
+                f"the model returns a {type(output).__name__}, but the loss needs one tensor;"
                 f" {GIVE_FORWARD}"
             )
         if output.dim() == 0 or len(output) != len(self.inputs):
@@ -245,18 +247,27 @@ def _find_non_leaf_attribute(model: nn.Module) -> str | None:
 
 
 @contextmanager
-def explain_failure(beginning: str, advice: Callable[[str], str] = lambda _: "") -> Iterator[None]:
+def explain_failure(
+    beginning: str, advice: Callable[[str], str] = lambda _: "", function: Any = None
+) -> Iterator[None]:
     """Convert an exception of the user's code to a one-line ValueError.
 
     Args:
         beginning: First words of the message, which name the call that failed.
         advice: Maps the original error's text to advice that starts with a semicolon, or to "".
+        function: A function whose failing line the message names, or None.
     """
     try:
         yield
     except Exception as error:
         kind = "" if isinstance(error, HookError) else f"{type(error).__name__}: "
-        reason = kind + _first_line(error)
+        code, frames = getattr(function, "__code__", None), walk_tb(error.__traceback__)
+        lines = [
+            f"{Path(at.f_code.co_filename).name}, line {n}: "
+            for at, n in frames
+            if at.f_code is code
+        ]
+        reason = "".join(lines[:1]) + kind + _first_line(error)
         raise ValueError(f"{beginning}: {reason}{advice(reason)}") from error
 
 

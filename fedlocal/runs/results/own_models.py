@@ -109,7 +109,7 @@ def adapt_model(
     check_whole("steps", steps, 1)
     objective, pixels = replace(sim.objective, in_context=None), sim.clients.pixels
     x, y = (
-        SetOpener(pixels=pixels).open({NEW: given})[:2]
+        SetOpener(pixels=pixels).open_sets({NEW: given})[:2]
         if objective.task
         else examples(given, NEW, pixels)
     )
