@@ -183,3 +183,11 @@ def test_a_wrong_class_that_no_trial_reads_is_named(kind):
     task = tasks.Task(nn.Linear(2, 1), examples, forward=lambda m, b: (m(b["x"]), b["y"]))
     with pytest.raises(ValueError, match="example 2 of client 0: labels run from 2"):
         run(task, kind(), 1, test=None)
+
+
+@BOTH
+@pytest.mark.parametrize("name", ["two_inputs", "segmentation"])
+def test_an_emulated_gpu_gives_the_numbers_of_the_cpu(kind, name, gpu):
+    on_cpu, on_gpu = (run(build(name), kind(0.1, 2), device=one) for one in ("cpu", "gpu"))
+    assert on_gpu.params.device.type != "cpu"
+    assert_close(on_gpu.history[-1]["test_loss"], on_cpu.history[-1]["test_loss"])
