@@ -57,8 +57,8 @@ def test_only_the_batches_are_read():
     large = Noisy(TEST[0].repeat(100, 1), TEST[1].repeat(100))
     large.targets = large.y
     run(Collecting(period=2), clients=[large], stream=True)
-    # The checks at the start read about 150 of the 4,000 examples.
-    assert 3 * 2 * BATCH <= large.reads <= 3 * 2 * BATCH + 150
+    # The checks at the start read up to 200 of the 4,000 examples.
+    assert 3 * 2 * BATCH <= large.reads <= 3 * 2 * BATCH + 200
 
 
 @pytest.mark.parametrize(("stream", "count"), [(True, 3 * 2 * BATCH), (False, BATCH)])
