@@ -10,7 +10,7 @@ from fedlocal.config.known_keys import top_level
 
 DATA = Path(__file__).parents[1] / "fedlocal/data"
 # It wraps the arrays of a user's loader, whose origin the privacy accounting treats as unknown.
-USERS_LOADER = "loaders/custom.py"
+USERS_LOADER = ("loaders/custom.py", "loaders/custom_arrays.py")
 # Each of these has one call that copies all fields of another dataset.
 COPYING = ["dataset.py", "loaders/vision/scaling.py", "tables/unprepared.py"]
 
@@ -53,7 +53,8 @@ def list_constructions(sources):
 
 def test_every_builtin_loader_states_what_it_sets_aside_and_learns():
     sources = {path.relative_to(DATA).as_posix(): path.read_text() for path in DATA.rglob("*.py")}
-    del sources[USERS_LOADER]
+    for file in USERS_LOADER:
+        del sources[file]
     incomplete = [(file, omitted) for file, omitted in list_constructions(sources) if omitted]
     for file, omitted in incomplete:
         assert file in COPYING, f"{file} must give {omitted}; see CONTRIBUTING.md"

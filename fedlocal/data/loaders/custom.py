@@ -132,7 +132,7 @@ def _report_unseen(dataset: Dataset) -> None:
 def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
     """Return a training set and an optional test set; () for other values."""
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
-    listed = sets[0][:1] if sets and isinstance(sets[0], list) else sets[2:]
+    listed = sets[0][:1] if sets and isinstance(sets[0], list) else ()
     if any(isinstance(one, Map | DataLoader) for one in listed):
         raise ValueError(
             "dataset: return one training set or a tuple (training set, test set), each a Dataset"
