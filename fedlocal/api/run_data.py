@@ -45,7 +45,7 @@ class RunData(NamedTuple):
 
     @property
     def is_collated(self) -> bool:
-        """Whether the examples of any set are not plain pairs."""
+        """True if the examples of any set are not plain pairs."""
         return any(isinstance(x, CollatedInputs) for x, _ in self.sets.values())
 
 

@@ -29,12 +29,12 @@ class OwnGenerators:
 
     @property
     def has_twins(self) -> bool:
-        """Whether two generators started in the same state."""
+        """True if two generators started in the same state."""
         return len({*self._numbers}) < len(self._numbers)
 
     @property
     def is_unseeded(self) -> bool:
-        """Whether a generator of NumPy was created without a seed; others do not tell."""
+        """True if a generator of NumPy was created without a seed; others do not tell."""
         # Both kinds pickle as a call on their bit generator.
         sources = (one.__reduce__()[1][0] for one in self.generators if isinstance(one, _OF_NUMPY))
         seeds = (getattr(getattr(one, "seed_seq", None), "entropy", None) for one in sources)

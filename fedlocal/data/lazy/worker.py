@@ -55,7 +55,7 @@ def set_up_worker(worker: int) -> None:
     info: Any = get_worker_info()
     for loader in info.dataset.examples.loaders:
         if loader.num_workers and loader.worker_init_fn is not None:
-            # That function finds its dataset here; torch forbids a plain assignment.
+            # `worker_init_fn` finds its dataset here; torch forbids a plain assignment.
             object.__setattr__(info, "dataset", loader.dataset)
             loader.worker_init_fn(worker)
 
