@@ -38,6 +38,7 @@ GUARDED = {
     "fedlocal/flower/deploy/processes.py": "fedlocal-deploy starts no program",
     "fedlocal/flower/deploy/watchdog.py": "fedlocal-deploy supernode is refused",
     "fedlocal/data/lazy/prefetch.py": "hasattr",
+    "fedlocal/data/lazy/worker.py": "hasattr",
     "fedlocal/data/windows/token_stream.py": "hasattr",
     "fedlocal/rounds/ranks/state_file.py": "hasattr",
     "fedlocal/tracking/mlflow.py": "hasattr",
