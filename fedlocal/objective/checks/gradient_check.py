@@ -20,6 +20,7 @@ from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.widening import call_widened
 from fedlocal.vectors.trees import Tree, assign
+from fedlocal.vectors.trial_noise import draw_noise
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
 PERTURBATIONS = (0.1, 0.01, 0.001)
@@ -41,10 +42,10 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     key = torch.tensor(KEY, device=x.device) if objective.random[0] else ()
     for move in PERTURBATIONS:
         generator = torch.Generator().manual_seed(KEY)
-        at = torch.randn(x.shape, generator=generator).to(x).mul_(move).add_(x)
+        at = draw_noise(x, generator).mul_(move).add_(x)
         personal = other_parts.personal
         if personal != ():
-            personal = personal + move * torch.randn(personal.shape, generator=generator).to(x)
+            personal = personal + move * draw_noise(personal, generator)
         parts = LocalParts(personal, other_parts.buffers)
         with _explain_in_place_error():
             ours = objective.gradient(at, parts, Batch(rows, key=key))
@@ -62,7 +63,9 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         if personal != ():
             found |= objective.layout.personal.named(ours.personal)
         grads = *theirs.values(), *found.values()
-        if all(block.isfinite().all() for grad in grads for block in split_into_blocks(grad)):
+        # A finite sum proves it without a temporary copy.
+        doubtful = (grad for grad in grads if not grad.sum().isfinite())
+        if all(block.isfinite().all() for grad in doubtful for block in split_into_blocks(grad)):
             break
     else:
         return

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.precision import comparable
+from fedlocal.vectors.trial_noise import draw_noise
 
 # Number of examples whose outputs are compared, and the batch sizes at which they are computed.
 SMALL_BATCH = 8
@@ -36,7 +37,7 @@ def is_rowwise(
     generator = torch.Generator().manual_seed(KEY)
     for p in model.parameters():
         if p.requires_grad:
-            p += torch.randn(p.shape, generator=generator).to(p).mul_(0.1)
+            p += draw_noise(p, generator).mul_(0.1)
     few = inputs[:SMALL_BATCH]
     widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
     call, widths = (model, widths) if call is None else (call, [SMALL_BATCH])

@@ -31,4 +31,6 @@ def graph_flops(graph: GraphModule) -> int:
 def _may_count(node: Node) -> bool:
     """Return whether a node computes from tensors, and is no view and not elementwise."""
     is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
-    return returns_new(node.target) and bool(node.all_input_nodes) and not is_pointwise
+    # Normalizations have no products, and torch takes long to find their shapes.
+    is_free = is_pointwise or "_norm" in str(node.target)
+    return returns_new(node.target) and bool(node.all_input_nodes) and not is_free

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from fedlocal.objective.layout import Layout
 from fedlocal.vectors.trees import ParamSpec, Tree, like
+from fedlocal.vectors.trial_noise import draw_noise
 
 # Relative perturbations of the parameters, in units of their dtype's epsilon. Each is applied with
 # both signs, of which one moves a value near a threshold across it.
@@ -110,9 +111,8 @@ class EagerCall:
             if is_fixed or not tensor.is_floating_point():
                 return tensor
             scale = sign * max(size * torch.finfo(tensor.dtype).eps, epsilon / 2)
-            generator = torch.Generator().manual_seed(size)
-            noise = torch.empty(tensor.shape, device="cpu").uniform_(-1, 1, generator=generator)
-            return noise.to(tensor).mul_(scale).add_(1).mul_(tensor)
+            noise = draw_noise(tensor, torch.Generator().manual_seed(size), is_uniform=True)
+            return noise.mul_(scale).add_(1).mul_(tensor)
 
         moved = self.trees[:1] if self.is_step else self.trees
         tensors = (perturb(*leaf) for leaf in _name_leaves(moved))

@@ -1,0 +1,21 @@
+"""Noise with which checks perturb parameters. It never enters the result of a run."""
+
+import torch
+from torch import Tensor
+
+# Drawing is several times slower than copying, so longer noise repeats. With a prime period, the
+# rows of a layer still differ.
+_PERIOD = 262_139
+
+
+def draw_noise(like: Tensor, generator: torch.Generator, is_uniform: bool = False) -> Tensor:
+    """Return standard normal noise, or uniform noise in [-1, 1), for a tensor."""
+    block = torch.empty(min(like.numel(), _PERIOD), device="cpu")
+    if is_uniform:
+        block.uniform_(-1, 1, generator=generator)
+    else:
+        block.normal_(generator=generator)
+    noise, block = like.new_empty(like.shape), block.to(like)
+    for part in noise.view(-1).split(_PERIOD):
+        part.copy_(block[: len(part)])
+    return noise
