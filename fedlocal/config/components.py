@@ -129,6 +129,11 @@ def clock_of(cfg: DictConfig) -> Clock:
     return instantiate_group("clock", cfg.clock)
 
 
+def names_loss(cfg: DictConfig) -> bool:
+    """Return whether the run has another loss than the default."""
+    return cfg.get("loss") is not None and locate("loss", cfg.loss._target_) is not loss_for
+
+
 def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     """Return the loss: a function with bound keywords, or an instance of a class.
 
@@ -137,7 +142,7 @@ def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     Raises:
         ValueError: It does not take output and target, or does not fit the data.
     """
-    if cfg.get("loss") is None or locate("loss", cfg.loss._target_) is loss_for:
+    if not names_loss(cfg):
         is_unknown = isinstance(dataset.x_train, CollatedInputs) or find_forward(cfg)
         return None if is_unknown else _loss_by_targets(dataset)
     loss = loss_function(cfg.loss)
@@ -147,6 +152,7 @@ def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
 
 
 def _loss_by_targets(dataset: Dataset) -> Loss:
+    """Return the loss for the kind of targets that a dataset declares, which is not a guess."""
     sets = (y for y in (dataset.y_train, dataset.y_test, dataset.y_val) if y is not None)
     if dataset.has_token_targets and any(y.amin() == NO_TOKEN for y in sets):
         return CrossEntropy(ignore_index=NO_TOKEN, class_dim=-1)

@@ -17,7 +17,7 @@ from omegaconf.errors import InterpolationResolutionError
 from torch import Tensor
 
 from fedlocal.config.arguments import OF_EVERY_DATASET
-from fedlocal.config.components import client_test_of
+from fedlocal.config.components import client_test_of, names_loss
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.model import find_forward
 from fedlocal.config.named_clients import assume_count, fill_open_settings
@@ -174,6 +174,7 @@ def _load(cfg: DictConfig, chosen: dict[str, Any], group: DictConfig) -> Dataset
     options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
     if not str(group._target_).startswith("fedlocal."):
         options |= {"is_single": cfg.batch_size == 1, "has_forward": bool(find_forward(cfg))}
+        options["has_loss"] = names_loss(cfg) and not cfg.model._target_.startswith("fedlocal.")
     load = partial(instantiate_group, "dataset", group)
     return load_dataset(load, group._target_, cfg.get("seed", 0), **options)
 

@@ -63,6 +63,29 @@ def test_a_sampler_selects_the_rows(kind, options):
     assert shares == pytest.approx((np.arange(13) % 3 == 1) / 2)
 
 
+class Oversampler:
+    def __init__(self, length):
+        self.length = length
+
+    def __iter__(self):
+        return (random.choice([1, 1, 1, 4, 7, 10]) for _ in range(self.length))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"batch_sampler": [[10], [7, 1], [4]]},
+        {"batch_size": 1, "sampler": Oversampler(3)},
+        {"batch_size": 1, "sampler": Oversampler(10**18)},
+    ],
+)
+def test_a_custom_sampler_only_selects_the_rows_and_is_named(kind, options, caplog):
+    shares = count_draws(kind, DataLoader(PAIRS, **options), epochs=1)
+    assert shares == pytest.approx(1.0 * (np.arange(13) % 3 == 1))
+    (warning,) = caplog.messages
+    assert [*options][-1] in warning and "only selects" in warning
+
+
 @pytest.mark.parametrize(("size", "drops", "steps"), [(4, True, 6), (4, False, 7), (20, True, 2)])
 def test_drop_last_shortens_epochs_and_no_evaluation(kind, size, drops, steps):
     loader = DataLoader(PAIRS, size, drop_last=drops)

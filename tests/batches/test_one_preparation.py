@@ -63,7 +63,15 @@ def build_language_model():
     return gpt((6,), 9, 9, layers=1, heads=1, width=4)
 
 
+def compute_hinge(output, signs):
+    return (1 - output * signs.reshape(output.shape)).relu().mean()
+
+
 CASES = {
+    "own_signs": Case(linear(1), X, 2 * BINARY - 1, compute_hinge),
+    "own_rows": Case(linear(3), X, (X[:, :3] > 0).long(), compute_hinge),
+    "own_masks": Case(lambda: nn.Conv2d(1, 1, 1), IMAGES, (IMAGES > 0).long(), compute_hinge),
+    "single_ids": Case(lambda: nn.Embedding(9, 3), TOKENS[:, 0], CLASSES),
     "classes": Case(linear(3), X, CLASSES),
     "one_logit": Case(linear(1), X, BINARY),
     "numbers": Case(linear(1), X, X[:, 1]),
@@ -101,6 +109,8 @@ def present(examples, form, batch_size):
 
 def load(name, form):
     case = CASES[name]
+    if form == "arrays":
+        return case.x, case.y, case.x, case.y
     test = Pairs(*(case.test or (case.x, case.y)))
     return present(Pairs(case.x, case.y), form, BATCH), present(test, form, SIZE)
 
@@ -133,6 +143,8 @@ def run_as_command(name, method, form):
         "float_masks": "loss=bce",
         "nll_of_logits": "loss=nll",
     }
+    if CASES[name].loss is compute_hinge:
+        losses[name] = f"loss=own loss._target_={__name__}.compute_hinge"
     job = build(
         compose(
             f"strategy={'fedavg' if method is fedavg else 'fedlocal.Method'} lr=0.2 H=2 rounds=2"
@@ -189,3 +201,17 @@ def test_classes_that_are_floats_are_refused(monkeypatch, method, form):
     monkeypatch.setitem(CASES, "floats", Case(linear(1), X, BINARY.double()))
     with pytest.raises(ValueError, match=r"y\.long\(\)"):
         run_in_python("floats", method, form)
+
+
+@pytest.mark.parametrize("method", [fedavg, fedlocal.Method])
+def test_the_command_reads_them_as_a_regression_and_warns(monkeypatch, method, caplog):
+    """Released commands rely on this one difference from Python."""
+    monkeypatch.setitem(CASES, "floats", Case(linear(1), X, BINARY.double()))
+    assert run_as_command("floats", method, "loaded").history[-1]["test_accuracy"] is None
+    assert "y.long()" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["own_signs", "own_rows", "own_masks"])
+def test_the_command_takes_arrays_that_only_a_given_loss_understands(name):
+    result = run_as_command(name, fedavg, "arrays")
+    torch.testing.assert_close(result.params, run_reference(name).params, atol=1e-12, rtol=0)

@@ -1,9 +1,9 @@
 """Translate the options of a user's `DataLoader`; a run draws and reads the batches itself."""
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
+from statistics import median_high
 from typing import Any
 
 import numpy as np
@@ -54,15 +54,17 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
         ValueError: A run cannot draw batches as this loader does.
     """
     batches, items = loader.batch_sampler, loader.dataset
-    if type(batches) is not BatchSampler:
-        which = "no batch_size" if batches is None else "a custom batch_sampler"
+    if batches is None:
         raise ValueError(
-            f"{name} is a DataLoader with {which}, but a run draws the batches itself; give the"
-            " loader a batch_size, and a collate_fn that joins any examples"
+            f"{name} is a DataLoader with no batch_size, but a run draws the batches itself; give"
+            " the loader a batch_size, and a collate_fn that joins any examples"
         )
+    count = len(items)  # type: ignore[arg-type]
+    if type(batches) is not BatchSampler:
+        rows, size = _survey_sampler(lambda: batches, count)
+        return _select(items, rows, name), LoaderOptions(loader, size, drop_last=False)
     sampler: Any = batches.sampler
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
-    count = len(items)  # type: ignore[arg-type]
     if type(sampler) is SubsetRandomSampler:
         return _select(items, [*map(int, sampler.indices)], name), options
     if type(sampler) is WeightedRandomSampler:
@@ -70,7 +72,8 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
     elif type(sampler) in (RandomSampler, SequentialSampler) and len(sampler.data_source) == count:
         weights = np.ones(count) if getattr(sampler, "replacement", False) else None
     else:
-        return _select(items, _list_rows(sampler, count, name), name), options
+        rows, _ = _survey_sampler(lambda: zip(sampler), count)
+        return _select(items, rows, name), options
     return items, replace(
         options,
         weights=weights,
@@ -91,7 +94,8 @@ def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], is_evaluated: b
 
 def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
     loader: Any = options.loader
-    sampler = loader.batch_sampler.sampler
+    batches = loader.batch_sampler
+    sampler = batches.sampler if type(batches) is BatchSampler else batches
     known = SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
     if loader.generator is not None or getattr(sampler, "generator", None) is not None:
         yield "generator; the run's seed decides the batches"
@@ -103,8 +107,16 @@ def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
         yield f"{type(loader).__name__}.__iter__; move what it does into collate_fn"
     if is_evaluated and (options.weights is not None or options.epoch_share != 1):
         yield f"sampler ({type(sampler).__name__}); an evaluation reads each example once"
-    if not is_evaluated and type(sampler) not in known:
-        yield f"order of examples; its sampler ({type(sampler).__name__}) only selects them"
+    if sampler is batches:
+        yield (
+            f"batch_sampler ({type(sampler).__name__}) to group examples or to weight them; it only"
+            " selects the examples and their median batch size, and collate_fn must join any"
+        )
+    elif type(sampler) not in known and not (is_evaluated and isinstance(sampler, Sequence)):
+        yield (
+            f"order of examples; its sampler ({type(sampler).__name__}) only selects them, so give"
+            " any probabilities to a WeightedRandomSampler"
+        )
 
 
 def _select(items: Any, rows: list[int], name: str) -> Subset[Any]:
@@ -129,14 +141,33 @@ def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> Flo
     return weights
 
 
-def _list_rows(sampler: Any, count: int, name: str) -> list[int]:
-    """Return the examples of a custom sampler, which must be the same in every epoch."""
-    limit = _ENDLESS * count
+def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[list[int], int]:
+    """Return the examples of a custom sampler, and the median size of its batches.
+
+    If its epochs differ or never end, these are all examples that it draws in many epochs.
+
+    Args:
+        start: Returns the batches of indices of a new epoch.
+        count: The number of examples in the loader's dataset.
+    """
+    limit, sizes = _ENDLESS * count, list[int]()
+
+    def list_epoch() -> list[int]:
+        rows = list[int]()
+        sizes.clear()
+        for batch in start():
+            rows += map(int, batch)
+            sizes.append(len(batch))
+            if len(rows) > limit:
+                break
+        return sorted(rows)
+
     with seed_globals(0):
-        first, second = (sorted(map(int, islice(sampler, limit + 1))) for _ in range(2))
-    if first != second or len(first) > limit:
-        raise ValueError(
-            f"{name} is a DataLoader whose sampler ({type(sampler).__name__}) selects other"
-            " examples in each epoch; give their probabilities to a WeightedRandomSampler"
-        )
-    return first
+        rows = list_epoch()
+        if len(rows) > limit or rows != list_epoch():
+            seen, drawn = {*rows}, len(rows)
+            while rows and len(seen) < count and drawn < _ENDLESS * len(seen):
+                seen.update(rows := list_epoch())
+                drawn += len(rows)
+            rows = sorted(seen)
+    return rows, median_high(sizes or [1])

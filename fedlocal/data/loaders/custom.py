@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from torch.utils.data import Dataset as Map
 
 from fedlocal.data.arrays import as_tensor
-from fedlocal.data.dataset import Dataset, of_fields
+from fedlocal.data.dataset import Dataset, are_masks, are_token_targets, of_fields
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.opening import JoinedSets, SetOpener
@@ -51,9 +51,21 @@ class _UnseededDraw(Exception):
 
 @dataclass
 class _Opener(SetOpener):
-    """Leaves the checks of loaded pairs to `Dataset`."""
+    """Leaves the checks of loaded pairs to `Dataset`.
+
+    Attributes:
+        is_seeded: Whether the run's seed has been set.
+        has_loss: Whether a user's model and a given loss decide which targets are valid.
+    """
 
     is_seeded: bool = True
+    has_loss: bool = False
+
+    def is_unusual(self, x: Tensor, y: Tensor) -> bool:
+        """Return whether a run may take these pairs although a plain `Dataset` cannot."""
+        if y.is_floating_point() or are_token_targets(x, y) or are_masks(x, y) or not self.has_loss:
+            return x.dim() == 1
+        return x.dim() == 1 or y.dim() > 1 or bool((y.long() < 0).any())
 
     def check_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
         return as_tensor(given[0], f"{name}: x"), as_tensor(given[1], f"{name}: y")
@@ -102,7 +114,7 @@ def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
     """
     short_name = name.rpartition(".")[2]
     opener = _Opener(**options)
-    if sets := _list_sets(made, opener.has_forward):
+    if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
         dataset = _open_sets(sets, short_name, opener)
     elif isinstance(made, tuple | list):
         dataset = convert_arrays(made, short_name)
@@ -110,6 +122,11 @@ def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
         dataset = of_fields(made, name)
     _report_unseen(dataset)
     return dataset
+
+
+def _are_unusual_arrays(made: Any, opener: _Opener) -> bool:
+    is_pair = opener.has_loss and isinstance(made, tuple) and _is_set(made[:2])
+    return is_pair and opener.is_unusual(*opener.check_pair(made[:2], "dataset"))
 
 
 def _report_unseen(dataset: Dataset) -> None:
@@ -158,7 +175,8 @@ def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
     roles = zip(("clients", "test"), opened, strict=False)
     lazy = {role: one.lazy for role, one in roles if one.lazy}
     origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
-    if not any(isinstance(one.x, CollatedInputs) for one in opened):
+    are_plain = not any(isinstance(one.x, CollatedInputs) for one in opened)
+    if are_plain and not opener.is_unusual(*opened[0][:2]):
         warn_of_identifiers(sets[:1], sets[1:])
         plain = convert_arrays([part for one in opened for part in one[:2]], name)
         given = {one.name: getattr(plain, one.name) for one in fields(plain)}
