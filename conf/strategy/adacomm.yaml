@@ -1,5 +1,5 @@
 # The number of rounds is computed from H = initial_period. Since the period shrinks, the run takes
-# fewer local steps in total than a run with a constant period.
+# fewer local steps in total than a run with a constant period, unless stop_at_steps=true.
 _target_: strategies.adacomm
 lr: ${lr}
 initial_period: ${H}   # local steps per round in the first block

@@ -86,6 +86,7 @@ class Algorithm:
     sampling: Sampling | None = None
     privacy: Privacy | None = None
     companion: Companion | None = None
+    max_steps: int | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""
@@ -103,6 +104,8 @@ class Algorithm:
             companion=(self.companion, Companion),
         )
         check_whole("rounds", self.rounds, 1)
+        if self.max_steps is not None:
+            check_whole("max_steps", self.max_steps, 1)
         if self.batch_size is not None:
             check_whole("batch_size", self.batch_size, 0, "; 0 takes the full batch")
         check_seed(self.seed)

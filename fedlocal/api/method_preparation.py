@@ -37,7 +37,7 @@ from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate, select_train_rows
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.goal import Goal, KeepBest, Mode
+from fedlocal.rounds.goal import Goal, KeepBest, Mode, choose_mode
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_whole
@@ -108,6 +108,7 @@ def prepare_method(
         client_ids=evaluated_clients(data.client_test, clients.here is None, evaluate, seed),
         public=_place_public(problem.public, like, source),
         rounds=algorithm.rounds,
+        max_steps=algorithm.max_steps,
         participation=algorithm.participation,
         seed=seed,
         population=LocalClients(),
@@ -205,12 +206,4 @@ def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSim
 
 
 def _resolve_mode(sim: MethodSimulation, key: str, column: str, mode: Mode) -> Mode:
-    if mode != "auto":
-        return mode
-    if (is_larger := find_direction(sim, column)) is None:
-        group = key.partition(".")[0]
-        raise ValueError(
-            f"{key}={column}: the name does not say whether larger values are better; give"
-            f" {group}.mode=max or {group}.mode=min"
-        )
-    return "max" if is_larger else "min"
+    return choose_mode(key, column, mode, find_direction(sim, column))

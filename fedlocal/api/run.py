@@ -95,6 +95,7 @@ def simulate(
     frozen_dtype: torch.dtype | str | None = None,
     gradient_checkpointing: bool = False,
     forward: Callable[[Any, Any], Any] | None = None,
+    max_steps: int | None = None,
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -194,6 +195,8 @@ def simulate(
         forward: A function (model, batch) that returns (output, target), or the batch's mean loss
             for a model that computes its own. None takes the last entry of a batch as the target,
             and passes the others to the model.
+        max_steps: Ends the run with the round that reaches this many local steps; `rounds` remains
+            an upper limit. None runs all rounds.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -225,6 +228,7 @@ def simulate(
             ),
             Algorithm(
                 *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
+                max_steps=max_steps,
                 privacy=privacy,
                 companion=companion,
             ),

@@ -30,6 +30,7 @@ MAY_DIFFER = (
     "privacy", "deterministic",
     # Each run plans its own cohorts and mini-batches.
     "K", "steps", "rounds", "batch_size", "participation", "clock", "faults", "deadline",
+    "stop_at_steps",
     "availability",
     # Local steps do not read these.
     "guard", "evaluate", "metrics", "diagnostics", "goal", "checkpoint", "spill", "tracking",

@@ -1,7 +1,6 @@
 """Construction of a configuration's strategy, loss, clock, metrics and callbacks."""
 
 import logging
-from bisect import bisect_left
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -17,6 +16,7 @@ from fedlocal.config.errors import OURS, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.model import find_forward
 from fedlocal.config.partitions_used import Partition
+from fedlocal.config.run_length import warn_of_other_steps
 from fedlocal.config.target_lookup import function_of, locate
 from fedlocal.data.dataset import NO_TOKEN, Dataset, owners_of
 from fedlocal.data.held_out import HeldOut
@@ -49,7 +49,7 @@ def strategy_of(cfg: DictConfig) -> Strategy:
             " fedlocal.slots.Strategy"
         )
     _check_period(cfg, strategy, schedules.get("period"))
-    _check_steps(cfg, strategy)
+    warn_of_other_steps(cfg, strategy)
     _check_regions(cfg, strategy)
     # The clock only takes steps away from the innermost period.
     *_, period = layers(strategy.period)
@@ -242,21 +242,6 @@ def _schedules(cfg: DictConfig) -> dict[str, Component]:
             )
         given["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
     return given
-
-
-def _check_steps(cfg: DictConfig, strategy: Strategy) -> None:
-    """Warn if the rounds counted from `steps` take another number of local steps."""
-    if not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds is not None:
-        return
-    steps_in = strategy.period.steps_in
-    if (taken := steps_in(cfg.rounds)) is None:
-        return
-    needed = bisect_left(range(cfg.steps), cfg.steps, key=steps_in)
-    if needed != cfg.rounds:
-        log.warning(
-            "%s takes %s local steps in the %s rounds counted from steps=%s and H=%s; rounds=%s"
-            " takes %s", strategy.period, taken, cfg.rounds, cfg.steps, cfg.H, needed, cfg.steps,
-        )  # fmt: skip
 
 
 def _check_regions(cfg: DictConfig, strategy: Strategy) -> None:

@@ -150,11 +150,14 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
         parameters = count_of(sim.trained_size, "parameter", ",") + " on client 0" * (
             sim.model is None
         )
+    length = count_of(sim.rounds, "round")
+    if sim.max_steps is not None:
+        length = f"{count_of(sim.max_steps, 'local step')} in at most {length}"
     examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {count_of(len(sim.clients), 'client')} by {split} partition, {method},"
-        f" {_describe_period(sim.period)}, {count_of(sim.rounds, 'round')}{note};"
+        f" {_describe_period(sim.period)}, {length}{note};"
         f" {describe_devices(sim, job.engine)}"
     )
 

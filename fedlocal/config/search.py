@@ -1,20 +1,14 @@
 """Set the direction of an Optuna search, and let a grid search end after failed trials."""
 
-import re
 from collections.abc import Mapping
 
 from hydra.core.config_store import ConfigStore
 from hydra.core.plugins import Plugins
 from omegaconf import DictConfig
 
-from fedlocal.rounds.goal import Goal, larger_is_better
+from fedlocal.rounds.directions import get_declared, infer_direction
+from fedlocal.rounds.goal import Goal
 
-# Columns of a metric, with its name as a group. A count or a deviation has its own direction.
-_COLUMNS = (
-    re.compile("(?:test|validation)_(.+)"),
-    re.compile(r"(?:global_)?client_(.+)_(?!n$|std$)[a-z0-9]+"),
-    re.compile(r"client_tuned_(.+)_(?!n$|std$)[a-z0-9]+"),
-)
 _GRID_SAMPLER = "optuna.samplers.GridSampler"
 
 
@@ -36,9 +30,9 @@ def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> st
     """Return "maximize" or "minimize", by the mode, the declaration of the metric or its name."""
     column = metric or Goal().column
     declared = _declared(cfg) if mode == "auto" and cfg.get("metrics") else {}
-    names = (found[1] for pattern in _COLUMNS if (found := pattern.fullmatch(column)))
-    known = (declared[name] for name in names if declared.get(name) is not None)
-    return "maximize" if next(known, larger_is_better(column, mode)) else "minimize"
+    # Every trial asks for goal.mode if the direction is unknown.
+    is_larger = infer_direction(column, declared) if mode == "auto" else mode == "max"
+    return "maximize" if is_larger else "minimize"
 
 
 def _declared(cfg: DictConfig) -> Mapping[str, bool | None]:
@@ -52,7 +46,7 @@ def _declared(cfg: DictConfig) -> Mapping[str, bool | None]:
     except Exception:
         # Every trial reports why its metrics cannot be built.
         return {}
-    return {name: getattr(metric, "higher_is_better", None) for name, metric in metrics.items()}
+    return get_declared(metrics)
 
 
 def allow_failed_grid_trials(sweeper: DictConfig) -> None:

@@ -36,6 +36,7 @@ TYPES = {
     "device": str,
     "precision": str,
     "spill": str | None,
+    "stop_at_steps": bool,
     "clip_norm": float | None,
 }
 # Options of the local steps, which personalized models share by default.

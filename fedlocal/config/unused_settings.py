@@ -63,7 +63,7 @@ def unread(cfg: DictConfig) -> dict[str, str]:
     """
     plain: Any = OmegaConf.to_container(cfg, resolve=False)
     raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
-    left = {*TOP, *_replaced(plain)}
+    left = {*TOP, *_replaced(plain)} - ({"steps"} if plain.get("stop_at_steps") else set())
     texts = [str(raw[key]) for key in raw if key not in left and key.split(".")[0] not in ABOUT]
     while texts:
         text = texts.pop()

@@ -13,7 +13,7 @@ from fedlocal.methods.logs import as_number, average_over_clients
 from fedlocal.methods.scoring import SCORING, Scoring
 from fedlocal.methods.simulation import MethodSimulation, SetScores
 from fedlocal.rounds.client_columns import Columns, pool_accuracy, summarize_clients
-from fedlocal.rounds.directions import direction_by_name
+from fedlocal.rounds.directions import BUILT_IN, get_declared, infer_direction
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 
@@ -52,6 +52,9 @@ def summarize_client_tests(sim: MethodSimulation, scores: Mapping[int, ClientSco
     for name in dict.fromkeys(name for one in scores.values() for name in one.values):
         values = [one.values.get(name) for one in scores.values()]
         columns |= summarize_clients(name, find_direction(sim, name), values)
+        if (BUILT_IN | get_declared(sim.metrics.metrics)).get(name) is None:
+            # An undeclared metric has these columns under every method, whatever its name.
+            columns |= summarize_clients(name, None, values)
     states = [one.states["accuracy"] for one in scores.values() if one.states]
     if states and len(states) == len(scores):
         columns["client_accuracy_pooled"] = pool_accuracy(states)
@@ -60,10 +63,7 @@ def summarize_client_tests(sim: MethodSimulation, scores: Mapping[int, ClientSco
 
 def find_direction(sim: MethodSimulation, name: str) -> bool | None:
     """Return whether larger values of a metric or of its column are better; None if unknown."""
-    for key, metric in sim.metrics.metrics.items():
-        if f"_{key}_" in f"_{name}_" and getattr(metric, "higher_is_better", None) is not None:
-            return metric.higher_is_better
-    return {1: True, -1: False}.get(direction_by_name(name))
+    return infer_direction(name, get_declared(sim.metrics.metrics))
 
 
 def _score_sets(

@@ -20,7 +20,7 @@ from fedlocal.methods.simulation import MethodSimulation, MethodState, Update
 from fedlocal.rounds.client_columns import Columns
 from fedlocal.rounds.extensions.guard import NAMED
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import LOCAL_LOSS, Row, is_due
+from fedlocal.rounds.metrics import LOCAL_LOSS, Row, ends_early, is_due
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.utils.device import seconds_when_done
 
@@ -64,7 +64,7 @@ def run_round(
     logged = average_over_clients(inbox.logs, sim.clients.counts) | server.compute_logs()
     trained = seconds_when_done(sim.device)
     measured: Columns = {}
-    if after.divergence or is_due(sim.evaluate, after.round_index, sim.rounds):
+    if ends_early(after, sim.max_steps) or is_due(sim.evaluate, after.round_index, sim.rounds):
         after, measured = evaluate_state(sim, server, after)
     ended = seconds_when_done(sim.device)
     after = after._replace(

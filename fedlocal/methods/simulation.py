@@ -124,6 +124,7 @@ class MethodSimulation:
     client_ids: IntArray
     public: Any
     rounds: int
+    max_steps: int | None
     participation: float
     seed: int
     population: MethodPopulation

@@ -59,6 +59,12 @@ def main(arguments: list[str] | None = None) -> None:
     """Write the report; exits with 2 if there is no run or an option does not fit."""
     options = _parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
+    from fedlocal.report.analysis.final_metrics import (
+        ask_for_direction,
+        declare_directions,
+        direction,
+    )
+    from fedlocal.report.analysis.series import is_evaluation
     from fedlocal.report.figures.panels import draw_groups
     from fedlocal.report.report import ReportOptions, report_on
     from fedlocal.report.selection.groups import select
@@ -78,7 +84,7 @@ def main(arguments: list[str] | None = None) -> None:
 
             check_plotly()
         runs, notes = read_all_runs(options.folders)
-        runs = select(runs, options.only)
+        runs = declare_directions(select(runs, options.only), options.maximize, options.minimize)
         into = _place(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError(
@@ -97,6 +103,8 @@ def main(arguments: list[str] | None = None) -> None:
         # They may explain why a comparison is refused.
         _tell([*notes, *report.notes])
         paper = build_paper_tables(report, options.columns, options.across, options.against)
+        asked = [key for key in options.columns if is_evaluation(key) and not key.endswith("_std")]
+        _tell([ask_for_direction(key) for key in asked if not direction(key, report.groups)])
         table = options.table and _inside(options.out, options.table)
         with hide_private_report(report, into):
             write_report(report, into, options.html)
@@ -194,6 +202,11 @@ def _parser() -> argparse.ArgumentParser:
         metavar="METRIC",
         help="metric by which --best selects (default: validation_accuracy)",
     )
+    for option, better in (("--maximize", "larger"), ("--minimize", "smaller")):
+        parser.add_argument(
+            option, type=_keys, default=[], metavar="METRIC,METRIC",
+            help=f"metrics whose {better} values are better, if their names do not say so",
+        )  # fmt: skip
     parser.add_argument(
         "--label", action="append", default=[], metavar="NAME=TEXT",
         help="print a value, a setting or a metric as this text; may be given several times",

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.rounds.directions import BUILT_IN
+from fedlocal.rounds.directions import BUILT_IN, get_declared
 from fedlocal.rounds.evaluations.client_scores import GLOBAL, TUNED
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation
@@ -16,8 +16,6 @@ Statistics = dict[str, Callable[[Any], Any]]
 
 # Statistics over the clients.
 OF_ALL: Statistics = {"n": len, "mean": np.mean, "std": np.std}
-# True where larger values of a statistic are better, whatever the metric is.
-DIRECTION = {"n": True, "std": False}
 OF_OTHERS = OF_ALL | {"min": np.min, "p10": lambda values: np.percentile(values, 10)}
 OF_GAINS = OF_OTHERS | {
     "worst10": lambda values: tenth(values),
@@ -67,8 +65,7 @@ def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
 
 def metrics_of(sim: Simulation) -> dict[str, bool | None]:
     """Return the names of all metrics, with whether larger values are better."""
-    metrics = sim.metrics.metrics.items()
-    directions = {name: getattr(metric, "higher_is_better", None) for name, metric in metrics}
+    directions = get_declared(sim.metrics.metrics)
     return {name: BUILT_IN[name] for name in ("loss", "accuracy")} | directions
 
 

@@ -4,6 +4,7 @@ fedlocal's own metrics are declared here. Other metrics declare `higher_is_bette
 summary keeps that for its reports. Only where neither exists does the name decide.
 """
 
+import re
 from collections.abc import Mapping
 
 # Key in a summary of the columns whose declared direction their names would not give.
@@ -11,34 +12,87 @@ DECLARED = "higher_is_better"
 
 # Built-in metrics; True means that larger values are better.
 BUILT_IN = {"loss": False, "accuracy": True, "r2": True, "perplexity": False}
-# The same by words in a name, of which the last one decides: `f1_loss` is a loss.
-_SMALLER = ("mse", "mae", "brier", "epsilon", "bytes", "seconds", "steps", "round")
-_LARGER = ("f1", "auroc", "top_k", "speed_up")
-_WORDS = dict.fromkeys(_SMALLER, False) | dict.fromkeys(_LARGER, True) | BUILT_IN
-# Whole names of scores that reports compute from predictions.
-_OF_PREDICTIONS = ("auc", "sensitivity", "specificity")
+# Each pattern must match whole words. Some accept compounds, such as `logloss` and `nrmse`.
+_SMALLER = (
+    "(?!gloss)[a-z]*loss(?!less|y|om)[a-z]*|[a-z]*(perplexity|brier|epsilon)[a-z]*"
+    "|[a-z]*(mse|mae)(s|p|c|cv|score|metric)?|err(or)?(_rate)?$"
+)
+_LARGER = (
+    "(?!inacc)[a-z]*(accuracy|auroc)[a-z]*|top_k|speed_up"
+    "|([mw]|m[ai]cro|mean|avg|max|best|weighted|binary|multiclass|multilabel|adj|adjusted|pseudo"
+    "|val|test|train)?(f1|r2)(?![0-9])[a-z]*"
+)
+# These words decide only in a name without the words above: `loss_dice` is a loss.
+_OFTEN_SMALLER = "err|errors?|hausdorff|hd95|nll|ece|wer|cer|fpr|fnr|latency"
+_OFTEN_LARGER = "acc|auc|m?dice|m?iou|jaccard|precision|recall|sensitivity|specificity|psnr|ssim"
+_COSTS = "[a-z]*(bytes|seconds|steps)|(n|num|comm)?rounds|round(_time|_duration|$)|roundtrips?"
+# Phrases that may reverse the direction of a metric.
+_REVERSED = (
+    "minus|neg(ative)?_(log_loss|brier|r?mse|mae|[a-z_]*error)"
+    f"|({_LARGER}|{_OFTEN_LARGER})_(drop|gap|decrease|degradation|var|variance|distance)"
+    f"|({_SMALLER}|{_OFTEN_SMALLER}|{_COSTS})_(drop|reduction|decrease|improvement|saved)"
+    "|(steps|rounds)_per_seconds?"
+)
+_OF_CLIENTS = re.compile(r"(?:global_)?client_(.+)_(n|std|mean|min|max|pooled|(?:p|worst|best)\d+)")
+# Statistics over the clients whose direction is the same for every metric.
+OF_STATISTICS = {"n": True, "std": False}
 
 
-def direction_by_name(column: str) -> int:
-    """Return 1 if larger values are better, -1 if smaller ones are, and 0 if the name is silent.
+def get_declared(metrics: Mapping[str, object]) -> dict[str, bool | None]:
+    """Return `higher_is_better` of each metric; None for a metric without it."""
+    return {name: getattr(metric, DECLARED, None) for name, metric in metrics.items()}
 
-    >>> [direction_by_name(name) for name in ("test_perplexity", "client_accuracy_mean", "lr")]
-    [-1, 1, 0]
+
+def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bool | None:
+    """Return whether larger values of a column are better; None if that is unknown.
+
+    Args:
+        column: The name of a column or of a metric.
+        declared: `higher_is_better` of the run's metrics, by name.
+
+    >>> [infer_direction(name) for name in ("test_rmse", "foreground_dice", "background")]
+    [False, True, None]
     """
-    last = max(_WORDS, key=column.rfind)
-    if last not in column:
-        return int(column in _OF_PREDICTIONS)
-    return 1 if _WORDS[last] else -1
+    if found := _OF_CLIENTS.fullmatch(column):
+        if found[2] in OF_STATISTICS:
+            return OF_STATISTICS[found[2]]
+        column = found[1]
+    within = [name for name in declared if f"_{name}_" in f"_{column}_"]
+    own = max((name for name in within if column.endswith(name)), key=len, default="")
+    if declared.get(own) is not None:
+        return declared[own]
+    words = re.sub("(?<=[a-z])(?=[A-Z])", "_", column).lower()
+    if _find_last(_REVERSED, words):
+        return None
+    # `rounds_to_accuracy` counts rounds, and `accuracy_per_round` is an accuracy.
+    for part in (re.split("_(?:to|per|at|until)_", words)[0], words):
+        # A tie is one word, such as `f1loss`.
+        larger, smaller = _find_last(_LARGER, part), _find_last(_SMALLER, part)
+        if larger or smaller:
+            return larger > smaller
+        if (of_metric := declared.get(max(within, key=len, default=""))) is not None:
+            return of_metric
+        if _find_last(f"{_OFTEN_SMALLER}|{_COSTS}", part):
+            return False
+        if _find_last(_OFTEN_LARGER, part):
+            return True
+    return None
+
+
+def _find_last(pattern: str, words: str) -> int:
+    """Return the position after the last match of whole words; 0 if there is none."""
+    matches = re.finditer(f"(?<![a-z])(?:{pattern})(?![a-z])", words)
+    return max((match.end() for match in matches), default=0)
 
 
 def beyond_names(columns: Mapping[str, bool | None]) -> dict[str, bool]:
-    """Return the declared directions that `direction_by_name` would miss or get wrong.
+    """Return the declared directions that `infer_direction` would miss or get wrong.
 
-    >>> beyond_names({"test_loss": False, "test_background_iou": True, "test_other": None})
-    {'test_background_iou': True}
+    >>> beyond_names({"test_loss": False, "test_background": True, "test_other": None})
+    {'test_background': True}
     """
     return {
         column: is_larger
         for column, is_larger in columns.items()
-        if is_larger is not None and direction_by_name(column) != (1 if is_larger else -1)
+        if is_larger is not None and infer_direction(column) != is_larger
     }

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Any, Literal, NamedTuple, get_args
 
-from fedlocal.rounds.directions import direction_by_name
+from fedlocal.rounds.directions import infer_direction
 from fedlocal.utils.checks import check_number
 
 Mode = Literal["auto", "max", "min"]
@@ -18,7 +18,22 @@ Rows = Sequence[Mapping[str, Any]]
 
 def larger_is_better(metric: str, mode: str = "auto") -> bool:
     """Return the direction of a metric, by its name if the mode leaves it open."""
-    return direction_by_name(metric) > 0 if mode == "auto" else mode == "max"
+    return bool(infer_direction(metric)) if mode == "auto" else mode == "max"
+
+
+def choose_mode(key: str, column: str, mode: Mode, is_larger: bool | None) -> Mode:
+    """Return "max" or "min" for the column that the option `key` names.
+
+    Raises:
+        ValueError: The mode is "auto", and the column's direction `is_larger` is unknown.
+    """
+    if mode == "auto" and is_larger is None:
+        group = key.partition(".")[0]
+        raise ValueError(
+            f"{key}={column}: the name does not say whether larger values are better; give"
+            f" {group}.mode=max or {group}.mode=min"
+        )
+    return mode if mode != "auto" else "max" if is_larger else "min"
 
 
 def check_mode(key: str, mode: str) -> None:

@@ -43,6 +43,9 @@ class RunLength(Protocol):
     @property
     def goal(self) -> Goal: ...
 
+    @property
+    def max_steps(self) -> int | None: ...
+
 
 def initial_progress(sim: Simulation) -> Progress:
     """Return the progress before the first round."""
@@ -64,6 +67,8 @@ def is_finished(length: RunLength, progress: Progress) -> bool:
 
 def has_all_rounds(length: RunLength, history: list[Row]) -> bool:
     """Return whether a run with these rows has no further round."""
+    if history and length.max_steps and history[-1]["local_steps"] >= length.max_steps:
+        return True
     return len(history) >= length.rounds or length.goal.met(history)
 
 

@@ -54,7 +54,7 @@ def drive_run(
         from fedlocal.runs.callbacks.progress_bar import progress_display
 
         ordered.append(progress_display(label))
-    if estimates_duration:
+    if estimates_duration and trainer.settings.max_steps is None:
         ordered.append(Duration(trainer.settings.evaluate))
     # After the recorders, so that a kill in between repeats a round and does not lose it.
     schedule = checkpointing or Checkpointing()

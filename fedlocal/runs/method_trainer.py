@@ -16,7 +16,7 @@ from fedlocal.rounds.extensions.tokens import TOKENS
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.method_corrections import describe_corrections
+from fedlocal.runs.checkpoints.method_corrections import describe_corrections, describe_lost_best
 from fedlocal.runs.checkpoints.method_identity import identify_method_run
 from fedlocal.runs.results.method_result import build_method_result
 from fedlocal.runs.results.result import Result
@@ -35,6 +35,7 @@ class MethodTrainer(Trainer):
         self.sim = sim
         self.settings = RunSettings(
             *(sim.rounds, sim.device, sim.evaluate, sim.goal, sim.keep_best, sim.guard),
+            max_steps=sim.max_steps,
             model_nbytes=sim.trained_size * sim.like.element_size(),
         )
 
@@ -56,7 +57,8 @@ class MethodTrainer(Trainer):
         for one in (state.server, *clients) if state.round_index < self.sim.rounds else ():
             if isinstance(one, Packed):
                 check_complete(one)
-        return ActiveRun(self, stored, describe_corrections(self.sim, version, state.round_index))
+        warnings = describe_corrections(self.sim, version, state.round_index)
+        return ActiveRun(self, stored, warnings + describe_lost_best(self.sim, stored))
 
     def step(self, progress: Progress, release: bool) -> Step:
         keep_freed()

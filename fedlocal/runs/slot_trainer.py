@@ -38,6 +38,7 @@ class SlotTrainer(Trainer):
             goal=sim.goal,
             keep_best=sim.keep_best,
             guard=guard_of(sim),
+            max_steps=sim.max_steps,
             model_nbytes=sim.start.nbytes,
         )
         # The run with the clock and the byte count that it began with; the first step sets it.

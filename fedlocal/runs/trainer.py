@@ -12,7 +12,7 @@ from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import Row, is_due
+from fedlocal.rounds.metrics import Row, ends_early, is_due
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
@@ -36,6 +36,7 @@ class RunSettings:
         keep_best: Column whose best round is kept, or None.
         guard: Gives the growth of the loss at which the run warns.
         model_nbytes: Size of the model; a large model's freed memory is returned after the run.
+        max_steps: Local steps after which no further round begins, or None.
     """
 
     rounds: int
@@ -45,10 +46,12 @@ class RunSettings:
     keep_best: KeepBest | None = None
     guard: Guard = field(default_factory=Guard)
     model_nbytes: int = 0
+    max_steps: int | None = None
 
     def is_evaluated(self, state: State) -> bool:
         """Return whether the round that ended in this state has an evaluation."""
-        return state.divergence != "" or is_due(self.evaluate, state.round_index, self.rounds)
+        is_last = ends_early(state, self.max_steps)
+        return is_last or is_due(self.evaluate, state.round_index, self.rounds)
 
 
 class Step(NamedTuple):

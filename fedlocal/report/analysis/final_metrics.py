@@ -13,7 +13,8 @@ from fedlocal.report.analysis.target import COSTS, first_row, metric_of
 from fedlocal.report.analysis.uncertainty import Sample
 from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.rounds.directions import DECLARED, direction_by_name
+from fedlocal.rounds.directions import DECLARED, infer_direction
+from fedlocal.utils.checks import did_you_mean
 
 # Columns with the cost of the target, and their keys in `target.COSTS`.
 TO_TARGET = {"rounds": "rounds", "steps": "local_steps", "bytes": "bytes", "seconds": "seconds"}
@@ -83,13 +84,40 @@ def direction(metric: str, groups: Sequence[Group] = ()) -> int:
     The direction that the runs have stored takes precedence over the metric's name. A standard
     deviation over clients has no direction: it is smallest if all clients are equally bad.
     """
-    if metric.endswith("_std"):
-        return 0
     stored = (run.summary.get(DECLARED, {}) for group in groups for run in group.runs)
     declared = {each.get(metric.removeprefix("best_")) for each in stored} - {None}
-    if not declared:
-        return direction_by_name(metric)
+    if not declared and not metric.endswith("_std"):
+        declared = {infer_direction(metric)}
     return (True in declared) - (False in declared)
+
+
+def declare_directions(
+    runs: list[FinishedRun], larger: Sequence[str], smaller: Sequence[str]
+) -> list[FinishedRun]:
+    """Return the runs with the directions of `--maximize` and `--minimize`.
+
+    Raises:
+        ValueError: No run has such a metric, or both options name it.
+    """
+    known = {key for run in runs for key in run.summary}
+    for metric in (*larger, *smaller):
+        if metric not in known:
+            raise ValueError(f"no run has the metric {metric}{did_you_mean(metric, known)}")
+        if metric in larger and metric in smaller:
+            raise ValueError(f"--maximize and --minimize both name {metric}; give one of them")
+    given = {metric.removeprefix("best_"): metric in larger for metric in (*larger, *smaller)}
+    return [
+        run._replace(summary=run.summary | {DECLARED: run.summary.get(DECLARED, {}) | given})
+        for run in runs
+    ]
+
+
+def ask_for_direction(metric: str) -> str:
+    """Return the request to state the direction of a metric."""
+    return (
+        f"{metric} is not ranked, since its name does not say whether larger values are better;"
+        f" give --maximize {metric} or --minimize {metric}"
+    )
 
 
 def _sample(group: Group, values: Sequence[float]) -> Sample:

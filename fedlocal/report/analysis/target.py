@@ -14,7 +14,7 @@ from fedlocal.report.analysis.series import AXES
 from fedlocal.report.overrides import resolved_value
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.tables import means
-from fedlocal.rounds.directions import DECLARED, direction_by_name
+from fedlocal.rounds.directions import DECLARED, infer_direction
 
 Row = dict[str, Any]
 COSTS = {axis.key: axis.position for axis in AXES} | {
@@ -69,11 +69,13 @@ def goal_of(groups: list[Group]) -> float | None:
     metric, target, mode = goals.pop()
     if not target or metric == accuracy_of(groups):
         return float(target) if target else None
-    declared = runs[0].summary.get(DECLARED, {}).get(metric, direction_by_name(metric) > 0)
+    declared = runs[0].summary.get(DECLARED, {}).get(metric, infer_direction(metric))
     # A goal on epsilon is a privacy budget, not a target to reach.
     if goals or metric == "epsilon" or not all(metric in run.history[0] for run in runs):
         return None
     is_larger = {"max": True, "min": False}.get(mode, declared)
+    if is_larger is None:
+        return None
     return MetricTarget.of(float(target), metric, 1 if is_larger else -1)
 
 

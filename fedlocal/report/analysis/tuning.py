@@ -8,7 +8,7 @@ import numpy as np
 
 from fedlocal.report.analysis.comparable import LEFT_OUT
 from fedlocal.report.analysis.comparison_keys import Settings, values_of
-from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.final_metrics import ask_for_direction, direction
 from fedlocal.report.analysis.series import finals_of, last_value
 from fedlocal.report.overrides import labels
 from fedlocal.report.runs import FinishedRun, Group
@@ -111,7 +111,7 @@ def _choose_metric(groups: list[Group], by: str | None) -> str:
         usable = ", ".join(key for key in metrics if direction(key, groups))
         raise ValueError(
             "--by must be a metric that all runs have and for which higher or lower is better,"
-            f" {usable}; got {by}"
+            f" {usable}; got {by}" + f". {ask_for_direction(by)}" * (not lacking)
         )
     return by
 

@@ -105,9 +105,22 @@ class AnswerCheck(Callback):
         )
 
 
+class StepsCheck(Callback):
+    """Warns on the terminal when the last round ends before the requested local steps."""
+
+    def on_round(self, run: Snapshot) -> None:
+        wanted = get_trainer(run).settings.max_steps
+        if wanted and run.round == run.rounds and run.row["local_steps"] < wanted:
+            print(
+                f"fedlocal: the run ends at its limit of rounds={run.rounds}, after"
+                f" {run.row['local_steps']} of {wanted} local steps; give more rounds",
+                file=sys.stderr,
+            )
+
+
 def progress_checks(limit: float) -> list[Callback]:
     """Return all callbacks that warn about a run's progress; `limit` is `Guard.loss`."""
-    return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck()]
+    return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck(), StepsCheck()]
 
 
 class _Times(NamedTuple):

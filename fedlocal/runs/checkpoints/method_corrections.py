@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator
 from inspect import getsource
+from math import isfinite
 from typing import Any
 
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.data_corrections import list_changed_batches
 from fedlocal.utils.formats import parse_release
 
@@ -22,6 +24,20 @@ def describe_corrections(sim: MethodSimulation, version: str | None, done: int) 
         " one applies to your method, run it again in a new folder"
     )
     return [warning] if faults else []
+
+
+def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:
+    """Return a warning if the stored best round was chosen in the opposite direction."""
+    if sim.keep_best is None or stored.best is None:
+        return []
+    column, mode = sim.keep_best
+    values = [x for row in stored.history if (x := row.get(column)) is not None and isfinite(x)]
+    if not values or stored.best.value == (max if mode == "max" else min)(values):
+        return []
+    return [
+        f"did not keep the round with the best {column} up to round {len(stored.history)}; only"
+        " later rounds can replace the kept one, so run it again in a new folder"
+    ]
 
 
 def _list_faults(sim: MethodSimulation) -> Iterator[str]:

@@ -1,0 +1,56 @@
+"""The length of a configured run, from `steps`, `rounds` and `stop_at_steps`."""
+
+import logging
+from bisect import bisect_left
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.slots.period.adacomm import AdaComm
+from fedlocal.slots.period.around import layers
+from fedlocal.slots.strategy import Strategy
+
+log = logging.getLogger(__name__)
+
+
+def choose_round_limit(cfg: DictConfig, method: object, is_private: bool) -> int:
+    """Return the maximum number of rounds; `stop_at_steps` replaces a limit derived from `steps`.
+
+    `cfg.rounds` keeps its value, and so do the defaults that refer to it.
+    """
+    if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
+        return cfg.rounds
+    needed = _count_rounds(method, cfg.steps) if isinstance(method, Strategy) else None
+    limit = needed or max(cfg.steps, cfg.rounds)
+    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    for group in ("rate", "outer_rate") if limit != cfg.rounds else ():
+        if "rounds}" in str(written.get(group)):
+            log.warning(
+                "the schedule of %s is planned for %s rounds; if stop_at_steps=true ends the run in"
+                " another round, set the schedule's length yourself", group, cfg.rounds,
+            )  # fmt: skip
+    # The noise and the accounting of restarts are planned for `cfg.rounds`.
+    return min(limit, cfg.rounds) if is_private else limit
+
+
+def warn_of_other_steps(cfg: DictConfig, strategy: Strategy) -> None:
+    """Warn if the rounds counted from `steps` take another number of local steps."""
+    if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
+        return
+    if (needed := _count_rounds(strategy, cfg.steps)) not in (None, cfg.rounds):
+        log.warning(
+            "%s takes %s local steps in the %s rounds counted from steps=%s and H=%s; rounds=%s"
+            " takes %s", strategy.period, strategy.period.steps_in(cfg.rounds), cfg.rounds,
+            cfg.steps, cfg.H, needed, cfg.steps,
+        )  # fmt: skip
+    elif cfg.steps > cfg.rounds > 1 and any(type(x) is AdaComm for x in layers(strategy.period)):
+        log.warning(
+            "AdaComm shortens its period, so its %s rounds may take far fewer local steps than"
+            " steps=%s; stop_at_steps=true runs until it has taken them", cfg.rounds, cfg.steps,
+        )  # fmt: skip
+
+
+def _count_rounds(strategy: Strategy, steps: int) -> int | None:
+    """Return the rounds that take so many local steps; None if only the run shows that."""
+    steps_in: Any = strategy.period.steps_in
+    return None if steps_in(steps) is None else bisect_left(range(steps), steps, key=steps_in)
