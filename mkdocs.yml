@@ -92,6 +92,7 @@ nav:
       - adapters.md
   - Your own method:
       - extending.md
+      - protocol.md
       - gallery.md
       - slots.md
       - debugging.md

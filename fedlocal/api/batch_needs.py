@@ -1,4 +1,4 @@
-"""Refuse the settings of a built-in method that cannot follow the user's loaders or batches."""
+"""Refuse the settings that cannot follow the user's loaders or batches."""
 
 from fedlocal.api.definition import Algorithm, Environment, Problem
 from fedlocal.api.run_data import RunData
@@ -11,28 +11,21 @@ from fedlocal.objective.network.forward import Task
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.privacy.example import ExamplePrivacy
 from fedlocal.slots.hooks import Hooks
+from fedlocal.slots.strategy import Strategy
 
 
 def check_batch_needs(
     problem: Problem, method: Algorithm, environment: Environment, data: RunData
 ) -> None:
     """Raise ValueError, with the setting's name, if a setting needs other examples or draws."""
-    if isinstance(data.clients, LoaderClients):
+    is_built_in = isinstance(method.strategy, Strategy)
+    if is_built_in and isinstance(data.clients, LoaderClients):
         _check_draws(method, data.clients, data.batch_size)
     if problem.forward is None and not data.is_collated:
         return
-    hooks, mixing = Hooks(method.complete), type(method.complete.mixing).__name__
-    is_augmented = method.steps.augment != NoAugment()
-    needs = {
-        "augment (transform the examples in their Dataset)": (
-            is_augmented and isinstance(data.clients.x, CollatedInputs)
-        ),
-        f"attack={type(environment.attack).__name__}": isinstance(environment.attack, DataAttack),
-        "privacy=example": isinstance(method.privacy, ExamplePrivacy),
-        "accumulate": method.steps.accumulate > 1,
-        f"this method's class prototypes ({mixing})": hooks.exchanges is not None,
-        f"training on the server ({mixing})": hooks.learns_from is not None,
-    }
+    attack = environment.attack
+    needs = {f"attack={type(attack).__name__}": isinstance(attack, DataAttack)}
+    needs |= _list_needs(method, data) if is_built_in else {}
     if given := [name for name, is_given in needs.items() if is_given]:
         cause = "forward reads its batches" if problem.forward else "its batches have another form"
         raise ValueError(
@@ -48,6 +41,19 @@ def check_context(task: Task, loss: Loss) -> None:
             f"loss={name_of(loss)} reads a context, which needs each example's target in advance:"
             " the last entry of its tuple, or the Dataset's attribute `targets`"
         )
+
+
+def _list_needs(method: Algorithm, data: RunData) -> dict[str, bool]:
+    hooks, mixing = Hooks(method.complete), type(method.complete.mixing).__name__
+    return {
+        "augment (transform the examples in their Dataset)": (
+            method.steps.augment != NoAugment() and isinstance(data.clients.x, CollatedInputs)
+        ),
+        "privacy=example": isinstance(method.privacy, ExamplePrivacy),
+        "accumulate": method.steps.accumulate > 1,
+        f"this method's class prototypes ({mixing})": hooks.exchanges is not None,
+        f"training on the server ({mixing})": hooks.learns_from is not None,
+    }
 
 
 def _check_draws(method: Algorithm, clients: LoaderClients, batch_size: int | None) -> None:

@@ -13,6 +13,7 @@ from torch import nn
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.methods.method import Method as OwnMethod  # `Method` forwards to `Algorithm`
+from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.network.forward import ForwardFunction
 from fedlocal.objective.options import ModelOptions
@@ -87,6 +88,8 @@ class Algorithm:
     privacy: Privacy | None = None
     companion: Companion | None = None
     max_steps: int | None = None
+    # The settings of a `Method` that a `Strategy` has as its components.
+    protocol: RunProtocol = field(default_factory=RunProtocol)
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""

@@ -4,50 +4,58 @@ import warnings
 from collections.abc import Iterator
 from inspect import signature
 
+from torch import nn
+
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import Method, overrides
+from fedlocal.methods.protocol import changes_updates
 from fedlocal.objective.context_argument import takes_context
-from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.runtime import Distributed, runtime_of
+from fedlocal.slots.compress import Identity
 from fedlocal.slots.custom_checks import find_misnamed_hook
-from fedlocal.slots.sampling import UniformSampling
+from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 
 _IN_TRAIN = "its train hook takes the local steps; write this there"
-_OF_MESSAGES = "its hooks define the messages; compress them in broadcast and train"
 _OF_PERSONAL = "its hooks choose what stays on a client; use keeps_models = True or client.state"
-_OF_UPDATES = "its replies need not be model updates"
-_OF_SLOTS = "that needs a method composed of slots"
-# Why each setting cannot apply.
+_OF_SLOTS = "compose the method from slots (docs/slots.md)"
+_OF_UPDATES = (
+    "its replies need not be model updates; keep the default broadcast, the default train or"
+    " aggregate, and one model for all clients"
+)
+_SAMPLINGS = type(None), UniformSampling, Fixed, RoundRobin, PoissonSampling
+# Why each setting cannot apply, and the remedy.
 _REASONS = {
-    **dict.fromkeys(("inner", "correction", "clip_norm", "accumulate", "precision"), _IN_TRAIN),
-    "model.l2": _IN_TRAIN,
-    **dict.fromkeys(("uplink", "downlink"), _OF_MESSAGES),
+    **dict.fromkeys(("correction", "accumulate"), _IN_TRAIN),
+    "inner": "client.optimizer() has sgd, adam and adamw; create another optimizer in train",
+    "precision": "its train hook takes the local steps; use torch.autocast there",
+    "model.l2": "its train hook computes the loss; add the term there, or use weight decay",
+    "uplink": f"{_OF_UPDATES}, or compress them in train",
+    "attack": f"{_OF_UPDATES}, or use attack=label_flip or a backdoor with attack.boost=1",
+    "downlink": "its broadcast hook defines the messages; compress them there",
     **dict.fromkeys(("companion", "model.personal", "model.buffers"), _OF_PERSONAL),
-    **dict.fromkeys(("sampling", "availability", "deadline", "extensions", "spill"), _OF_SLOTS),
-    **dict.fromkeys(("attack", "diagnostics"), _OF_UPDATES),
-    **dict.fromkeys(("guard=clip", "guard.factor"), f"{_OF_UPDATES}, so they have no known norm"),
-    "rate": "its train hook creates the optimizer; compute the learning rate from client.round",
+    "sampling": f"use sampling=uniform, fixed, round_robin or poisson, or {_OF_SLOTS}",
+    **dict.fromkeys(("deadline", "extensions", "spill"), _OF_SLOTS),
+    "diagnostics": "its hooks know its updates; record their values with server.log()",
+    **dict.fromkeys(("guard=clip", "guard.factor"), "limit the replies' norms in aggregate"),
     "outer_rate": "its aggregate hook takes the server's step; compute the rate from server.round",
     "period": "its rounds have H batches, or strategy.epochs passes; train may take fewer or more",
-    "mixing": "its aggregate hook combines the replies",
-    "privacy": "fedlocal cannot bound what its training code reveals, so no epsilon would hold",
+    "mixing": "its aggregate hook combines the replies; write the rule there",
+    "privacy": (
+        "fedlocal cannot bound what its training code reveals, so no epsilon would hold;"
+        f" {_OF_SLOTS}"
+    ),
     "evaluate.fine_tune_steps": (
         "its train hook takes the local steps; fine-tune there, with keeps_models = True"
     ),
     "loss with a context": "its train hook calls client.loss(output, target); add the term there",
     "runtime=distributed": "its clients run in one process, or on Flower with runtime=flower",
     "runtime.secure_aggregation": (
-        "its aggregate hook reads each client's reply, and masks leave the server only their sum"
+        "its aggregate hook reads each client's reply, and masks leave the server only their sum;"
+        f" {_OF_SLOTS}"
     ),
 }
-
-
-def refuse_setting(method: Method, key: str) -> ValueError:
-    """Return the error for a setting of `_REASONS`."""
-    name = type(method).__name__
-    return ValueError(f"{key} cannot apply to the fedlocal.Method {name}: {_REASONS[key]}")
 
 
 def check_method(method: Method) -> None:
@@ -76,9 +84,13 @@ def check_method(method: Method) -> None:
 def check_settings_apply(
     method: Method, *groups: *tuple[Problem, Algorithm, Environment, Observation]
 ) -> None:
-    """Raise ValueError for the first setting that the method's hooks would ignore."""
-    for key in _list_given_settings(*groups):
-        raise refuse_setting(method, key)
+    """Raise one ValueError for all settings that the method's hooks would ignore."""
+    if keys := [*_list_given_settings(method, *groups)]:
+        others = "".join(f". Nor can {key}: {_REASONS[key]}" for key in keys[1:])
+        raise ValueError(
+            f"{keys[0]} cannot apply to the fedlocal.Method {type(method).__name__}:"
+            f" {_REASONS[keys[0]]}{others}"
+        )
 
 
 def _check_signature(method: Method, hook: str) -> None:
@@ -96,25 +108,31 @@ def _list_fields(kind: type) -> list[str]:
 
 
 def _list_given_settings(
-    problem: Problem, algorithm: Algorithm, environment: Environment, observation: Observation
+    method: Method,
+    problem: Problem,
+    algorithm: Algorithm,
+    environment: Environment,
+    observation: Observation,
 ) -> Iterator[str]:
     options, steps, guard = problem.options, algorithm.steps, environment.guard
     evaluate, attack = observation.evaluate, environment.attack
-    given = {
+    has_models = method.keeps_models or not isinstance(problem.model, nn.Module)
+    has_both = overrides(method, "train") and overrides(method, "aggregate")
+    lacks_updates = has_models or has_both or overrides(method, "broadcast")
+    given = dict.fromkeys(algorithm.protocol.refused, True) | {
+        "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
         "privacy": algorithm.privacy is not None,
         "mixing": algorithm.mixing is not None,
-        "sampling": algorithm.sampling not in (None, UniformSampling()),
-        "companion": algorithm.companion is not None,
-        "clip_norm": steps.clip_norm is not None,
+        "sampling": type(algorithm.sampling) not in _SAMPLINGS,
+        "companion": algorithm.companion is not None or "companion" in algorithm.protocol.refused,
         "accumulate": steps.accumulate > 1,
         "precision": steps.precision != "full",
         "model.personal": options.personal,
         "model.buffers": options.buffers != "average",
         "model.l2": options.l2,
         "loss with a context": callable(problem.loss) and takes_context(problem.loss),
-        "availability": environment.availability not in (None, Availability()),
         "deadline": (environment.deadline or Deadline()).seconds is not None,
-        "attack": attack is not None,
+        "attack": lacks_updates and changes_updates(attack),
         "extensions": environment.extensions,
         "spill": environment.spill is not None,
         "guard=clip": guard is not None and guard.mode == "clip",

@@ -10,15 +10,17 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedlocal.api.batch_needs import check_batch_needs
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.evaluation_sets import place_sources
 from fedlocal.api.method_checks import check_method, check_settings_apply
+from fedlocal.api.method_protocol import add_poison, complete_protocol, create_link
 from fedlocal.api.model_warnings import warn_of_lost_modes, warn_of_unused_l2
 from fedlocal.api.run_checks import check_clock
 from fedlocal.api.run_data import open_data
 from fedlocal.api.task_trial import find_like, try_task
 from fedlocal.data.arrays import as_tensor, place_like
-from fedlocal.data.clients import Clients, held_mask
+from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import load_inputs
 from fedlocal.data.lazy.sources import ExampleSet, Source
@@ -31,10 +33,12 @@ from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.network.model import as_dtype, check_model, freeze, place_model
+from fedlocal.rounds.attacks import Attack, DataAttack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.client_scores import evaluated_clients
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate, select_train_rows
+from fedlocal.rounds.extensions.attack import find_honest_rows, select_honest
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest, Mode, choose_mode
@@ -70,8 +74,11 @@ def prepare_method(
     first = create_model(as_dtype(environment.dtype), 0)
     like = find_like(first, pick_device(environment.device))
     warn_of_unused_l2(first)
-    data = open_data(problem, algorithm, observation)
+    data = open_data(problem, algorithm, observation, isinstance(environment.attack, DataAttack))
+    check_batch_needs(problem, algorithm, environment, data)
     clients, evaluate = data.clients, data.evaluate
+    protocol = complete_protocol(algorithm, environment, clients)
+    evaluated = evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
     sources = place_sources(data, like, has_columns=problem.loss is None and not problem.forward)
     source = sources["clients"]
     sets = {
@@ -96,16 +103,16 @@ def prepare_method(
             source=source,
             batch_size=data.batch_size,
             task=task,
-            period=period_of(method.period, method.epochs),
+            period=protocol.period or period_of(method.period, method.epochs),
             augment=augment,
             dense=_check_augment(augment, source, loss),
         ),
-        train=_select_train_set(clients, source, evaluate, seed),
+        train=_select_train_set(clients, protocol.attack, source, evaluate, seed),
         test=sets.get("test"),
         validation=sets.get("validation"),
         client_test=data.client_test,
         client_test_source=sources.get("client_test", source),
-        client_ids=evaluated_clients(data.client_test, clients.here is None, evaluate, seed),
+        client_ids=select_honest(evaluated, protocol.attack),
         public=_place_public(problem.public, like, source),
         rounds=algorithm.rounds,
         max_steps=algorithm.max_steps,
@@ -120,10 +127,12 @@ def prepare_method(
         goal=observation.goal or Goal(),
         keep_best=None,
         origin=data.origin,
+        protocol=protocol,
+        link=create_link(protocol, first, like, seed),
     )
     sim.faults.share(len(clients))
     check_clock(sim.clock, len(clients))
-    return _resolve_goal(sim, observation.checkpoint or Checkpointing())
+    return _resolve_goal(add_poison(sim), observation.checkpoint or Checkpointing())
 
 
 def _place_public(given: Any, like: Tensor, source: Source) -> Any:
@@ -185,12 +194,13 @@ def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets 
 
 
 def _select_train_set(
-    clients: Clients, source: Source, evaluate: Evaluate, seed: int
+    clients: Clients, attack: Attack | None, source: Source, evaluate: Evaluate, seed: int
 ) -> ExampleSet | None:
     """Return the examples that the training loss is measured on; None if they are elsewhere."""
     if clients.here is not None:
         return None
-    return ExampleSet(source, select_train_rows(evaluate, np.flatnonzero(held_mask(clients)), seed))
+    rows = find_honest_rows(clients, attack).astype(np.int64)
+    return ExampleSet(source, select_train_rows(evaluate, rows, seed))
 
 
 def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSimulation:

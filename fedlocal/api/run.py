@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.api.method_protocol import apply_components
 from fedlocal.api.preparation import prepare_any
 from fedlocal.data.clients import Clients
 from fedlocal.methods.method import Method
@@ -38,7 +39,7 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.local_run import run_to_result
 from fedlocal.runs.results.result import Result
 from fedlocal.runtime.changed_values import Changes
-from fedlocal.slots import Companion, Mixing, Sampling
+from fedlocal.slots import Companion, Compressor, InnerOptimiser, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.determinism import cudnn_mode
 
@@ -96,6 +97,8 @@ def simulate(
     gradient_checkpointing: bool = False,
     forward: Callable[[Any, Any], Any] | None = None,
     max_steps: int | None = None,
+    inner: InnerOptimiser | None = None,
+    uplink: Compressor | None = None,
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -197,6 +200,10 @@ def simulate(
             and passes the others to the model.
         max_steps: Ends the run with the round that reaches this many local steps; `rounds` remains
             an upper limit. None runs all rounds.
+        inner: The clients' optimizer, with its learning rate or schedule: `SGD`, `Momentum`, `Adam`
+            or `AdamW` of `fedlocal.slots.inner`. The method decides whether its state lasts between
+            rounds. A `Method` gets it from `client.optimizer()`.
+        uplink: Compressor of the clients' updates, from `fedlocal.slots.compress`.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -216,6 +223,12 @@ def simulate(
     options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
     steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
     saving = _apply_to_models(model, frozen, frozen_dtype, gradient_checkpointing)
+    algorithm = Algorithm(
+        *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
+        privacy=privacy,
+        companion=companion,
+        max_steps=max_steps,
+    )
     with cudnn_mode(deterministic):
         sim = prepare_any(
             Problem(
@@ -226,12 +239,7 @@ def simulate(
                 copies_frozen=frozen_dtype is None,
                 forward=forward,
             ),
-            Algorithm(
-                *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
-                max_steps=max_steps,
-                privacy=privacy,
-                companion=companion,
-            ),
+            apply_components(algorithm, inner, uplink),
             Environment(
                 *(runtime, device, dtype, clock, faults, deadline, spill, guard, attack),
                 availability=availability,

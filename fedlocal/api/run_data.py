@@ -49,14 +49,16 @@ class RunData(NamedTuple):
         return any(isinstance(x, CollatedInputs) for x, _ in self.sets.values())
 
 
-def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) -> RunData:
-    """Return the examples of a run.
+def open_data(
+    problem: Problem, algorithm: Algorithm, observation: Observation, needs_pairs: bool = False
+) -> RunData:
+    """Return the examples of a run; with `needs_pairs`, a `Method` streams as built-in ones do.
 
     Raises:
         ValueError: A set is invalid, or the run lacks one that it needs.
     """
     is_split, opened = isinstance(problem.clients, Clients), dict[str, JoinedSets]()
-    opener = _create_opener(problem, algorithm)
+    opener = _create_opener(problem, algorithm, needs_pairs)
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
         pool = _open_clients(problem.clients, opener, opened)
@@ -95,8 +97,8 @@ def open_data(problem: Problem, algorithm: Algorithm, observation: Observation) 
     )
 
 
-def _create_opener(problem: Problem, algorithm: Algorithm) -> SetOpener:
-    method = algorithm.strategy
+def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) -> SetOpener:
+    method = None if needs_pairs else algorithm.strategy
     return SetOpener(
         stream=problem.stream,
         workers=problem.workers,

@@ -42,10 +42,11 @@ class Training(NamedTuple):
 def describe_training(cfg: DictConfig) -> Training:
     """Build the strategy of a job, and return how its clients train."""
     with assume_count(cfg):
-        if (method := build_own_method(cfg)) is not None:
-            # Its optimizer is in its own code, so the baselines keep theirs.
+        if (built := build_own_method(cfg)) is not None:
+            method, inner = built[0], built[1].list_changes().get("inner")
+            # Without a given optimizer it may have its own, so the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
-            return Training(cfg, {}, method.lr, cfg.rounds, steps)
+            return Training(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
         make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make()
         if cfg.get("inner") is None or is_standard(cfg):

@@ -11,9 +11,11 @@ from functools import partial
 from inspect import signature
 from typing import Any
 
+import torch
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.target_lookup import locate
 from fedlocal.slots import Companion, Guarantee, InnerOptimiser
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIterate
@@ -139,6 +141,13 @@ def _with_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
 
 def _in_place_of_adamw(cfg: DictConfig, own: InnerOptimiser) -> InnerOptimiser:
     """Return Muon or a user's optimizer, which takes over all settings of AdamW."""
+    target = locate("inner", cfg.inner._target_)
+    if isinstance(target, type) and issubclass(target, torch.optim.Optimizer):
+        raise ValueError(
+            f"inner._target_={cfg.inner._target_} is an optimizer of torch, which built-in methods"
+            " cannot run; use inner=sgd, adam or adamw, or create it in the train hook of a"
+            " fedlocal.Method"
+        )
     if type(own) not in (AdamW, LayeredAdamW):
         raise ValueError(
             f"this option of inner= replaces AdamW, but the local optimizer of"

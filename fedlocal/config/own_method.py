@@ -1,20 +1,25 @@
-"""Construct the `fedlocal.Method` of a configuration, and refuse the groups that cannot apply."""
+"""Construct the `fedlocal.Method` of a configuration, and the protocol that it follows."""
 
+import re
 import warnings
+from copy import deepcopy
 from inspect import Parameter, signature
 from typing import Any
 
-from omegaconf import DictConfig
+from omegaconf import DictConfig, open_dict
 
-from fedlocal.api.method_checks import refuse_setting
+from fedlocal.config.client_optimizer import is_standard
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.target_lookup import locate
+from fedlocal.config.type_checks import OF_EVERY_METHOD, OF_STEPS, is_method_class
 from fedlocal.methods.method import Method
+from fedlocal.methods.protocol import RunProtocol
 from fedlocal.slots.compress import Identity
+from fedlocal.slots.inner import ConstantRate, Momentum, sgd
 from fedlocal.slots.period import ConstantPeriod, Epochs
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
-_OF_SLOTS = ("inner", "correction", "rate", "outer_rate", "companion")
+_OF_SLOTS = ("correction", "outer_rate", "companion")
 # The arguments that the command passes, with their keys and defaults in conf/config.yaml.
 _DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
 
@@ -22,7 +27,7 @@ _DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
 def check_constructor(cfg: DictConfig) -> None:
     """Raise ValueError for a method whose constructor cannot take `lr` and `H` from the command."""
     is_given = cfg.get("strategy") is not None and "_target_" in cfg.strategy
-    if not is_given or not _is_method_class(kind := _locate_strategy(cfg)):
+    if not is_given or not is_method_class(kind := _locate_strategy(cfg)):
         return
     parameters = signature(kind).parameters
     takes_any = any(one.kind == Parameter.VAR_KEYWORD for one in parameters.values())
@@ -33,19 +38,18 @@ def check_constructor(cfg: DictConfig) -> None:
         )
 
 
-def build_own_method(cfg: DictConfig) -> Method | None:
-    """Return the configuration's method if its `_target_` is a `Method` class, else None.
+def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
+    """Return the configuration's method and protocol if its `_target_` is a `Method` class.
 
     Raises:
-        ValueError: A group is chosen that cannot apply to such a method.
+        ValueError: A setting is invalid.
     """
-    if not _is_method_class(_locate_strategy(cfg)):
+    if not is_method_class(_locate_strategy(cfg)):
         return None
-    create = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
     period = instantiate_group("period", cfg.get("period"), _convert_="all")
     length = _convert_period(period)
     try:
-        method = create(**length)
+        method, settings = _construct(cfg.strategy, length)
     except TypeError as error:
         raise ValueError(
             f"strategy={cfg.strategy._target_} cannot be instantiated: {error}; give an argument as"
@@ -58,13 +62,57 @@ def build_own_method(cfg: DictConfig) -> Method | None:
             f" epochs={method.epochs}; add strategy.epochs=null to take H steps",
             stacklevel=2,
         )
-    given = [group for group in _OF_SLOTS if cfg.get(group) is not None]
-    given += [k for k in ("uplink", "downlink") if instantiate_group(k, cfg[k]) != Identity()]
-    given += ["period"] * (period is not None and not length)
-    given += ["runtime.secure_aggregation"] * bool(cfg.runtime.get("secure_aggregation"))
-    if given:
-        raise refuse_setting(method, given[0])
-    return method
+    refused = {group: cfg.get(group) is not None for group in _OF_SLOTS} | {
+        "inner": cfg.get("inner") is not None and not is_standard(cfg),
+        "downlink": instantiate_group("downlink", cfg.downlink) != Identity(),
+        "period": period is not None and not length,
+        "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
+    }
+    rate = instantiate_group("rate", cfg.get("rate"), _convert_="all")
+    return method, RunProtocol(
+        inner=_build_optimizer(cfg, {key: settings[key] for key in OF_STEPS if key in settings}),
+        rate=None if type(rate) is ConstantRate and rate.lr == method.lr else rate,
+        period=period if type(period) is Epochs and period.max_epochs is not None else None,
+        weights=settings.get("weights", "examples"),
+        uplink=instantiate_group("uplink", cfg.uplink),
+        taken={key: cfg.strategy[key] for key in {*OF_STEPS} & {*cfg.strategy} - {*settings}},
+        refused=tuple(key for key, is_given in refused.items() if is_given),
+    )
+
+
+def _construct(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
+    """Return the method, and the settings of the protocol that its constructor does not take.
+
+    Only a call shows what a constructor does with its `**settings`.
+    """
+    # The copy keeps its parent: a setting may refer to the rest of the configuration.
+    group, left = deepcopy(group), dict[str, Any]()
+    while True:
+        create = instantiate_group("strategy", group, _convert_="all", _partial_=True)
+        try:
+            return create(**length), left
+        except TypeError as error:
+            found = re.search(r"unexpected keyword argument '(\w+)'", str(error))
+            if found is None or found[1] not in {*group} & {*OF_EVERY_METHOD}:
+                raise
+            with open_dict(group):
+                left[found[1]] = group.pop(found[1])
+
+
+def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
+    """Return the optimizer of `inner=` with the strategy's settings, as `fedavg` would have it."""
+    choice = instantiate_group("inner", cfg.inner, _convert_="all") if is_standard(cfg) else None
+    if choice is None or choice.func is sgd:
+        own = choice.keywords if choice else {}
+        for key in (key for key in own if settings.get(key)):
+            raise ValueError(f"inner.{key} would hide strategy.{key}; give only one of them")
+        return sgd(1.0, "reset", **settings | own)
+    if isinstance(plain := sgd(1.0, "reset", **settings), Momentum):
+        raise ValueError(
+            f"strategy.momentum={plain.momentum} applies only to SGD; leave inner= out, or use"
+            " strategy.momentum=0 and inner.betas"
+        )
+    return choice(1.0, "reset", weight_decay=plain.decay_of_loss)
 
 
 def _warn_of_defaults(method: Method) -> None:
@@ -85,13 +133,8 @@ def _locate_strategy(cfg: DictConfig) -> Any:
     return locate("strategy", cfg.strategy._target_)
 
 
-def _is_method_class(target: Any) -> bool:
-    return isinstance(target, type) and issubclass(target, Method)
-
-
 def _convert_period(period: Any) -> dict[str, Any]:
     """Return the method's argument for a fixed number of steps or epochs; {} for a schedule."""
     if type(period) is ConstantPeriod:
         return {"period": period.period}
-    is_fixed = type(period) is Epochs and period.max_epochs is None
-    return {"epochs": period.epochs} if is_fixed else {}
+    return {"epochs": period.epochs} if type(period) is Epochs else {}

@@ -141,9 +141,6 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
     if isinstance(sim, Simulation):
         note = PERSONAL if sim.has_personal and not held_out else ""
-        note += (
-            "" if (attack := attack_of(sim)) is None else f"; {_describe_attack(attack, choices)}"
-        )
         parameters = count_of(len(sim.start), "parameter", ",")
     else:
         note = "; each client keeps its own model" * sim.keeps_models
@@ -153,6 +150,8 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     length = count_of(sim.rounds, "round")
     if sim.max_steps is not None:
         length = f"{count_of(sim.max_steps, 'local step')} in at most {length}"
+    attack = attack_of(sim) if isinstance(sim, Simulation) else sim.protocol.attack
+    note += "" if attack is None else f"; {_describe_attack(attack, choices)}"
     examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"

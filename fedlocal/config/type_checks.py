@@ -16,6 +16,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL
 from fedlocal.config.errors import suggestion
 from fedlocal.config.target_lookup import locate
+from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.checks import check_seed
 
@@ -41,6 +42,8 @@ TYPES = {
 }
 # Options of the local steps, which personalized models share by default.
 OF_STEPS = ("momentum", "nesterov", "weight_decay")
+# Settings of the protocol, which the run applies for a `Method` whose class does not take them.
+OF_EVERY_METHOD = {"momentum": float, "nesterov": bool, "weight_decay": float, "weights": str}
 WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
 
 
@@ -74,14 +77,24 @@ def _check_group(name: str, group: Any) -> None:
     if not isinstance(group, DictConfig):
         return
     keys, hints = _keys(group), _settings(name, group)
+    if name == "strategy" and "_target_" in group and Parameter.VAR_KEYWORD not in hints.values():
+        if is_method_class(locate(name, group._target_)):
+            hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
     for key in keys:
         if key not in hints and Parameter.VAR_KEYWORD not in hints.values():
             near = suggestion(group, name, key, [*hints])
+            # The advice for a usual name may be this very key.
+            near = "" if f" {name}.{key}=" in near else near
             raise ValueError(
                 f"{name} has no setting {key}{near}; it takes {', '.join(hints) or 'none'}"
             )
         _require(f"{name}.{key}", group[key], hints.get(key, Any))
         _check_group(f"{name}.{key}", group[key])
+
+
+def is_method_class(target: Any) -> bool:
+    """Return whether a `_target_` is `fedlocal.Method` or a subclass."""
+    return isinstance(target, type) and issubclass(target, Method)
 
 
 def accepts(name: str, group: DictConfig, key: str) -> bool:

@@ -223,7 +223,7 @@ class Dataset:
             return "; for images give x / 255, or Dataset(..., pixels=Pixels(mean, std))"
         return (
             "; numeric inputs must be floating-point: x.astype(numpy.float32), and token indices"
-            " need Dataset(..., num_tokens=) with the number of distinct tokens"
+            " need fedlocal.data.Dataset(..., num_tokens=) with the number of distinct tokens"
         )
 
     def _check_targets(self, part: str, y: Tensor) -> None:

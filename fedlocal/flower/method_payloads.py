@@ -15,8 +15,8 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from fedlocal.methods.evaluation import check_scores
-from fedlocal.methods.logs import as_number, name_column
-from fedlocal.methods.packing import Packed, copy_tensor, rebuild
+from fedlocal.methods.logs import SCHEDULED, as_number, name_column
+from fedlocal.methods.packing import Packed, copy_tensor, view
 from fedlocal.methods.simulation import SetScores, Update
 from fedlocal.rounds.evaluations.scoring import ClientScore
 
@@ -26,7 +26,7 @@ _BROKEN = (
     SafetensorError, struct.error, AttributeError, IndexError, KeyError, OverflowError,
     RuntimeError, TypeError,
 )  # fmt: skip
-_SETS = ("train", "test", "validation", "client")
+_SETS = ("train", "test", "validation", "attack", "client")
 # No client takes more steps in a round; the clock needs memory for each.
 _MOST_STEPS = 10**8
 NOTHING = Packed("null", ())
@@ -76,9 +76,10 @@ def read_update(data: bytes, client: int, number: int, constants: Mapping[str, T
             raise ValueError("the reply belongs to another client or round")
         if not (isinstance(steps := about["steps"], int) and 0 <= steps <= _MOST_STEPS):
             raise ValueError("the reply has an invalid number of steps")
-        references = {"tensor": reply.tensors.__getitem__, "constant": constants.__getitem__}
-        rebuild(json.loads(reply.structure), references)
+        view(reply, constants)
         logs = {name_column(k): as_number(k, v) for k, v in about["logs"].items()}
+        if not 1 <= logs.get(SCHEDULED, 1) <= _MOST_STEPS:
+            raise ValueError("the reply has an invalid number of steps")
         return Update(client, reply, steps, logs, bool(about["has_state"]))
     except _BROKEN as error:
         raise ValueError(f"the reply cannot be read: {error!r}") from error

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.logs import AVERAGED
 from fedlocal.methods.packing import is_dense
 from fedlocal.methods.participants import Server, get_weights
 from fedlocal.objective.widening import widen
@@ -45,6 +46,7 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     """
     entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
     weights, means = get_weights(server), dict[str, _RunningMean]()
+    server.log(**{AVERAGED: 1})
     total = float(weights[server.selected].sum())
     for client, reply in replies.items() if isinstance(replies, Mapping) else replies:
         for name, value in _select_tensors(client, reply, entries).items():

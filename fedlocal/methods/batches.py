@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,13 +18,24 @@ from fedlocal.methods.errors import MethodError
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.steps.batch_reader import augment_batch
+from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.slots import Period
+from fedlocal.slots.period import Epochs
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.row_indices import Rows
 from fedlocal.vectors.rng import Purpose, generator
 
 # Blocks of random numbers between the draws for two calls of `client.batches()`.
 _STRIDE = 1 << 40
+
+
+class Poison(NamedTuple):
+    """An attack on data. source: All examples. rows: The one that replaces each clean example."""
+
+    attack: Attack
+    source: Source
+    rows: Rows
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,6 +50,7 @@ class TrainingData:
         period: Gives the number of batches in a round.
         augment: The augmentation of local steps.
         dense: How the augmentation moves the targets; None if it leaves them alone.
+        poison: The examples of Byzantine clients.
     """
 
     clients: Clients
@@ -48,6 +60,7 @@ class TrainingData:
     period: Period
     augment: Augment
     dense: DenseTargets | None
+    poison: Poison | None = None
 
     @cached_property
     def widths(self) -> IntArray:
@@ -61,10 +74,19 @@ class TrainingData:
             return None
         return int(np.dot(record.steps, self.widths[record.clients])) * source.y.shape[1]
 
-    def count_steps(self, client: int, round_index: int) -> int:
+    def count_steps(self, client: int, round_index: int, seed: int) -> int:
         """Return the number of batches in a client's round."""
         epoch = np.array([self.clients.epoch(client, self.batch_size)])
+        if type(self.period) is Epochs:
+            epoch = epoch * self.period.drawn_shares(seed, round_index, np.array([client]))
         return int(self.period.steps((), round_index, epoch)[0])
+
+    def select_examples(self, client: int, round_index: int, rows: IntArray) -> ExampleSet:
+        """Return the examples that a client trains on in place of these clean ones."""
+        poison = self.poison
+        if poison and client in poison.attack.ids and round_index >= poison.attack.from_round:
+            return ExampleSet(poison.source, poison.rows[rows].astype(np.int64))
+        return ExampleSet(self.source, rows)
 
 
 class BatchDrawer:
@@ -72,12 +94,13 @@ class BatchDrawer:
 
     Attributes:
         steps: Number of batches that the hook has taken.
+        drawn: Number of random batches among them.
         on_batch: Is called before the hook gets a batch.
     """
 
     def __init__(self, data: TrainingData, client: int, round_index: int, seed: int) -> None:
         self._data, self._client, self._round_index, self._seed = data, client, round_index, seed
-        self._calls = self.steps = 0
+        self._calls = self.steps = self.drawn = 0
         self.task = data.task
         self.on_batch: Callable[[], None] = lambda: None
 
@@ -85,26 +108,29 @@ class BatchDrawer:
         """Return random batches; those of the first call are the ones of `rounds/cohort.py`."""
         data, client, skip = self._data, self._client, self._calls * _STRIDE
         self._calls += 1
-        count = data.count_steps(client, self._round_index)
+        count = data.count_steps(client, self._round_index, self._seed)
         rng = self._create_rng(Purpose.BATCHES, skip)
         rows = draw_client_batches(data.clients, client, count, data.batch_size, rng)
-        return RoundBatches(self, self._read(rows, skip), count)
+        examples = data.select_examples(client, self._round_index, rows)
+        return RoundBatches(self, self._read(examples.source, examples.rows, skip), count)
 
     def read_all(self) -> "RoundBatches":
         """Return batches that hold each of the client's examples once."""
         data, client = self._data, self._client
-        examples = ExampleSet(data.source, np.sort(data.clients.examples(client)))
+        rows = np.sort(data.clients.examples(client))
+        examples = data.select_examples(client, self._round_index, rows)
         batches = OrderedBatches(examples, int(data.widths[client]))
         return RoundBatches(self, iter(batches), len(batches))
 
-    def _read(self, rows: IntArray, skip: int) -> Iterator[Any]:
+    def _read(self, source: Source, rows: IntArray, skip: int) -> Iterator[Any]:
         data, draws = self._data, None
         seeds = draw_transform_seeds(self._seed, self._client, self._round_index, rows, skip)
-        for step, batch in enumerate(data.source.iterate([*map(Request, rows, seeds)])):
+        for step, batch in enumerate(source.iterate([*map(Request, rows, seeds)])):
             if data.augment != NoAugment():
                 images, targets = batch
                 draws = self._draw_augmentation(rows, images, skip) if draws is None else draws
                 batch = augment_batch(data.augment, data.dense, images, targets, draws[step])
+            self.drawn += 1
             yield batch
 
     def _draw_augmentation(self, rows: IntArray, images: Tensor, skip: int) -> Tensor:

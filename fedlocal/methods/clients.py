@@ -13,8 +13,10 @@ from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ClientWatch
 from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, list_tensors
-from fedlocal.methods.packing import Packed, pack, unpack
+from fedlocal.methods.optimizers import ClientOptimizer, follow_schedule
+from fedlocal.methods.packing import Packed, pack, unpack, view
 from fedlocal.methods.participants import Client, get_logs
+from fedlocal.methods.protocol_state import read_carried
 from fedlocal.methods.reset_watch import ResetWatch
 from fedlocal.methods.simulation import (
     MethodPopulation,
@@ -24,6 +26,7 @@ from fedlocal.methods.simulation import (
     Update,
 )
 from fedlocal.methods.state_store import StateStore
+from fedlocal.methods.step_schedule import RoundSteps, StepSchedule
 from fedlocal.methods.working_model import WorkingModel
 
 # The stored state of each client; None for one that is as `setup_client` left it.
@@ -39,6 +42,7 @@ class _Setup:
     eval_layers: list[nn.Module]
     store: StateStore
     initial: Packed | None
+    optimizers: Sequence[ClientOptimizer] = ()
 
 
 class ClientRunner:
@@ -49,9 +53,11 @@ class ClientRunner:
         self._sim, self._resets = sim, ResetWatch(sim)
         self._setups: dict[int, _Setup] = {}
 
-    def train(self, client_id: int, number: int, message: Packed, stored: Packed | None) -> Update:
-        """Run a client's round with this number, counted from 1."""
-        sim, call = self._sim, HookCall("train", number, client_id)
+    def train(
+        self, client_id: int, steps: RoundSteps, message: Packed, stored: Packed | None
+    ) -> Update:
+        """Run a client's round."""
+        sim, call = self._sim, HookCall("train", steps.round_index + 1, client_id)
         with sim.hooks.locate(call):
             model, state = self.load(client_id, stored)
             setup, watch = self._setups[client_id], ClientWatch(sim, model)
@@ -59,17 +65,21 @@ class ClientRunner:
                 setup.store.check(stored)
                 self._resets.recall(client_id, stored)
             enter_train_mode(model, setup.eval_layers)
-            drawer = BatchDrawer(sim.data, client_id, number - 1, sim.seed)
+            drawer = BatchDrawer(sim.data, client_id, steps.round_index, sim.seed)
+            schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
             added = setup.working.added if setup.working else ()
             client = self._create_view(call, model, state, drawer)
-            with self._resets.observe(model, call, added) as drawer.on_batch:
+            with self._resets.observe(model, call, added) as drawer.on_batch, schedule.activate():
+                for optimizer in setup.optimizers:
+                    follow_schedule(optimizer)
                 reply = sim.hooks.run(call, client, unpack(message, sim.constants, sim.device))
+            reply, residual = self._compress(client_id, reply, message, stored, schedule)
             reply = pack(reply, "the reply", sim.constants)
-            logs = get_logs(client).compute_means() | watch.report()
+            logs = get_logs(client).compute_means() | watch.report() | schedule.report()
             model.zero_grad()
             # Notes alone must not oblige a node to keep a state.
             notes = self._resets.get_notes(client_id) if self._is_local else {}
-            after = setup.store.save(state, **notes)
+            after = setup.store.save(state, residual, **notes)
         # A node that loses such a state loses nothing.
         is_initial = not after.tensors and after == setup.initial
         return Update(client_id, reply, drawer.steps, logs, None if is_initial else after)
@@ -103,6 +113,25 @@ class ClientRunner:
         self._working.access.write(values, "server.model")
         return self._working.module
 
+    def _compress(
+        self, client_id: int, reply: Any, sent: Packed, stored: Packed | None, taken: StepSchedule
+    ) -> tuple[Any, Any]:
+        """Return the reply as it travels, and the next state of the uplink."""
+        sim, link = self._sim, self._sim.link
+        if link is None:
+            return reply, None
+        # This also checks the replies that an attack reads.
+        update = link.subtract(reply, view(sent, sim.constants))
+        if not link.compresses:
+            return reply, None
+        state, rates = (
+            read_carried(stored, sim.device),
+            taken.steps.compute_rates(sim.lr, taken.count),
+        )
+        state = link.uplink.init(link.start) if state is None else state
+        state = link.uplink.observe(state, *update.new_tensor([len(rates), rates.sum()]))
+        return link.encode(reply, update, state, client_id, taken.steps.round_index)
+
     def _set_up(self, client_id: int) -> _Setup:
         sim, call = self._sim, HookCall("setup_client", 0, client_id)
         if not sim.keeps_models and not overrides(sim.method, "setup_client"):
@@ -113,10 +142,13 @@ class ClientRunner:
         with sim.hooks.locate(call):
             model = sim.create_model(client_id) if sim.keeps_models else self._working.reset()
             drawer, state = BatchDrawer(sim.data, client_id, 0, sim.seed), dict[Any, Any]()
-            sim.hooks.run(call, self._create_view(call, model.train(), state, drawer))
+            schedule = StepSchedule(sim.protocol, sim.method.lr, RoundSteps(0, 0, 1), drawer)
+            with schedule.activate():
+                sim.hooks.run(call, self._create_view(call, model.train(), state, drawer))
             working = None if sim.keeps_models else self._working.record_setup()
             store = StateStore(sim, "client", state, working or model)
-            return _Setup(model, working, list_eval_layers(model), store, store.save(state))
+            layers, optimizers = list_eval_layers(model), [*schedule.records]
+            return _Setup(model, working, layers, store, store.save(state), optimizers)
 
     def _create_view(
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], drawer: BatchDrawer
@@ -153,10 +185,14 @@ class LocalClients(MethodPopulation):
         return (None,) * len(sim.clients)
 
     def train(
-        self, sim: MethodSimulation, state: MethodState, messages: Mapping[int, Packed]
+        self,
+        sim: MethodSimulation,
+        state: MethodState,
+        messages: Mapping[int, Packed],
+        steps: RoundSteps,
     ) -> tuple[list[int], Iterable[Update]]:
-        runner, number, ids = self.get_runner(sim), state.round_index + 1, sorted(messages)
-        return ids, (runner.train(k, number, messages[k], state.clients[k]) for k in ids)
+        runner, ids = self.get_runner(sim), sorted(messages)
+        return ids, (runner.train(k, steps, messages[k], state.clients[k]) for k in ids)
 
     def commit(self, clients: StoredClients, stored: Mapping[int, Any]) -> StoredClients:
         changed = [*clients]

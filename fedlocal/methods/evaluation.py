@@ -16,6 +16,7 @@ from fedlocal.rounds.client_columns import Columns, pool_accuracy, summarize_cli
 from fedlocal.rounds.directions import BUILT_IN, get_declared, infer_direction
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
+from fedlocal.rounds.metrics import ATTACK_SUCCESS
 
 # Returns the model with its stored values, whatever the last evaluation did to it.
 LoadModel = Callable[[], nn.Module]
@@ -23,7 +24,7 @@ LoadModel = Callable[[], nn.Module]
 
 def score_global(sim: MethodSimulation, number: int, load: LoadModel) -> Columns:
     """Return the columns of the global model after a round."""
-    sets = {"train": sim.train, "test": sim.test, "validation": sim.validation}
+    sets = {"train": sim.train, **_list_shared_sets(sim)}
     with sim.hooks.locate(call := HookCall("evaluate", number)):
         return _name_columns(_score_sets(sim, call, load, sets))
 
@@ -32,7 +33,7 @@ def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetS
     """Score a model on a client's test examples, and a client's own model on all other sets."""
     client, sets = call.client or 0, dict[str, ExampleSet | None]()
     if sim.keeps_models:
-        sets = {"train": _select_share(sim, client), "test": sim.test, "validation": sim.validation}
+        sets = {"train": _select_share(sim, client), **_list_shared_sets(sim)}
     if sim.client_test is not None and client in sim.client_ids:
         rows = sim.client_test.rows[client]
         sets["client"] = ExampleSet(sim.client_test_source, rows) if len(rows) else None
@@ -66,6 +67,10 @@ def find_direction(sim: MethodSimulation, name: str) -> bool | None:
     return infer_direction(name, get_declared(sim.metrics.metrics))
 
 
+def _list_shared_sets(sim: MethodSimulation) -> dict[str, ExampleSet | None]:
+    return {"test": sim.test, "validation": sim.validation, "attack": sim.triggered}
+
+
 def _score_sets(
     sim: MethodSimulation, call: HookCall, load: LoadModel, sets: Mapping[str, ExampleSet | None]
 ) -> SetScores:
@@ -79,7 +84,7 @@ def _score_sets(
 def _score_set(
     sim: MethodSimulation, call: HookCall, model: nn.Module, name: str, examples: ExampleSet
 ) -> ClientScore:
-    metrics = NO_METRICS if name == "train" else sim.metrics
+    metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
     batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.data.task.is_rowwise)
     scoring = Scoring(
         sim.data.task, batches.sizes, sim.loss, metrics, f"round {call.round}, {name} set"
@@ -107,13 +112,15 @@ def check_scores(result: Any) -> Scores:
 
 
 def _name_columns(scores: SetScores) -> Columns:
-    """Return the training loss, and all metrics of the test and validation sets."""
+    """Return the training loss, all test and validation metrics, and a backdoor's success."""
+    attacked = scores.get("attack")
+    success = {} if attacked is None else {ATTACK_SUCCESS: attacked.values.get("accuracy")}
     return {
         f"{set_name}_{name}": value
         for set_name, score in scores.items()
         for name, value in score.values.items()
         if set_name in ("test", "validation") or (set_name, name) == ("train", "loss")
-    }
+    } | success
 
 
 def _select_share(sim: MethodSimulation, client: int) -> ExampleSet | None:

@@ -16,6 +16,10 @@ _TAKEN = {
     *OF_ROUNDS, EPSILON, "seed", "name", "config", "choices", "overrides", "used", "format",
     "device", "executor", "divergence", "diverged", "privacy", "published", "versions", "sites",
 } - {LOCAL_LOSS}  # fmt: skip
+# Entries of the logs that report what a hook did, and never become columns.
+UPDATED, UNFROZE, AVERAGED = "_updated_statistics", "_unfroze_parameters", "_averaged_replies"
+STEPPED, READ_RATE, SCHEDULED = "_stepped_optimizer", "_read_rate", "_scheduled_steps"
+FACTS = {UPDATED, UNFROZE, STEPPED, READ_RATE, SCHEDULED}
 
 
 class Logs:

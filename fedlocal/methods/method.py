@@ -9,8 +9,10 @@ import torch
 from torch import nn
 
 from fedlocal.methods.averaging import average_replies
+from fedlocal.methods.optimizers import create_optimizer, fill_gradients
 from fedlocal.methods.participants import Client, Server, get_task
 from fedlocal.methods.scoring import evaluate_batches
+from fedlocal.methods.step_schedule import get_schedule
 from fedlocal.objective.widening import call_widened
 
 
@@ -29,7 +31,7 @@ class Method:
     `**settings` on to this constructor.
 
     Attributes:
-        lr: Learning rate, which the default `train` uses.
+        lr: Learning rate, which `client.optimizer()` and the default `train` use.
         period: Number of batches that `client.batches()` yields.
         epochs: Number of passes over the client's examples that `client.batches()` yields. It
             overrides `period` unless it is None.
@@ -85,8 +87,8 @@ class Method:
     def train(self, client: Client, message: Any) -> Any:
         """Train one client, and return its reply.
 
-        By default, load the message, take a step of SGD on each batch, and return the model's
-        `state_dict`. If the message is None, so is the reply.
+        By default, load the message, take a step of `client.optimizer()` on each batch, and return
+        the model's `state_dict`. If the message is None, so is the reply.
 
         Args:
             client: The client.
@@ -95,11 +97,14 @@ class Method:
         model, losses = client.model, []
         if message is not None:
             model.load_state_dict(message)
-        optimizer = torch.optim.SGD(model.parameters(), lr=self.lr)
+        # A hook may call `train` of a copy of the method that has another rate.
+        own_lr = None if self.lr == get_schedule().method_lr else self.lr
+        optimizer = create_optimizer(model.parameters(), own_lr)
         for batch in client.batches():
             optimizer.zero_grad()
             loss = call_widened(client.loss, *get_task(client).run(model, batch))
             loss.backward()
+            fill_gradients(optimizer)
             optimizer.step()
             losses.append(loss.detach())
         client.log(loss=torch.stack(losses).mean())

@@ -3,13 +3,11 @@
 import torch
 from torch import Tensor, nn
 
+from fedlocal.methods.logs import UNFROZE, UPDATED
 from fedlocal.methods.module_structure import outline_module
 from fedlocal.methods.packing import Packed, are_equal
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.utils.torch_private import tensor_dicts
-
-# Entries of `Update.logs` with which a client reports what it did to its model; never columns.
-UPDATED, UNFROZE = "_updated_statistics", "_unfroze_parameters"
 
 
 class ClientWatch:

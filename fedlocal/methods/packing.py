@@ -140,6 +140,12 @@ def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device
     return rebuild(json.loads(packed.structure), create_readers(packed, constants, device))
 
 
+def view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
+    """Return the value of a message, which shares its tensors and must not be changed."""
+    leaves = {"tensor": packed.tensors.__getitem__, "constant": constants.__getitem__}
+    return rebuild(json.loads(packed.structure), leaves)
+
+
 def create_readers(
     packed: Packed,
     constants: Mapping[str, Tensor],

@@ -1,6 +1,6 @@
 """The client and the server as the hooks of a `fedlocal.Method` see them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -10,6 +10,8 @@ from torch import Tensor, nn
 from fedlocal.methods.batches import BatchDrawer, RoundBatches
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.logs import Logs
+from fedlocal.methods.optimizers import ClientOptimizer, create_optimizer
+from fedlocal.methods.step_schedule import get_schedule
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.arrays import FloatArray
 
@@ -55,6 +57,19 @@ class Client:
                 augmentation.
         """
         return self._drawer.read_all() if all_examples else self._drawer.draw()
+
+    def optimizer(self, params: Iterable[Any] | None = None) -> ClientOptimizer:
+        """Return a new torch optimizer with the run's learning rates, momentum, decay and clipping.
+
+        Args:
+            params: Parameters or parameter groups; by default those of `model`.
+        """
+        return create_optimizer(self.model.parameters() if params is None else params)
+
+    @property
+    def lr(self) -> float:
+        """The learning rate of the current step, which follows the run's schedule."""
+        return get_schedule().read_rate()
 
     def new_model(self, client_id: int) -> nn.Module:
         """Return a new model of any client, as `Server.new_model` does.
@@ -108,7 +123,6 @@ class Server:
     device: torch.device
     public: Any
     _create_model: Callable[[int], nn.Module]
-    # `Clients.counts`: an example that several clients hold counts once.
     _weights: FloatArray
     _logs: Logs = field(default_factory=Logs)
 

@@ -1,58 +1,44 @@
 """One round of a `fedlocal.Method`: select, broadcast, train, aggregate, evaluate."""
 
 import logging
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
-from numbers import Real
-from typing import Any
+from math import inf, isnan
+from typing import NamedTuple
 
 import numpy as np
 from torch import nn
 
 from fedlocal.methods.evaluation import average_client_models, score_global, summarize_client_tests
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import average_over_clients
-from fedlocal.methods.messages import count_bytes, has_finite_values, is_finite
-from fedlocal.methods.model_watch import UNFROZE, UPDATED, ServerWatch
-from fedlocal.methods.packing import unpack
+from fedlocal.methods.inbox import Inbox
+from fedlocal.methods.logs import AVERAGED, SCHEDULED, STEPPED, average_over_clients
+from fedlocal.methods.messages import count_bytes, has_finite_values
+from fedlocal.methods.packing import Packed, view
+from fedlocal.methods.protocol_state import read_carried
+from fedlocal.methods.protocol_use import check_settings_used, warn_of_own_settings
 from fedlocal.methods.server import ServerRunner
-from fedlocal.methods.simulation import MethodSimulation, MethodState, Update
+from fedlocal.methods.simulation import MethodSimulation, MethodState
+from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.client_columns import Columns
+from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.guard import NAMED
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import LOCAL_LOSS, Row, ends_early, is_due
-from fedlocal.slots.sampling import UniformSampling
+from fedlocal.rounds.server import average_rates
+from fedlocal.slots import Rate
+from fedlocal.slots.sampling.base import Candidates
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import seconds_when_done
+from fedlocal.vectors.trees import Tree
 
 log = logging.getLogger(__name__)
 
 
-@dataclass
-class _Inbox:
-    """Receives the updates of a round, and keeps everything except their replies, by client."""
+class _Carried(NamedTuple):
+    """The server's states of the protocol. first_step: The next round's place in the schedule."""
 
-    sim: MethodSimulation
-    watch: ServerWatch
-    facts: set[str] = field(default_factory=set)
-    steps: dict[int, int] = field(default_factory=dict)
-    nbytes: dict[int, int] = field(default_factory=dict)
-    logs: dict[int, dict[str, float]] = field(default_factory=dict)
-    stored: dict[int, Any] = field(default_factory=dict)
-    not_finite: list[int] = field(default_factory=list)
-
-    def receive(self, updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
-        """Yield the id and a copy of the reply of each client that the guard lets through."""
-        sim = self.sim
-        for client, reply, steps, logs, stored in updates:
-            self.steps[client], self.nbytes[client] = steps, count_bytes(reply, sim.like.dtype)
-            if sim.guard.mode != "off" and not _is_sound(reply, logs):
-                self.not_finite.append(client)
-                if sim.guard.mode == "skip":
-                    continue
-            self.watch.check_message("train", reply)
-            self.facts.update(name for name in (UPDATED, UNFROZE) if logs.pop(name, None))
-            self.logs[client], self.stored[client] = logs, stored
-            yield client, unpack(reply, sim.constants, sim.device)
+    first_step: int
+    availability: Tree
+    attack: Tree
 
 
 def run_round(
@@ -60,8 +46,7 @@ def run_round(
 ) -> tuple[MethodState, Row, RoundRecord]:
     """Run the round after a state; return the next state, its metrics and its ledger record."""
     began = seconds_when_done(sim.device)
-    after, inbox, record = _train(sim, server, state)
-    logged = average_over_clients(inbox.logs, sim.clients.counts) | server.compute_logs()
+    after, columns, record = _train(sim, server, state)
     trained = seconds_when_done(sim.device)
     measured: Columns = {}
     if ends_early(after, sim.max_steps) or is_due(sim.evaluate, after.round_index, sim.rounds):
@@ -76,14 +61,11 @@ def run_round(
         "round": after.round_index,
         "local_steps": after.steps,
         "period": after.steps - state.steps,
-        "lr": float(sim.method.lr) if isinstance(sim.method.lr, Real) else None,
-        "answered": len(inbox.stored),
-        **dict.fromkeys([LOCAL_LOSS, "train_loss", "test_loss", "test_accuracy"]),
+        **dict.fromkeys(["lr", "answered", LOCAL_LOSS, "train_loss", "test_loss", "test_accuracy"]),
         **measured,
         **{name: getattr(after, name) for name in ("uplink_bytes", "downlink_bytes")},
         **{name: getattr(after, name) for name in ("sim_seconds", "wall_seconds")},
-        **({"left_out": len(inbox.not_finite)} if sim.guard.mode == "skip" else {}),
-        **logged,
+        **columns,
     }
     return after, row, record
 
@@ -100,7 +82,8 @@ def evaluate_state(
 
     columns = score_global(sim, state.round_index, load_global) if server.is_global else {}
     if sim.keeps_models:
-        scores = sim.population.score(sim, state, range(len(sim.clients)), None)
+        honest = [*filter(sim.protocol.is_honest, range(len(sim.clients)))]
+        scores = sim.population.score(sim, state, honest, None)
         means = average_client_models(sim, scores)
         columns |= {"personal_" * server.is_global + name: value for name, value in means.items()}
     elif sim.client_test is not None:
@@ -114,51 +97,120 @@ def evaluate_state(
 
 def _train(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
-) -> tuple[MethodState, _Inbox, RoundRecord]:
-    """Return the state after the server's step, the round's updates and its ledger record."""
-    index, number, inbox = state.round_index, state.round_index + 1, _Inbox(sim, server.watch)
-    selected = UniformSampling().cohort(len(sim.clients), sim.participation, sim.seed, index)
+) -> tuple[MethodState, Columns, RoundRecord]:
+    """Return the state after the server's step, the columns of training, and the ledger record."""
+    index, number, count = state.round_index, state.round_index + 1, len(sim.clients)
+    carried, availability = _read_carried(sim, state), sim.protocol.availability
+    now = sim.seed, index, state.sim_seconds
+    available = availability.available(carried.availability, np.arange(count), *now)
     server.load(state.server)
     server.watch.begin_round()
-    messages = server.broadcast(number, selected.tolist())
-    members = sim.faults.answering(selected, sim.seed, index).tolist()
-    ids, updates = sim.population.train(sim, state, {k: messages[k] for k in members})
-    pairs = inbox.receive(updates)
+    messages = server.broadcast(number, _select_clients(sim, available, index))
+    inbox, steps = _exchange(sim, server, state, messages, carried)
+    record = _create_record(sim, messages, inbox)
+    if not len(available):
+        record = record._replace(duration_bounds=(availability.wait(count, state.sim_seconds), inf))
+    columns = _collect_columns(sim, server, inbox, steps, is_first=not state.steps)
+    columns |= {} if availability == Availability() else {"available": len(available)}
+    carried = _Carried(
+        carried.first_step + int(inbox.facts.get(SCHEDULED, 0)),
+        availability.advance(carried.availability, sim.seed, number),
+        inbox.attack_state,
+    )
+    seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
+    ending = availability.end(count, seconds) if number < sim.rounds else ""
+    after = state._replace(
+        round_index=number,
+        server=server.save(HookCall("aggregate", number), [*carried] if _carries(sim) else None),
+        clients=sim.population.commit(state.clients, inbox.stored),
+        steps=state.steps + int(record.steps.max(initial=0)),
+        uplink_bytes=state.uplink_bytes + int(record.uplink_bytes.sum()),
+        downlink_bytes=state.downlink_bytes + int(record.downlink_bytes.sum()),
+        sim_seconds=seconds,
+        divergence=_describe_divergence(sim, server, inbox) or ending,
+        client_scores=None,
+    )
+    return after, columns, record
+
+
+def _carries(sim: MethodSimulation) -> bool:
+    return isinstance(sim.lr, Rate) or bool(sim.protocol.list_changes())
+
+
+def _read_carried(sim: MethodSimulation, state: MethodState) -> _Carried:
+    if _carries(sim) and (stored := read_carried(state.server, sim.device)):
+        return _Carried(*stored)
+    return _Carried(state.steps, sim.protocol.availability.init(len(sim.clients), sim.seed), ())
+
+
+def _select_clients(sim: MethodSimulation, available: IntArray, round_index: int) -> list[int]:
+    candidates = Candidates(
+        *(available, len(sim.clients), sim.participation, sim.seed, round_index),
+        *(sim.clients.counts, lambda ids: sim.weights[ids] / sim.weights[ids].sum()),
+    )
+    return sim.protocol.sampling.choose((), candidates).tolist() if len(available) else []
+
+
+def _exchange(
+    sim: MethodSimulation,
+    server: ServerRunner,
+    state: MethodState,
+    messages: dict[int, Packed],
+    carried: _Carried,
+) -> tuple[Inbox, RoundSteps]:
+    """Let the clients that do not fail train on their messages, and aggregate their replies."""
+    index = state.round_index
+    members = sim.faults.answering(np.array([*messages], np.int64), sim.seed, index).tolist()
+    scheduled = members if isinstance(sim.lr, Rate) else ()
+    longest = max((sim.data.count_steps(k, index, sim.seed) for k in scheduled), default=1)
+    steps = RoundSteps(index, carried.first_step, longest)
+    broadcast = view(messages[members[0]], sim.constants) if sim.link and members else None
+    inbox = Inbox(sim, server.watch, index, broadcast, carried.attack)
+    ids, updates = sim.population.train(sim, state, {k: messages[k] for k in members}, steps)
+    pairs = inbox.receive(ids, updates)
     if sim.guard.mode == "skip":
         # `server.selected` must not name a client whose reply turns out to be left out.
         pairs, ids = iter([*pairs]), [*inbox.stored]
         if ids and inbox.not_finite:
             log.warning("replies of clients %s are left out: not finite", inbox.not_finite)
     if ids:
-        server.aggregate(number, ids, pairs)
-        server.watch.end_round(inbox.facts)
-    record = RoundRecord(
-        round_index=index,
-        clients=selected,
-        steps=np.array([inbox.steps.get(k, 0) for k in messages]),
-        uplink_bytes=np.array([inbox.nbytes.get(k, 0) for k in messages]),
-        downlink_bytes=np.array([count_bytes(one, sim.like.dtype) for one in messages.values()]),
+        server.aggregate(index + 1, ids, pairs)
+        server.watch.end_round({*inbox.facts})
+    return inbox, steps
+
+
+def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox) -> RoundRecord:
+    sent = [count_bytes(one, sim.like.dtype) for one in messages.values()]
+    return RoundRecord(
+        round_index=inbox.round_index,
+        clients=np.array([*messages], np.int64),
+        steps=np.array([inbox.steps.get(k, 0) for k in messages], np.int64),
+        uplink_bytes=np.array([inbox.nbytes.get(k, 0) for k in messages], np.int64),
+        downlink_bytes=np.array(sent, np.int64),
     )
-    after = state._replace(
-        round_index=number,
-        server=server.save(HookCall("aggregate", number)),
-        clients=sim.population.commit(state.clients, inbox.stored),
-        steps=state.steps + int(record.steps.max()),
-        uplink_bytes=state.uplink_bytes + int(record.uplink_bytes.sum()),
-        downlink_bytes=state.downlink_bytes + int(record.downlink_bytes.sum()),
-        sim_seconds=state.sim_seconds + sim.timer.seconds(record, sim.seed),
-        divergence=_describe_divergence(sim, server, inbox),
-        client_scores=None,
-    )
-    return after, inbox, record
 
 
-def _is_sound(reply: Any, logs: dict[str, float]) -> bool:
-    # The logged loss is the only sign of a client that keeps its model to itself.
-    return is_finite(reply) and not np.isnan(logs.get(LOCAL_LOSS, 0.0))
+def _collect_columns(
+    sim: MethodSimulation, server: ServerRunner, inbox: Inbox, steps: RoundSteps, is_first: bool
+) -> Columns:
+    """Return the columns of training; in the first round, check that no setting was ignored."""
+    honest = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
+    logged = average_over_clients(honest, sim.weights) | server.compute_logs()
+    if is_first and inbox.stored:
+        check_settings_used(sim, {*inbox.facts, *logged})
+    if STEPPED in inbox.facts:
+        warn_of_own_settings(sim)
+    logged.pop(AVERAGED, None)
+    lr = average_rates(steps.compute_rates(sim.lr, int(inbox.facts.get(SCHEDULED, 1))))
+    return {
+        "lr": lr if inbox.stored and not isnan(lr) else None,
+        "answered": len(inbox.stored),
+        **({"left_out": len(inbox.not_finite)} if sim.guard.mode == "skip" else {}),
+        **logged,
+    }
 
 
-def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: _Inbox) -> str:
+def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inbox) -> str:
     """Return why the guard ends the run after this round; "" if it does not."""
     bad = inbox.not_finite
     if bad and len(bad) == len(inbox.steps):

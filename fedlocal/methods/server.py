@@ -39,6 +39,8 @@ class ServerRunner:
         with sim.hooks.locate(call):
             sim.hooks.run(call, server)
             self.model = _check_model(server.model, sim)
+            if sim.link is not None and self.model is not None:
+                sim.link.check_model(self.model)
             self.is_global = self.model is not None and (
                 self.model is not given or not sim.keeps_models
             )
@@ -54,10 +56,10 @@ class ServerRunner:
         self._state, self._logs = self._store.load(stored), Logs()
         return self._state
 
-    def save(self, call: HookCall) -> Packed:
+    def save(self, call: HookCall, carried: Any = None) -> Packed:
         """Return a copy of the model and the state; an error names this call."""
         with self._sim.hooks.locate(call):
-            return self._store.save(self._state)
+            return self._store.save(self._state, carried)
 
     def is_used(self) -> bool:
         """Return whether `model` is the global model, or else whether a hook has changed it."""
@@ -109,7 +111,7 @@ class ServerRunner:
             enter_train_mode(model, self._eval_layers)
         return Server(
             *(model, number, self._state, [*selected], self._sizes, sim.device, sim.public),
-            *(sim.new_model, sim.clients.counts, self._logs),
+            *(sim.new_model, sim.weights, self._logs),
         )
 
 

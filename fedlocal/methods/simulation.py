@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, ClassVar, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -18,8 +19,11 @@ from fedlocal.methods.hooks import HookRunner
 from fedlocal.methods.messages import find_constants
 from fedlocal.methods.method import Method
 from fedlocal.methods.packing import Packed
+from fedlocal.methods.protocol import RunProtocol
 from fedlocal.methods.scoring import WidenedLoss
 from fedlocal.methods.setup_objects import SetupObjects, find_shared
+from fedlocal.methods.step_schedule import RoundSteps
+from fedlocal.methods.updates import UpdateLink
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Evaluate
@@ -28,10 +32,10 @@ from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Period
-from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.arrays import FloatArray, IntArray
 
-# The scores of one client's model by set: "train", "test", "validation", and "client" for the
-# client's own test examples.
+# The scores of one client's model by set: "train", "test", "validation", "attack" for the examples
+# with a backdoor's trigger, and "client" for the client's own test examples.
 SetScores = dict[str, ClientScore]
 
 
@@ -81,7 +85,11 @@ class MethodPopulation(ABC):
 
     @abstractmethod
     def train(
-        self, sim: "MethodSimulation", state: MethodState, messages: Mapping[int, Packed]
+        self,
+        sim: "MethodSimulation",
+        state: MethodState,
+        messages: Mapping[int, Packed],
+        steps: RoundSteps,
     ) -> tuple[list[int], Iterable[Update]]:
         """Send messages by client; return the sorted ids of those that reply, and their updates."""
 
@@ -108,6 +116,9 @@ class MethodSimulation:
         data: The training examples and their batches.
         client_test_source: The examples to which `client_test` refers.
         public: See `Server.public`.
+        protocol: The settings that the run shares with built-in methods.
+        link: Turns replies into updates; None unless these are compressed or forged.
+        triggered: Test examples with the labels that an attack wants for them.
     """
 
     method: Method
@@ -136,6 +147,9 @@ class MethodSimulation:
     goal: Goal
     keep_best: KeepBest | None
     origin: DataOrigin
+    protocol: RunProtocol
+    link: UpdateLink | None
+    triggered: ExampleSet | None = None
     # fedlocal cannot give a privacy guarantee for the user's training code.
     account: ClassVar[None] = None
 
@@ -158,6 +172,17 @@ class MethodSimulation:
     def keeps_models(self) -> bool:
         """Whether each client's model lasts between rounds."""
         return self.model is None or bool(self.method.keeps_models)
+
+    @property
+    def lr(self) -> Any:
+        """The learning rate of the local steps, or their schedule."""
+        return self.protocol.rate or self.method.lr
+
+    @property
+    def weights(self) -> FloatArray:
+        """FedAvg's weight of each client, [K]; an example that several hold counts once."""
+        counts = self.clients.counts
+        return counts if self.protocol.weights == "examples" else np.ones(len(counts))
 
     def new_model(self, client_id: Any) -> nn.Module:
         """Return `create_model` for an id from a hook; raise MethodError if it is no client's."""

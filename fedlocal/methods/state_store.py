@@ -26,6 +26,7 @@ from fedlocal.methods.packing import (
     is_dense,
     rebuild,
 )
+from fedlocal.methods.protocol_state import add_carried
 from fedlocal.methods.setup_objects import (
     SetupObjects,
     list_named_hooks,
@@ -71,14 +72,17 @@ class StateStore:
         self._latest: Packed | None = None
         self._id = uuid4().hex
 
-    def save(self, state: dict[Any, Any], **notes: str) -> Packed:
+    def save(self, state: dict[Any, Any], carried: Any = None, /, **notes: str) -> Packed:
         """Return a copy of a state, of the values of its objects, and of the model, with notes.
+
+        `carried` is a state of the run's protocol, which hooks do not see; see `read_carried`.
 
         Raises:
             MethodError: An entry cannot be stored; the message names its key.
         """
         graph, tensors, self._unstored = self._describe(state)
         graph |= notes
+        tensors = add_carried(graph, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
             self._find_lost(state, stored)

@@ -101,7 +101,7 @@ def round_info(
         read=read,
         weights=placed(weights),
         fraction=_fraction(sim, members),
-        lr=placed(_mean(rates)),
+        lr=placed(average_rates(rates)),
         steps=placed(steps),
         step_sums=placed(torch.cumsum(effective, 0)[torch.from_numpy(answered - 1)]),
         seed=sim.seed,
@@ -144,10 +144,10 @@ def by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
 
 def mean_step_size(sim: Simulation, plan: RoundPlan) -> float:
     """Return the mean learning rate of the shared parameters."""
-    return _mean(sim.step_sizes(plan)[sim.personal_steps :])
+    return average_rates(sim.step_sizes(plan)[sim.personal_steps :])
 
 
-def _mean(rates: FloatArray) -> float:
+def average_rates(rates: FloatArray) -> float:
     """Return the mean of learning rates; exact where all are equal."""
     return float(rates[0]) if (rates == rates[0]).all() else fsum(rates) / len(rates)
 

@@ -79,6 +79,12 @@ class Strategy:
 
     def __post_init__(self) -> None:
         """Raise ValueError if a component requires a guarantee that another one breaks."""
+        if isinstance(self.inner, type | torch.optim.Optimizer):
+            name = getattr(self.inner, "__name__", type(self.inner).__name__)
+            raise ValueError(
+                f"inner must be a component such as fedlocal.slots.inner.Adam(lr=0.001), got"
+                f" {name}; to use an optimizer of torch, create it in a fedlocal.Method's train"
+            )
         record_weights((self.inner, self.period), self.mixing)
         check_example_weights(self.correction, self.mixing, self.sampling)
         for slot, component in self.components():

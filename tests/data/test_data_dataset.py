@@ -128,7 +128,8 @@ def test_token_indices_stay_integers():
         (
             {"x_train": torch.zeros(3, 2, dtype=torch.int64)},
             "dataset toy: x_train is int64; numeric inputs must be floating-point:"
-            " x.astype(numpy.float32), and token indices need Dataset(..., num_tokens=) with the"
+            " x.astype(numpy.float32), and token indices need"
+            " fedlocal.data.Dataset(..., num_tokens=) with the"
             " number of distinct tokens",
         ),
         (

@@ -146,8 +146,11 @@ def list_sent_texts(lab):
         f"strategy={MINE}.Public ++dataset.validation_fraction=0.2 dataset.public_examples=5"
         " model.frozen=[1.weight] period=epochs",
         f"strategy={MINE}.Failing strategy.mistake=diverge guard=skip",
+        "strategy=fedlocal.Method strategy.momentum=0.9 rate=inverse_time clip_norm=1 uplink=topk"
+        " attack=alie attack.share=0.4 availability=markov sampling=poisson participation=0.8",
+        f"{STATEFUL} attack=label_flip availability=day availability.spread=3",
     ],
-    ids=["states", "some_clients", "own_architectures", "public", "left_out"],
+    ids=["states", "some_clients", "own_architectures", "public", "left_out", "link", "poison"],
 )
 @pytest.mark.filterwarnings("ignore:Beside.*initial running statistics")
 def test_nodes_give_the_bits_of_the_local_run(nodes, run_locally, overrides):

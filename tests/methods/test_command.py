@@ -137,10 +137,16 @@ def test_a_model_may_take_the_clients_id(summary, here):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("strategy=mine.Mine uplink=topk", "uplink cannot apply to the fedlocal.Method Mine: its"),
+        (
+            "strategy=mine.Alone uplink=topk",
+            "uplink cannot apply to the fedlocal.Method Alone: its",
+        ),
         ("strategy=mine.Mine privacy=client privacy.clip=1 privacy.noise=1", "no epsilon would"),
-        ("strategy=mine.Mine inner=adam", "inner cannot apply"),
-        ("strategy=mine.Mine rate=cosine", "rate cannot apply"),
+        ("strategy=mine.Mine inner=muon", "inner cannot apply"),
+        ("strategy=mine.Mine downlink=topk mixing=krum", "there. Nor can mixing: its aggregate"),
+        ("strategy=mine.Mine inner=adam strategy.momentum=0.9", "applies only to SGD"),
+        ("strategy=mine.proximal strategy.momentum=0.9", "has no setting momentum; it takes"),
+        ("strategy=fedavg +inner._target_=torch.optim.RMSprop", "is an optimizer of torch"),
         ("strategy=mine.Mine +strategy.nu=1", "nu"),
         ("strategy=mine.Mine +dataset.public_examples=5", "raise dataset.validation_fraction"),
         ("strategy=mine.Rigid", "Rigid.__init__ must take lr and period"),

@@ -111,7 +111,6 @@ def test_a_member_without_effect_gets_a_warning(members, message):
     [
         {"privacy": fedlocal.ClientPrivacy(clip=1, noise=1)},
         {"mixing": WeightedMean()},
-        {"clip_norm": 1.0},
         {"accumulate": 2},
         {"precision": "bf16"},
         {"personal": ["0"]},

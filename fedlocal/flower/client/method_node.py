@@ -32,6 +32,7 @@ from fedlocal.methods.clients import ClientRunner
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.runs.results.method_files import list_trained_names
 from fedlocal.utils.arrays import IntArray
 
@@ -56,11 +57,12 @@ class MethodNode:
 
     def train(self, request: TrainRequest, records: RecordDict) -> tuple[RecordDict, RecordDict]:
         """Run the members' round; return the reply, and the records that the node must keep."""
-        index, payloads = request.delivery.plan.round_index, []
+        plan, index, payloads = request.delivery.plan, request.delivery.plan.round_index, []
+        steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
         states = _read_states(records, request.run)
         for client, counted, message, stored in self._open(request, states):
             with self._report_errors():
-                update = self._runner.train(client, index + 1, message, stored)
+                update = self._runner.train(client, steps, message, stored)
             payloads.append(write_update(update, index + 1))
             before = states.get(client, {})
             states[client] = {} if counted == FRESH else {counted: before[counted]}

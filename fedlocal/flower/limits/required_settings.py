@@ -37,9 +37,16 @@ def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None
     if plan.round_index >= sim.rounds:
         check_value("rounds", plan.round_index + 1, limits)
     if isinstance(sim, Simulation):
-        for key, values in (("H", plan.steps), ("lr", sim.step_sizes(plan))):
-            for value in (values.min(), values.max()):
-                check_value(key, value.item(), limits)
+        requested = {"H": plan.steps, "lr": sim.step_sizes(plan)}
+    elif (rate := sim.protocol.rate) is not None:
+        requested = {
+            "lr": rate.at(plan.round_index, plan.first_step, int(plan.steps.max(initial=1)))
+        }
+    else:
+        return
+    for key, values in requested.items():
+        for value in (values.min(), values.max()):
+            check_value(key, value.item(), limits)
 
 
 def check_value(key: str, value: Any, limits: Limits) -> None:

@@ -15,7 +15,7 @@ from fedlocal.flower.server.quorum import gather
 from fedlocal.flower.server.remote_population import RemoteSites
 from fedlocal.flower.server.round_requests import RemoteClients, Request, state_expected_data
 from fedlocal.flower.server.site_data import DataChanged, unadopted
-from fedlocal.methods.packing import Packed
+from fedlocal.methods.packing import Packed, view
 from fedlocal.methods.simulation import (
     MethodPopulation,
     MethodSimulation,
@@ -23,6 +23,7 @@ from fedlocal.methods.simulation import (
     SetScores,
     Update,
 )
+from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.run_state import RoundPlan
 
 
@@ -34,14 +35,20 @@ class MethodNodes(RemoteSites, MethodPopulation):
         return self.create_clients(len(sim.clients))
 
     def train(
-        self, sim: MethodSimulation, state: MethodState, messages: Mapping[int, Packed]
+        self,
+        sim: MethodSimulation,
+        state: MethodState,
+        messages: Mapping[int, Packed],
+        steps: RoundSteps,
     ) -> tuple[list[int], Iterable[Update]]:
         def read(client: int, data: bytes) -> Update:
             update = read_update(data, client, state.round_index + 1, sim.constants)
+            if sim.link is not None and sim.link.compresses:
+                sim.link.read_message(view(update.reply, sim.constants), client, state.round_index)
             return update._replace(stored=state.round_index if update.stored else FRESH)
 
         self.registry.check_stop()
-        requests = self.create_requests(sim, state, [*messages], scores=False)
+        requests = self.create_requests(sim, state, [*messages], steps)
         write = partial(self._write_with_data, state, messages)
         updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
         self.registry.save()
@@ -59,22 +66,27 @@ class MethodNodes(RemoteSites, MethodPopulation):
         def read(client: int, data: bytes) -> SetScores:
             return read_set_scores(data)
 
-        requests = self.create_requests(sim, state, ids, scores=True)
+        requests = self.create_requests(sim, state, ids)
         write = partial(self._write_with_data, state, dict.fromkeys(ids, model or NOTHING))
         scores, _ = gather(sim, self.registry, "evaluate", requests, write, read, self.min_nodes)
         return dict(sorted(scores.items()))
 
     def create_requests(
-        self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], scores: bool
+        self,
+        sim: MethodSimulation,
+        state: MethodState,
+        ids: Sequence[int],
+        steps: RoundSteps | None = None,
     ) -> dict[int, Request]:
-        """Return the request to each site that has any of these clients, by partition."""
+        """Return the requests to these clients' sites, by partition; without steps, to evaluate."""
         members, requests = np.array(sorted(ids), dtype=np.int64), {}
         places = partitions_of(len(sim.clients), len(self.registry.sites))[members]
         for partition in np.unique(places).tolist():
             own = members[places == partition]
-            # The hooks decide the number of steps; 0 marks an evaluation.
-            steps, current = np.full(len(own), int(not scores)), np.zeros(len(own), bool)
-            plan = RoundPlan(state.round_index, 0, own, own, steps, current, scores=scores)
+            # The steps only place the round in the schedule; 0 marks an evaluation.
+            index, first, longest = steps or (state.round_index, 0, 0)
+            counts, current = np.full(len(own), longest), np.zeros(len(own), bool)
+            plan = RoundPlan(index, first, own, own, counts, current, scores=steps is None)
             requests[partition] = Request(plan, whole=True)
         return requests
 

@@ -104,7 +104,7 @@ def _prepare_method_requests(
         server.load(state.server)
         model = server.pack_model()
     write = partial(nodes.write_requests, state, dict.fromkeys(ids, model))
-    return nodes.create_requests(sim, state, ids, scores=True), write
+    return nodes.create_requests(sim, state, ids), write
 
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:

@@ -96,6 +96,7 @@ def _describe_settings(sim: MethodSimulation, model: str) -> dict[str, str]:
         "augment": data.augment,
         **{name: getattr(sim, name) for name in ("participation", "seed", "clock", "faults")},
         "guard": sim.guard.mode,
+        **sim.protocol.list_changes(),
     }
     return {
         "strategy": describe_loss(type(method)),

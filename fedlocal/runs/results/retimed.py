@@ -43,7 +43,11 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
 
 def clock_decided(sim: AnySimulation) -> str:
     """Return why the run depends on its clock; "" where it does not."""
-    if isinstance(sim, MethodSimulation):
+    is_method = isinstance(sim, MethodSimulation)
+    availability = sim.protocol.availability if is_method else availability_of(sim)
+    if type(availability) not in (Availability, Markov):
+        return "client availability depended on the simulated time"
+    if is_method:
         return ""
     if sim.strategy.timing is Timing.ASYNCHRONOUS:
         return "updates were applied in the order in which they arrived"
@@ -51,8 +55,6 @@ def clock_decided(sim: AnySimulation) -> str:
         return "a deadline decided which clients replied, and after how many steps"
     if sim.strategy.period.reads_clock:
         return "the number of local steps depended on the simulated time"
-    if type(availability_of(sim)) not in (Availability, Markov):
-        return "client availability depended on the simulated time"
     if sim.hooks.sampling_reads_seconds:
         return "client selection used the simulated seconds of each client"
     if any(defined(each, *RoundHooks._fields[:-1]) for each in of_users(sim)):

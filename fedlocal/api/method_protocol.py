@@ -1,0 +1,134 @@
+"""Give the optimizer, the uplink and the conditions of a run to either kind of method."""
+
+import warnings
+from dataclasses import replace
+from typing import Any, cast
+
+import numpy as np
+from torch import Tensor, nn
+
+from fedlocal.api.definition import Algorithm, Environment
+from fedlocal.api.run_checks import check_cohorts
+from fedlocal.data.clients import Clients
+from fedlocal.data.lazy.sources import ExampleSet
+from fedlocal.methods.batches import Poison
+from fedlocal.methods.method import Method
+from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, changes_updates
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.updates import UpdateLink
+from fedlocal.rounds.attacks import DataAttack
+from fedlocal.rounds.extensions.attack import attack_among, poison_examples
+from fedlocal.slots import Compressor, InnerOptimiser
+from fedlocal.slots.compress import Identity
+from fedlocal.slots.correction import decay_of
+from fedlocal.slots.hooks import Hooks
+from fedlocal.slots.inner.base import as_rate
+from fedlocal.slots.mixing import WeightedMean
+from fedlocal.slots.period import ConstantPeriod
+from fedlocal.slots.strategy import Strategy, check_links
+from fedlocal.utils.checks import check_types
+
+
+def apply_components(
+    algorithm: Algorithm, inner: InnerOptimiser | None, uplink: Compressor | None
+) -> Algorithm:
+    """Return the algorithm with the arguments `inner` and `uplink` of `simulate`.
+
+    Raises:
+        ValueError: The method cannot take one of them.
+    """
+    check_types(uplink=(uplink, Compressor))
+    method, given = algorithm.strategy, cast(Any, inner)
+    if inner is not None and (type(inner) not in OPTIMIZERS or given.buffers == "average"):
+        raise ValueError(
+            f"inner must be SGD, Momentum, Adam or AdamW of fedlocal.slots.inner, without averaged"
+            f" buffers, got {inner!r:.80}; create another optimizer in a Method's train"
+        )
+    if isinstance(method, Strategy):
+        is_given = inner is not None or uplink is not None
+        return replace(algorithm, strategy=_equip(method, given, uplink)) if is_given else algorithm
+    protocol = RunProtocol(uplink=uplink or Identity())
+    if inner is not None:
+        _warn_of_two_rates(method.lr, given.lr)
+        rate = None if given.lr == method.lr else as_rate(given.lr)
+        protocol = replace(protocol, inner=replace(given, lr=1.0, buffers="reset"), rate=rate)
+    return replace(algorithm, protocol=protocol)
+
+
+def complete_protocol(
+    algorithm: Algorithm, environment: Environment, clients: Clients
+) -> RunProtocol:
+    """Return the protocol of a `Method` with the conditions of its run, checked as for FedAvg."""
+    given, count = algorithm.protocol, len(clients)
+    protocol = replace(
+        given,
+        clip_norm=algorithm.steps.clip_norm,
+        sampling=algorithm.sampling or given.sampling,
+        availability=environment.availability or given.availability,
+    )
+    fedavg = _compose_fedavg(protocol)
+    attack = attack_among(environment.attack, clients, fedavg, algorithm.seed)
+    check_cohorts(Hooks(fedavg), count, algorithm.participation, attack)
+    protocol.availability.check(fedavg, count)
+    return replace(protocol, attack=attack)
+
+
+def create_link(
+    protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
+) -> UpdateLink | None:
+    """Return the link of a run whose updates are compressed or forged; None for other runs."""
+    if protocol.uplink == Identity() and not changes_updates(protocol.attack):
+        return None
+    link = UpdateLink.of(protocol.uplink, model, like, seed)
+    check_links(_compose_fedavg(protocol).bind(link.spec), link.start)
+    return link
+
+
+def add_poison(sim: MethodSimulation) -> MethodSimulation:
+    """Return the run with the training and test examples of its attack on data."""
+    attack, source = sim.protocol.attack, sim.data.source
+    if not isinstance(attack, DataAttack):
+        return sim
+    (x, y), rows = poison_examples(attack, sim.clients, source.x, source.y, sim.seed)
+    sim = replace(
+        sim, data=replace(sim.data, poison=Poison(attack, replace(source, x=x, y=y), rows))
+    )
+    test = sim.test and sim.test.source
+    if test is None or (wanted := attack.wanted(source.x, test.x, test.y)) is None:
+        return sim
+    x, y = wanted
+    return replace(sim, triggered=ExampleSet(replace(test, x=x, y=y), np.arange(len(x))))
+
+
+def _compose_fedavg(protocol: RunProtocol) -> Strategy:
+    return Strategy(
+        *(protocol.inner, ConstantPeriod(1)),
+        uplink=protocol.uplink,
+        mixing=WeightedMean(protocol.weights),
+        sampling=protocol.sampling,
+    )
+
+
+def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strategy:
+    """Return a built-in method with these components, unless its own are part of the method."""
+    own: Any = strategy.inner
+    if uplink is not None and strategy.uplink != Identity():
+        raise ValueError(
+            f"uplink would replace {strategy.uplink}; give it to the method's function"
+        )
+    if inner is not None:
+        is_plain = type(own) in OPTIMIZERS and type(strategy.mixing) is WeightedMean
+        has_copy = strategy.companion or strategy.reads_all_data or decay_of(strategy.correction)
+        if has_copy or not is_plain:
+            raise ValueError(
+                "inner would replace an optimizer on which other parts of this method depend; give"
+                " lr, momentum and weight_decay to the method's function"
+            )
+        _warn_of_two_rates(own.lr, inner.lr)
+        own = replace(inner, buffers=own.buffers)
+    return replace(strategy, inner=own, uplink=uplink or strategy.uplink)
+
+
+def _warn_of_two_rates(own: Any, given: Any) -> None:
+    if own not in (Method.lr, given, getattr(given, "lr", given)):
+        warnings.warn(f"the local steps use inner's lr={given}, not lr={own}", stacklevel=4)

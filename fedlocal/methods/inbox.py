@@ -1,0 +1,110 @@
+"""Receive the replies of a round: count their bytes, decode them, attack them and guard them."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from fedlocal.methods.logs import FACTS
+from fedlocal.methods.messages import count_bytes, is_finite
+from fedlocal.methods.model_watch import ServerWatch
+from fedlocal.methods.packing import copy_tensor, pack, unpack, view
+from fedlocal.methods.protocol import changes_updates
+from fedlocal.methods.simulation import MethodSimulation, Update
+from fedlocal.rounds.attacks import Overheard, UpdateAttack
+from fedlocal.rounds.extensions.attack import find_forgers
+from fedlocal.rounds.messages.packing import OVERHEAD
+from fedlocal.rounds.metrics import LOCAL_LOSS
+from fedlocal.vectors.trees import Tree
+
+
+@dataclass
+class Inbox:
+    """Receives the updates of a round, and keeps everything except their replies, by client.
+
+    Attributes:
+        broadcast: The message to all clients, if replies are updates of it.
+        attack_state: The state of an attack on updates.
+        facts: The largest value that any client has reported for each of `FACTS`.
+    """
+
+    sim: MethodSimulation
+    watch: ServerWatch
+    round_index: int
+    broadcast: Any
+    attack_state: Tree
+    facts: dict[str, float] = field(default_factory=dict)
+    steps: dict[int, int] = field(default_factory=dict)
+    nbytes: dict[int, int] = field(default_factory=dict)
+    logs: dict[int, dict[str, float]] = field(default_factory=dict)
+    stored: dict[int, Any] = field(default_factory=dict)
+    not_finite: list[int] = field(default_factory=list)
+
+    def receive(self, ids: list[int], updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
+        """Yield the id and a copy of the reply of each client that the guard lets through."""
+        sim, link = self.sim, self.sim.link
+        for client, reply, steps, logs, stored in self._forge(ids, updates):
+            self.steps[client], self.nbytes[client] = steps, count_bytes(reply, sim.like.dtype)
+            for name in FACTS & logs.keys():
+                self.facts[name] = max(self.facts.get(name, 0.0), logs.pop(name))
+            if link is not None and link.compresses:
+                # The compressed bytes have a header of their own.
+                self.nbytes[client] -= OVERHEAD
+                sent = view(reply, sim.constants)
+                update = link.decode(sent, client, self.round_index)
+                reply = pack(link.add(sent[1], self.broadcast, update), "the reply", sim.constants)
+            if sim.guard.mode != "off" and not _is_sound(reply, logs):
+                self.not_finite.append(client)
+                if sim.guard.mode == "skip":
+                    continue
+            self.watch.check_message("train", reply)
+            self.logs[client], self.stored[client] = logs, stored
+            yield client, unpack(reply, sim.constants, sim.device)
+
+    def _forge(self, ids: list[int], updates: Iterable[Update]) -> Iterable[Update]:
+        """Return the updates after an attack, which needs all of them at once."""
+        sim, link, index, members = self.sim, self.sim.link, self.round_index, np.array(ids)
+        attack = cast(UpdateAttack, sim.protocol.attack)
+        if link is None or not changes_updates(attack):
+            return updates
+        if not (bad := find_forgers(attack, members, index)).any():
+            return updates
+        kept = [*map(_copy_reply, updates)]
+        sent = [view(one.reply, sim.constants) for one in kept]
+        rows = torch.stack(
+            [
+                link.decode(one, k, index)
+                if link.compresses
+                else link.subtract(one, self.broadcast)
+                for k, one in zip(ids, sent, strict=True)
+            ]
+        )
+        weights, is_bad = sim.weights[members], torch.from_numpy(bad).to(rows.device)
+        known = Overheard(
+            *(rows[~is_bad], rows[is_bad], members[~bad], members[bad]),
+            *(float(weights[bad].sum() / weights.sum()), index, sim.seed),
+        )
+        forged, after = attack.forge(self.attack_state or attack.init(link.start), known)
+        if forged is known.own:
+            return kept
+        self.attack_state = after
+        for at, update in zip(np.flatnonzero(bad), forged.expand_as(known.own), strict=True):
+            if link.compresses:
+                fresh = link.uplink.init(link.start)
+                reply, _ = link.encode(sent[at][1], update, fresh, ids[at], index)
+            else:
+                reply = link.add(sent[at], self.broadcast, update)
+            kept[at] = kept[at]._replace(reply=pack(reply, "the reply", sim.constants))
+        return kept
+
+
+def _copy_reply(update: Update) -> Update:
+    tensors = tuple(map(copy_tensor, update.reply.tensors))
+    return update._replace(reply=update.reply._replace(tensors=tensors))
+
+
+def _is_sound(reply: Any, logs: dict[str, float]) -> bool:
+    # The logged loss is the only sign of a client that keeps its model to itself.
+    return is_finite(reply) and not np.isnan(logs.get(LOCAL_LOSS, 0.0))

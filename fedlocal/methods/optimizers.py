@@ -1,0 +1,142 @@
+"""Torch optimizers that follow the learning rates and the clipping of a run.
+
+They keep what outlasts a round in their parameter groups, so a `state_dict` is complete.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import isnan, nan
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.step_schedule import get_schedule
+from fedlocal.objective.widening import widen
+from fedlocal.slots import Rate
+from fedlocal.slots.inner import Adam, AdamW, Momentum
+from fedlocal.vectors.lengths import length
+
+
+class ClientOptimizer(torch.optim.Optimizer):
+    """The optimizer that `client.optimizer()` returns."""
+
+    @torch.no_grad()
+    def clip(self) -> None:
+        """Clip the joint norm of the gradients to `clip_norm` now, and not in the next `step`."""
+        schedule = get_schedule()
+        schedule.get_record(self).is_clipped = True
+        if (limit := schedule.protocol.clip_norm) is None:
+            return
+        grads = [p.grad for one in self.param_groups for p in one["params"] if p.grad is not None]
+        if grads:
+            norm = torch.stack([*map(_compute_norm, grads)]).norm()
+            # As in `clip_to_norm`, an overflow must not look like a gradient of zero.
+            factor = torch.where(norm.isinf(), torch.nan, (limit / norm).clamp(max=1.0))
+            for grad in grads:
+                grad.mul_(factor)
+
+    @property
+    def step_sum(self) -> float:
+        """The sum of this round's effective learning rates: how far a gradient of 1 would move."""
+        if not isinstance(self, torch.optim.SGD):
+            raise MethodError(
+                "optimizer.step_sum needs SGD, since Adam's steps are no multiples of the"
+                " gradients; leave inner= out"
+            )
+        if isnan(total := get_schedule().get_record(self).step_sum):
+            raise MethodError(
+                "optimizer.step_sum needs one learning rate and momentum for all parameter groups;"
+                " create an optimizer for each group"
+            )
+        return total
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Clip the gradients unless `clip` has, take a step, and advance the learning rate."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        schedule = get_schedule()
+        record = schedule.get_record(self)
+        if not record.is_clipped and schedule.protocol.clip_norm is not None:
+            self.clip()
+        follow_schedule(self)
+        if isinstance(self, torch.optim.SGD):
+            lengths = {_advance_velocity(one, bool(self.state)) for one in self.param_groups}
+            record.step_sum += lengths.pop() if len(lengths) == 1 else nan
+        step: Any = super().step
+        if getattr(step, "hooked", False):
+            # Torch wraps the `step` of each class in the step hooks, which must run only once.
+            step = partial(step.__wrapped__, self)
+        step()
+        record.position, record.is_clipped = record.position + 1, False
+        schedule.position = max(schedule.position, record.position)
+        # A schedule need not have a rate after the last step.
+        with suppress(IndexError):
+            follow_schedule(self)
+        return loss
+
+
+class ClientSGD(ClientOptimizer, torch.optim.SGD):
+    """`torch.optim.SGD` in a run."""
+
+
+class ClientAdam(ClientOptimizer, torch.optim.Adam):
+    """`torch.optim.Adam` in a run."""
+
+
+class ClientAdamW(ClientOptimizer, torch.optim.AdamW):
+    """`torch.optim.AdamW` in a run."""
+
+
+def create_optimizer(params: Any, lr: Any = None) -> ClientOptimizer:
+    """Return the run's optimizer for the client whose hook runs; `lr` replaces its first rate."""
+    schedule = get_schedule()
+    inner, lr = schedule.protocol.inner, schedule.get_rate(schedule.position) if lr is None else lr
+    if isinstance(inner, AdamW):
+        kind = ClientAdam if isinstance(inner, Adam) else ClientAdamW
+        betas: Any = tuple(map(float, inner.betas))
+        optimizer = kind(params, lr, betas, inner.eps, inner.weight_decay)
+    elif isinstance(inner, Momentum) and inner.momentum:
+        optimizer = ClientSGD(params, lr, inner.momentum, 0, inner.weight_decay, inner.nesterov)
+    else:
+        optimizer = ClientSGD(params, lr, weight_decay=inner.weight_decay)
+    follow_schedule(optimizer)
+    return optimizer
+
+
+def follow_schedule(optimizer: ClientOptimizer) -> None:
+    """Set the rate of the next step. A rate that the user gives a group lasts as a factor."""
+    schedule = get_schedule()
+    rate = schedule.get_rate(schedule.get_record(optimizer).position)
+    if not isinstance(schedule.lr, Rate):
+        return
+    for group in optimizer.param_groups:
+        before, factor = group.get("run_lr", rate), group.get("lr_factor", 1.0)
+        if before and group["lr"] != before * factor:
+            factor = group["lr"] / before
+        group.update(lr=rate * factor, run_lr=rate, lr_factor=factor)
+    optimizer.defaults["lr"] = rate
+
+
+def fill_gradients(optimizer: ClientOptimizer) -> None:
+    """Give each trained parameter a dense gradient, as the built-in methods have."""
+    for group in optimizer.param_groups:
+        if group["weight_decay"] or group.get("momentum", True):
+            for one in group["params"]:
+                if one.requires_grad and (one.grad is None or one.grad.is_sparse):
+                    one.grad = torch.zeros_like(one) if one.grad is None else one.grad.to_dense()
+
+
+def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
+    """Return the length of a group's next step if every gradient has been 1."""
+    momentum, velocity = group["momentum"], 1.0
+    if has_state and momentum:
+        velocity += momentum * group.get("unit_velocity", 0.0) - group["dampening"]
+    group["unit_velocity"] = velocity
+    return float(group["lr"]) * (1 + momentum * velocity if group["nesterov"] else velocity)
+
+
+def _compute_norm(grad: Tensor) -> Tensor:
+    return length(widen(grad.coalesce().values() if grad.is_sparse else grad).flatten())

@@ -1,0 +1,75 @@
+"""The settings that a `fedlocal.Method` shares with the built-in methods."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from fedlocal.rounds.attacks import Attack, Backdoor, UpdateAttack
+from fedlocal.rounds.extensions.availability import Availability
+from fedlocal.slots import Compressor, Period, Rate, Sampling
+from fedlocal.slots.compress import Identity
+from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
+from fedlocal.slots.mixing.base import Weights
+from fedlocal.slots.sampling import UniformSampling
+
+# The components that have a counterpart in `torch.optim`.
+OPTIMIZERS = SGD, Momentum, Adam, AdamW
+
+
+@dataclass(frozen=True)
+class RunProtocol:
+    """How clients are selected, take steps and send their updates; by default as in FedAvg.
+
+    Attributes:
+        inner: The client optimizer. Its own learning rate is not read.
+        rate: The learning rates, unless they are `Method.lr`.
+        clip_norm: The maximum norm of a gradient.
+        period: The length of a round, unless the method's fields give it.
+        weights: The clients' weights in the default `aggregate`.
+        uplink: The compressor of the updates.
+        sampling: Selects the clients of a round.
+        availability: The clients that can be selected.
+        attack: The attack, with the ids of its clients.
+        taken: Settings of the optimizer that went to the method's constructor instead.
+        refused: Settings of the command that cannot apply, which are reported with all others.
+    """
+
+    inner: SGD | AdamW = field(default=SGD(1.0, "reset"))
+    rate: Rate | None = None
+    clip_norm: float | None = None
+    period: Period | None = None
+    weights: Weights = "examples"
+    uplink: Compressor = field(default=Identity())
+    sampling: Sampling = field(default=UniformSampling())
+    availability: Availability = field(default=Availability())
+    attack: Attack | None = None
+    taken: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    refused: tuple[str, ...] = field(default=(), compare=False)
+
+    def list_changes(self) -> dict[str, Any]:
+        """Return the settings that differ from their defaults."""
+        values = ((one, getattr(self, one.name)) for one in fields(self) if one.compare)
+        return {one.name: value for one, value in values if value != one.default}
+
+    def list_step_settings(self) -> Iterator[str]:
+        """Yield the given settings that act only in the steps of `client.optimizer()`."""
+        if isinstance(self.inner, AdamW):
+            yield f"inner={type(self.inner).__name__.lower()}"
+        for name in ("momentum", "weight_decay", "clip_norm"):
+            if value := self.get_step_setting(name):
+                yield f"{name}={value}"
+
+    def get_step_setting(self, name: str) -> Any:
+        """Return `clip_norm` or a setting of the optimizer; None if it has no such setting."""
+        return self.clip_norm if name == "clip_norm" else getattr(self.inner, name, None)
+
+    def is_honest(self, client: int) -> bool:
+        """Return whether metrics over clients count a client."""
+        return self.attack is None or client not in (self.attack.clients or ())
+
+
+def changes_updates(attack: Attack | None) -> bool:
+    """Return whether an attack forges updates, which a backdoor does only if it is boosted."""
+    if isinstance(attack, Backdoor) and type(attack).forge is Backdoor.forge:
+        return attack.boost != 1
+    return isinstance(attack, UpdateAttack)

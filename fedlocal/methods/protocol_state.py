@@ -1,0 +1,42 @@
+"""Store the states of a run's protocol, such as residuals, beside a participant's own state."""
+
+import json
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.methods.packing import Packed, Packer, create_readers, rebuild
+
+_KEY = "protocol"
+
+
+class _ArrayPacker(Packer):
+    """Also takes NumPy arrays, of which the states of availability models consist."""
+
+    def _convert(self, value: Any, path: str, key: Any = None) -> Any:
+        if isinstance(value, np.ndarray):
+            return ["array", self._keep(torch.from_numpy(value.copy()))]
+        return super()._convert(value, path, key)
+
+
+def add_carried(
+    graph: dict[str, Any], tensors: tuple[Tensor, ...], carried: Any
+) -> tuple[Tensor, ...]:
+    """Add a value to the graph of a state unless it is empty; return the tensors of both."""
+    if carried is None or (isinstance(carried, tuple) and not carried):
+        return tensors
+    packer = _ArrayPacker({})
+    graph[_KEY] = len(tensors), packer.add(carried, "the state of a component")
+    return *tensors, *packer.finish(None).tensors
+
+
+def read_carried(stored: Packed | None, device: torch.device) -> Any:
+    """Return a copy of the value that `add_carried` has added to a state; None without one."""
+    if stored is None or _KEY not in (graph := json.loads(stored.structure)):
+        return None
+    first, structure = graph[_KEY]
+    own = stored._replace(tensors=stored.tensors[first:])
+    leaves = create_readers(own, {}, device)
+    return rebuild(structure, leaves | {"array": lambda at: leaves["cpu"](at).numpy()})

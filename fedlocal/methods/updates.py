@@ -1,0 +1,140 @@
+"""An update is a reply minus the broadcast; an uplink compresses it, and an attack forges it."""
+
+from collections.abc import Mapping
+from copy import copy
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Self
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.methods.errors import MethodError
+from fedlocal.methods.packing import are_equal, is_dense
+from fedlocal.rounds.messages.formats import Format, link_noise
+from fedlocal.rounds.messages.packing import DTYPES, Header, pack
+from fedlocal.rounds.messages.payload import open_message
+from fedlocal.slots import Compressor
+from fedlocal.slots.compress import Identity
+from fedlocal.vectors.rng import Purpose
+from fedlocal.vectors.trees import ParamSpec, Tree
+
+_SETTINGS = "uplink= and attacks on updates"
+
+
+@dataclass(frozen=True, eq=False)
+class UpdateLink:
+    """Converts between replies and updates [P] of the trained parameters.
+
+    A compressed reply is a pair: the bytes that a built-in method would send for the update, and
+    the reply with None in place of these parameters.
+
+    Attributes:
+        uplink: The compressor, bound to the layers.
+        spec: The layout of the trained parameters.
+        keys: The name in `spec` of each of their keys in the `state_dict`; tied ones have several.
+        frozen: The keys of the other parameters.
+        start: The initial parameters, in the dtype of updates, [P].
+        seed: The run's seed.
+    """
+
+    uplink: Compressor
+    spec: ParamSpec
+    keys: dict[str, str]
+    frozen: list[str]
+    start: Tensor
+    seed: int
+
+    @classmethod
+    def of(cls, uplink: Compressor, model: nn.Module, like: Tensor, seed: int) -> Self:
+        """Return the link for the initial model of a run."""
+        spec, named = ParamSpec.of(model), dict(model.named_parameters())
+        names, entries = {id(named[n]): n for n in spec.names}, model.state_dict(keep_vars=True)
+        keys = {key: names[id(one)] for key, one in entries.items() if id(one) in names}
+        keys |= {name: name for name in {*spec.names} - {*keys.values()}}
+        frozen = [
+            k for k, one in entries.items() if isinstance(one, nn.Parameter) and k not in keys
+        ]
+        start = spec.flat(named, like if like.dtype in DTYPES else like.float())
+        return cls(uplink.bind(spec), spec, keys, frozen, start, seed)
+
+    @property
+    def compresses(self) -> bool:
+        """True if replies travel as pairs."""
+        return self.uplink != Identity()
+
+    def check_model(self, model: nn.Module) -> None:
+        """Raise MethodError if the global model trains other parameters than the initial one."""
+        if (
+            spec := ParamSpec.of(model)
+        ).names != self.spec.names or spec.shapes != self.spec.shapes:
+            raise MethodError(
+                f"{_SETTINGS} act on the trained parameters of the given model, and server.model"
+                " has others; change the model before the run"
+            )
+
+    def flatten(self, weights: Any) -> Tensor:
+        """Return the trained parameters of a broadcast or reply as a new vector [P]."""
+        entries = weights if isinstance(weights, Mapping) else {}
+        named = {name: entries[key] for key, name in self.keys.items() if key in entries}
+        for name, shape in zip(self.spec.names, self.spec.shapes, strict=True):
+            if not is_dense(named.get(name)) or named[name].shape != shape:
+                raise MethodError(
+                    f"the reply lacks the trained parameter {name} of shape {[*shape]}, which"
+                    f" {_SETTINGS} need; return client.model.state_dict()"
+                )
+        return self.spec.flat(named, self.start).to(self.start.device)
+
+    def subtract(self, reply: Any, broadcast: Mapping[str, Any]) -> Tensor:
+        """Return the update [P]; raise MethodError if it would not hold all that was trained."""
+        update = self.flatten(reply).sub_(self.flatten(broadcast))
+        for key in self.frozen:
+            if key in reply and not are_equal(reply[key].cpu(), broadcast[key].cpu()):
+                raise MethodError(
+                    f"the reply changes {key}, which is frozen in the given model, so that"
+                    f" {_SETTINGS} would miss it; unfreeze it before the run"
+                )
+        return update
+
+    def encode(
+        self, reply: Any, update: Tensor, state: Tree, client: int, round_index: int
+    ) -> tuple[tuple[Tensor, Any], Tree]:
+        """Return the compressed reply with this update, and the next state of the compressor."""
+        message, state = self.uplink.encode(update, state, self._draw_noise(client, round_index))
+        data = pack(Header(client, round_index), message, self._format.layout, update.dtype)
+        rest = copy(reply)
+        rest.update((key, None) for key in self.keys if key in reply)
+        return (torch.frombuffer(bytearray(data), dtype=torch.uint8), rest), state
+
+    def read_message(self, compressed: Any, client: int, round_index: int) -> Tree:
+        """Return the compressor's message; raise ValueError if the reply has another form."""
+        match compressed:
+            case (Tensor(dtype=torch.uint8) as data, dict()):
+                content = data.numpy(force=True).tobytes()
+                return open_message(self._format, content, client, round_index, self.start)[1]
+        raise ValueError("the reply is not compressed")
+
+    def decode(self, compressed: Any, client: int, round_index: int) -> Tensor:
+        """Return the update [P] in a compressed reply."""
+        message = self.read_message(compressed, client, round_index)
+        return self.uplink.decode(message, self._draw_noise(client, round_index), self.spec.size)
+
+    def add(self, reply: Any, broadcast: Mapping[str, Any], update: Tensor) -> Any:
+        """Return a reply whose trained parameters are the broadcast's plus an update."""
+        result, changes, sums = copy(reply), self.spec.named(update), dict[str, Tensor]()
+        for key in (key for key in self.keys if key in reply):
+            if (name := self.keys[key]) not in sums:
+                sums[name] = (broadcast[key] + changes[name]).to(broadcast[key].dtype)
+            result[key] = sums[name]
+        return result
+
+    def _draw_noise(self, client: int, round_index: int) -> Tensor:
+        ids = np.array([client])
+        return link_noise(self.uplink, Purpose.UPLINK, ids, round_index, self.seed, self.start)[0]
+
+    @cached_property
+    def _format(self) -> Format:
+        uplink, x = self.uplink, self.start
+        sample, _ = uplink.encode(torch.zeros_like(x), uplink.init(x), self._draw_noise(0, 0))
+        return Format(sample, uplink.layout(len(x)), 0, 0)

@@ -1,0 +1,140 @@
+"""The default `Method` equals FedAvg under every protocol, and resumes exactly."""
+
+import random
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import fedlocal
+from fedlocal import Method
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.rounds import attacks
+from fedlocal.rounds.extensions.availability import Day, Markov
+from fedlocal.runs.local_run import run_to_result
+from fedlocal.slots import compress, sampling
+from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum, lr_schedules
+from strategies import fedavg
+from tests.methods.problem import assert_close, draw_examples, drop_times, run
+
+SHAPE = 1, 3, 3
+CLIENTS = [draw_examples(size, k, SHAPE) for k, size in enumerate((11, 30, 17, 24, 9, 14))]
+
+
+class Net(nn.Module):
+    """Has running statistics, and frozen, tied and unused parameters."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        first, second = nn.Linear(4, 4), nn.Linear(4, 4)
+        second.weight, self.unused = first.weight, nn.Parameter(torch.randn(2))
+        body = nn.Flatten(), nn.Linear(9, 4).requires_grad_(False), nn.BatchNorm1d(4)
+        self.layers = nn.Sequential(*body, first, nn.Tanh(), second, nn.Linear(4, 3))
+        self.double()
+
+    def forward(self, x):
+        return self.layers(x)
+
+
+RATES = 0.1, lr_schedules.ExponentialRate(0.1, 0.7), lr_schedules.InverseTimeRate(0.1, 3)
+OPTIMIZERS = (
+    SGD,
+    partial(SGD, weight_decay=0.1),
+    partial(Momentum, weight_decay=0.01),
+    partial(Momentum, momentum=0.5, nesterov=True),
+    partial(Adam, weight_decay=0.1, eps=1e-3),
+    partial(AdamW, betas=(0.8, 0.9), eps=1e-3),
+)
+BAD = {"clients": [1, 4]}
+CONDITIONS = {
+    "clip_norm": [None, 0.4],
+    "participation": [1.0, 0.7, 0.3],
+    "sampling": [
+        None,
+        sampling.Fixed([4, 1, 2]),
+        sampling.RoundRobin(),
+        sampling.PoissonSampling(),
+    ],
+    "availability": [None, None, Markov(0.3, 0.5), Day(0.1)],
+    "faults": [None, fedlocal.DropOut(0.3)],
+    "evaluate": [None, fedlocal.Evaluate(every=2, clients=True, train_examples=20)],
+    "guard": [None, fedlocal.Guard("skip")],
+    "uplink": [
+        None,
+        None,
+        compress.ErrorFeedback(compress.TopK(0.3)),
+        compress.PerLayer(compress.QSGD(4)),
+        compress.ErrorFeedback(compress.RandomK(0.5)),
+    ],
+    "attack": [
+        None,
+        attacks.NoAttack(),
+        attacks.LabelFlip(**BAD, from_round=1),
+        attacks.Backdoor(**BAD, size=1),
+        attacks.Backdoor(share=0.5, size=1, boost=1),
+        attacks.SignFlip(**BAD, from_round=2),
+        *(kind(**BAD) for kind in (attacks.ALIE, attacks.IPM, attacks.MinMax)),
+        attacks.Mimic(**BAD, warmup=2),
+    ],
+}
+
+
+def assert_same_run(found, expected):
+    assert_close(found.model.state_dict(), expected.model.state_dict(), 1e-10)
+    for ours, theirs in zip(drop_times(found), drop_times(expected), strict=True):
+        assert {key: ours.get(key) for key in theirs} == pytest.approx(theirs, abs=1e-10)
+
+
+@pytest.mark.filterwarnings("ignore:.*unused")
+@pytest.mark.parametrize(
+    "seed", [*range(24), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(24, 300))]
+)
+def test_random_protocols(seed, tmp_path):
+    rng = random.Random(seed)
+    settings = {key: rng.choice(values) for key, values in CONDITIONS.items()}
+    settings |= {"test": draw_examples(30, 9, SHAPE), "seed": seed}
+    inner, length = rng.choice(OPTIMIZERS)(rng.choice(RATES)), rng.choice([None, 1])
+    uplink = settings.pop("uplink") or compress.Identity()
+    built_in = replace(fedavg(0.1, 3, length), inner=replace(inner, buffers="reset"), uplink=uplink)
+    train = partial(
+        run, Method(0.1, 3, length), Net(), CLIENTS, inner=inner, uplink=uplink, **settings
+    )
+    whole = train(rounds=4)
+    assert_same_run(whole, run(built_in, Net(), CLIENTS, 4, **settings))
+    rows, checkpoint = [], fedlocal.Checkpointing(every=2, keep=True)
+    for rounds in (2, 4):
+        resumed = train(rounds=rounds, resume=tmp_path, checkpoint=checkpoint, on_round=rows.append)
+    assert len(rows) == 4
+    assert resumed.params.equal(whole.params) and drop_times(resumed) == drop_times(whole)
+
+
+def list_options(group):
+    files = sorted((Path(__file__).parents[2] / "conf" / group).glob("*.yaml"))
+    slow = (f"{group}={file.stem}" for file in files if file.stem not in ("own", "backdoor"))
+    return [pytest.param(line, marks=pytest.mark.slow) for line in slow]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "strategy.momentum=0.9 strategy.nesterov=true strategy.weight_decay=0.1 rate=cosine"
+        " clip_norm=0.5 uplink=powersgd attack=gaussian attack.from_round=2",
+        "inner=adamw strategy.weight_decay=0.1 strategy.weights=uniform period=epochs"
+        " period.max_epochs=3 rate=inverse_time sampling=poisson participation=0.6",
+        *list_options("uplink"),
+        *list_options("rate"),
+        *list_options("attack"),
+    ],
+)
+def test_commands(line):
+    def train(strategy):
+        tiny = "dataset=synthetic model=logistic model.init=random K=5 H=3 rounds=3 dtype=float64"
+        job = build(compose(f"strategy={strategy} {tiny} device=cpu {line}").cfg)
+        return run_to_result(job.simulation, [], None, None, False)
+
+    assert_same_run(train("fedlocal.Method"), train("fedavg"))
