@@ -64,6 +64,8 @@ def summarize_client_tests(sim: MethodSimulation, scores: Mapping[int, ClientSco
 
 def find_direction(sim: MethodSimulation, name: str) -> bool | None:
     """Return whether larger values of a metric or of its column are better; None if unknown."""
+    if name == ATTACK_SUCCESS and sim.triggered is not None:
+        return False
     return infer_direction(name, get_declared(sim.metrics.metrics))
 
 
