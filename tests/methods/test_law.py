@@ -115,7 +115,8 @@ def test_random_protocols(seed, tmp_path):
 
 def list_options(group):
     files = sorted((Path(__file__).parents[2] / "conf" / group).glob("*.yaml"))
-    slow = (f"{group}={file.stem}" for file in files if file.stem not in ("own", "backdoor"))
+    # These need further settings, or images.
+    slow = (f"{group}={one.stem}" for one in files if one.stem not in ("own", "stich", "backdoor"))
     return [pytest.param(line, marks=pytest.mark.slow) for line in slow]
 
 
@@ -132,9 +133,38 @@ def list_options(group):
     ],
 )
 def test_commands(line):
+    compare_commands(f"dataset=synthetic model=logistic model.init=random K=5 H=3 rounds=3 {line}")
+
+
+def load_images():
+    x, y = draw_examples(200, 0, (3, 6, 6))
+    return x, y % 2, x[:20], y[:20] % 2
+
+
+SLOW_RECIPES = (
+    "flamby_heart mcmahan_mnist pfllib_label_skew reddi_emnist moon_cifar10 niid_bench_cifar10"
+    " niid_bench_fashion_mnist vrl_sgd_paper fedmlb_cifar100 pfl_cifar10"
+)
+
+
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        "fednova_cifar10",
+        "fl_simulator_cifar10",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW_RECIPES.split()),
+    ],
+)
+def test_recipes(recipe):
+    compare_commands(
+        f"experiment={recipe} dataset=own dataset._target_={__name__}.load_images model=logistic"
+        " model.initial_weights=null partition=quantity K=4 participation=0.8 rounds=2"
+    )
+
+
+def compare_commands(line):
     def train(strategy):
-        tiny = "dataset=synthetic model=logistic model.init=random K=5 H=3 rounds=3 dtype=float64"
-        job = build(compose(f"strategy={strategy} {tiny} device=cpu {line}").cfg)
+        job = build(compose(f"{line} strategy={strategy} dtype=float64 device=cpu").cfg)
         return run_to_result(job.simulation, [], None, None, False)
 
     assert_same_run(train("fedlocal.Method"), train("fedavg"))

@@ -9,7 +9,6 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal import Method
-from fedlocal.config.components import strategy_of
 from fedlocal.config.compose import compose
 from fedlocal.config.own_method import build_own_method
 from fedlocal.rounds.attacks import LabelFlip, SignFlip
@@ -215,16 +214,6 @@ def test_poisoned_clients_with_their_own_models_are_left_out_of_the_means():
     expected = run(alone, clients=honest)
     for column in ("local_loss", "train_loss", "test_loss"):
         assert read_column(attacked, column) == read_column(expected, column)
-
-
-@pytest.mark.parametrize("recipe", ["fednova_cifar10", "pfl_cifar10", "fl_simulator_cifar10"])
-def test_a_recipe_gives_the_protocol_of_fedavg(recipe):
-    method, protocol = build_own_method(
-        compose(f"experiment={recipe} strategy=fedlocal.Method").cfg
-    )
-    fedavg = strategy_of(compose(f"experiment={recipe} strategy=fedavg").cfg)
-    assert replace(protocol.inner, lr=protocol.rate or method.lr) == fedavg.inner
-    assert (protocol.weights, protocol.refused) == (fedavg.mixing.weights, ())
 
 
 def test_an_optimizer_of_torch_is_no_component():

@@ -166,7 +166,7 @@ def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
     ]
 
 
-def _open_sets(sets: Sequence[Any], name: str, opener: SetOpener) -> Dataset:
+def _open_sets(sets: Sequence[Any], name: str, opener: _Opener) -> Dataset:
     keys = (f"the {key} set of dataset {name}" for key in ("train", "test"))
     named = dict(zip(keys, sets, strict=False))
     compare_dataset_classes(named)
